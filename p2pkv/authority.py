@@ -9,6 +9,7 @@ the receiver checks it.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import random
 import time
@@ -21,13 +22,23 @@ import msgspec
 from p2pkv import etcd_buckets, etcd_view
 from p2pkv.clock import SECOND_NS, Clock, monotonic, seconds
 from p2pkv.config import EtcdConfig
-from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, InvalidArgument
+from p2pkv.errors import (
+    AuthorityUnavailable,
+    ClusterMismatch,
+    ConfigError,
+    Conflict,
+    InvalidArgument,
+)
 from p2pkv.etcd import EtcdClient, LeaseLost, delete, get, if_revision, if_value, put
 from p2pkv.etcd_buckets import Outcome, Result
 from p2pkv.etcd_following import Follower
 from p2pkv.etcd_session import Session
 from p2pkv.records import BucketChange, Delta, Meta, NodeRecord, View
 from p2pkv.types import BootId, Member, NodeId
+
+log = logging.getLogger("p2pkv.node")
+
+CLUSTERS_LISTED_MAX = 20
 
 
 class Authority(Protocol):
@@ -222,8 +233,21 @@ class EtcdAuthority:
             [if_revision(key, 0)], [put(key, msgspec.json.encode(wanted))], [get(key)]
         )
         if done.succeeded:
+            log.info(
+                "created the cluster %r with %d buckets and replication_factor = %d",
+                self._cluster, wanted.bucket_count, wanted.replication_factor,
+            )  # fmt: skip
             return wanted
         return _joined(self._cluster, done.reads[0][0].value, wanted)
+
+    async def set_replication_factor(self, copies: int) -> None:
+        """The operator's word. Under a key of its own, since ``meta`` is written once."""
+        key, value = self._keys.copies, b"%d" % copies
+        kv = await self._client.get(key)
+        guard = if_revision(key, kv.mod_revision if kv else 0)
+        done = await self._client.txn([guard], [put(key, value)], [get(key)])
+        if not done.succeeded and [found.value for found in done.reads[0]] != [value]:
+            raise Conflict("somebody else has changed the number of copies just now")
 
     async def load(self) -> View:
         view = await etcd_view.load(self._client, self._keys, self._decoder, View())
@@ -352,8 +376,22 @@ def _compare(cluster: str, existing: Meta | _Format, wanted: Meta, field: str) -
 
 async def discover(config: EtcdConfig, cluster: str) -> View:
     """Read the cluster's state once. Raises AuthorityUnavailable, ConfigError."""
-    async with EtcdAuthority(config, cluster) as authority:
-        return await authority.load()
+    keys = etcd_view.Keys(cluster)
+    async with EtcdClient(config, patient=False) as client:
+        return await etcd_view.load(client, keys, etcd_view.Decoder(keys), View())
 
 
-__all__ = ["Authority", "Delta", "EtcdAuthority", "Outcome", "Result", "discover"]
+async def clusters(config: EtcdConfig) -> list[str]:
+    """The names of the first clusters in this etcd; none if our user may not see them.
+
+    Raises AuthorityUnavailable.
+    """
+    async with EtcdClient(config, patient=False) as client:
+        try:
+            names = await client.children(etcd_view.ROOT, CLUSTERS_LISTED_MAX)
+        except ConfigError:
+            return []
+    return [name.decode(errors="replace") for name in names]
+
+
+__all__ = ["Authority", "Delta", "EtcdAuthority", "Outcome", "Result", "clusters", "discover"]

@@ -41,7 +41,7 @@ from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument, P2PKVError
 from p2pkv.etcd_channels import Answer, Channels, Metadata, Rpc
 from p2pkv.etcd_outage import Outage
-from p2pkv.etcd_trouble import Against, Trouble, explain, refusal
+from p2pkv.etcd_trouble import Against, Trouble, explain, is_absent, refusal
 from p2pkv.etcd_watch import Broken, Compacted, Denied, WatchStream, prefix_end
 
 log = logging.getLogger(__name__)
@@ -157,7 +157,7 @@ class EtcdClient:
     ``config.total_timeout_s`` (or ``total_s``), or an alarm is raised; ConfigError when etcd
     refuses the user, or no endpoint is a member that serves; and InvalidArgument when it refuses
     the request. After ``endure`` all of these are AuthorityUnavailable. Raises ConfigError for a
-    bad configuration.
+    bad configuration. One that is not ``patient`` does not wait for an etcd that is not there.
     """
 
     def __init__(
@@ -165,8 +165,10 @@ class EtcdClient:
         config: EtcdConfig,
         clock: Clock = monotonic,
         rng: random.Random | None = None,
+        patient: bool = True,
     ) -> None:
         self._config = config
+        self._patient = patient
         self._clock = clock
         self._rng = rng or random.Random()
         self._endpoints = Channels(config)
@@ -247,6 +249,19 @@ class EtcdClient:
             if not answer.more or not answer.kvs:
                 return Range(revision, kvs)
             start = answer.kvs[-1].key + b"\0"
+
+    async def children(self, prefix: bytes, most: int) -> list[bytes]:
+        """The names between ``prefix`` and the next slash; one key is read for each."""
+        names: list[bytes] = []
+        start, end = prefix, prefix_end(prefix)
+        while len(names) < most:
+            request = pb.RangeRequest(key=start, range_end=end, limit=1, keys_only=True)
+            answer, _ = await self._unary(_RANGE, request)
+            if not answer.kvs:
+                break
+            names.append(answer.kvs[0].key.removeprefix(prefix).partition(b"/")[0])
+            start = prefix_end(prefix + names[-1] + b"/")
+        return names
 
     async def put(self, key: bytes, value: bytes, lease: int = 0) -> int:
         """Write a key; returns the revision. May be carried out more than once."""
@@ -467,12 +482,14 @@ class EtcdClient:
         refused = refusal(tried, len(self._targets))
         if refused is not None and not (self._enduring and enduring):
             raise self._error(tried[refused], self._config.endpoints[refused])
+        if not self._patient and is_absent(tried, len(self._targets)):
+            raise AuthorityUnavailable(f"cannot reach etcd at {self._report(tried)}")
         await self._renew_channels(index, tried)
         self._last_trouble = self._report(tried)
         failing_s = self._outage.failed(call, self._last_trouble, refused is not None)
         if self._preferred == index:  # else somebody has moved on already
             self._preferred = (index + 1) % len(self._targets)
-        silent = tried[index].against is Against.NOTHING
+        silent = tried[index].against in (Against.NOTHING, Against.ADDRESS)
         most_s = PAUSE_MAX_S if silent else REFUSED_PAUSE_MAX_S
         pause_s = min(max(PAUSE_MIN_S, failing_s / 2), most_s) * self._rng.uniform(0.5, 1.0)
         await asyncio.sleep(max(0.0, min(pause_s, left_s)))

@@ -233,6 +233,8 @@ class Follower:
             puts = [put(keys.history, value)]
             if known.meta is not None and known.meta != found.meta:
                 puts.append(put(keys.meta, msgspec.json.encode(known.meta)))
+            if known.copies is not None and known.copies != found.copies:
+                puts.append(put(keys.copies, b"%d" % known.copies))
             done = await self._client.txn(
                 [if_revision(keys.history, history), if_revision(keys.meta, meta)], puts
             )

@@ -11,6 +11,7 @@ class Against(enum.Enum):
     """What has to change before another attempt can help."""
 
     NOTHING = "time alone: nobody answered, or there is no leader at the moment"
+    ADDRESS = "what listens at the address: nothing, or nothing that speaks with us"
     LOAD = "less load: it answers, and asks for patience"
     ENDPOINT = "the endpoint: another one may serve us"
     USER = "who we are"
@@ -35,6 +36,7 @@ _CERTIFICATES = (
 )
 _START_AGAIN = "set etcd.user and etcd.password and start again, or change the user in etcd"
 _NO_ETCD = "is it etcd? Correct etcd.endpoints"
+_NO_NAME = "correct the host's name in etcd.endpoints"
 _KNOWN = (
     ("user name is empty", Against.USER, f"it wants a user: {_START_AGAIN}"),
     ("authentication failed", Against.USER, _START_AGAIN),
@@ -45,8 +47,14 @@ _KNOWN = (
     ("too many requests", Against.LOAD, "etcd is overloaded"),
     ("too many operations", Against.REQUEST, "start etcd with --max-txn-ops=128 or more"),
     ("request is too large", Against.REQUEST, "start etcd with --max-request-bytes=1572864"),
-    ("(tsi_", Against.NOTHING, _CERTIFICATES),
-    ("parsing http/2", Against.NOTHING, _NO_ETCD),
+    ("wrong_version_number", Against.ADDRESS, "it speaks no TLS: write http:// in etcd.endpoints"),
+    ("(tsi_", Against.ADDRESS, _CERTIFICATES),
+    ("parsing http/2", Against.ADDRESS, _NO_ETCD),
+    ("http1.x server", Against.ADDRESS, _NO_ETCD),
+    ("connection refused", Against.ADDRESS, "start etcd or `p2pkv up`, or correct etcd.endpoints"),
+    ("network is unreachable", Against.ADDRESS, "correct etcd.endpoints, or this host's routes"),
+    ("errors resolving", Against.ADDRESS, _NO_NAME),
+    ("dns resolution failed", Against.ADDRESS, _NO_NAME),
 )
 """A part of what etcd says, with what it means. Its codes differ between versions."""
 _CODES = {
@@ -71,6 +79,11 @@ def explain(code: str, details: str) -> Trouble:
             return Trouble(said, against, remedy)
     remedy = _NO_ETCD if code == "UNIMPLEMENTED" else ""
     return Trouble(f"{code} {said}", _CODES.get(code, Against.NOTHING), remedy)
+
+
+def is_absent(tried: Mapping[int, Trouble], endpoints: int) -> bool:
+    """Whether each endpoint was tried, and has shown that no etcd is there for us."""
+    return len(tried) == endpoints and all(t.against is Against.ADDRESS for t in tried.values())
 
 
 def refusal(tried: Mapping[int, Trouble], endpoints: int) -> int | None:

@@ -15,6 +15,7 @@ from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.etcd import EtcdClient
 from p2pkv.records import (
     BucketRecord,
+    Copies,
     Delta,
     History,
     Meta,
@@ -27,6 +28,7 @@ from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 log = logging.getLogger(__name__)
 
 NAME = re.compile(types.NAME)
+ROOT = b"/p2pkv/"
 _BUCKETS_MAX = 65536
 
 
@@ -51,10 +53,11 @@ class Keys:
     def __init__(self, cluster: str) -> None:
         if not NAME.fullmatch(cluster):
             raise ConfigError(f"cluster = {cluster!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -")
-        self.prefix = f"/p2pkv/{cluster}/".encode()
+        self.prefix = ROOT + f"{cluster}/".encode()
         self.meta = self.prefix + b"meta"
         self.planner = self.prefix + b"planner"
         self.history = self.prefix + b"history"
+        self.copies = self.prefix + b"copies"
 
     def node(self, node: NodeId) -> bytes:
         return self.prefix + f"nodes/{node}".encode()
@@ -131,7 +134,7 @@ class Decoder:
     def _place(self, key: bytes) -> tuple[str, Any] | None:
         """The field of a View, and the key in it if it is a dictionary."""
         kind, _, name = key.removeprefix(self._keys.prefix).decode(errors="replace").partition("/")
-        if kind in ("meta", "planner") and not name:
+        if kind in ("meta", "planner", "copies") and not name:
             return kind, None
         if key == self._keys.history:
             return None
@@ -167,6 +170,7 @@ _TYPES: dict[str, Any] = {
     "boots": BootId,
     "buckets": BucketRecord,
     "planner": Member,
+    "copies": Copies,
 }
 
 
@@ -180,6 +184,7 @@ class _Changes(msgspec.Struct):
     boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
+    copies: int | msgspec.UnsetType | None = msgspec.UNSET
 
     def freeze(self) -> Delta:
         return Delta(**{name: getattr(self, name) for name in self.__struct_fields__})
@@ -239,4 +244,5 @@ def copy(view: View) -> View:
         boots=dict(view.boots),
         buckets=dict(view.buckets),
         planner=view.planner,
+        copies=view.copies,
     )

@@ -22,8 +22,7 @@ def collect(node: Node) -> wire.NodeStats:
     counters = store.counters
     contact = node._contact_ns()
     fabric = node._fabric
-    meta = node._ownership.view.meta
-    factor = 1 if meta is None else meta.replication_factor
+    factor = node._ownership.view.replication_factor
     assert node.member is not None
     swim, entries = node.liveness.swim, node.liveness.entries()
     labels = {
@@ -51,6 +50,8 @@ def collect(node: Node) -> wire.NodeStats:
         "gossip_sent_total": swim.sent_total,
         "gossip_dropped_total": node._listeners.gossip.dropped,
         "gossip_refused_total": node._listeners.gossip.refused,
+        "replication_factor": factor,
+        "buckets_reset_total": node._resets.total,
         "buckets_owned": node._ownership.owned,
         "buckets_backed_up": node._ownership.held - node._ownership.owned,
         "buckets_served": len(node._replicas.served),

@@ -16,7 +16,7 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Self
 
-from p2pkv import _native, clock, discovery, ring, wire
+from p2pkv import _native, clock, discovery, joining, ring, wire
 from p2pkv._native.index import Writer
 from p2pkv.affirming import Affirming
 from p2pkv.arena import Arena
@@ -50,6 +50,7 @@ from p2pkv.records import Meta, View
 from p2pkv.replicas import BATCH_BYTES, Pace, Replicas
 from p2pkv.replicated import TALK
 from p2pkv.replicator import Replicator
+from p2pkv.resets import Resets
 from p2pkv.roster import Event, Left
 from p2pkv.routing import Router
 from p2pkv.scrub import Scrub
@@ -231,7 +232,10 @@ class Node:
             discovery.know(self.config.etcd, self.config.cluster, [self.endpoint])
             try:
                 self.member = member = Member(node, boot)
-                self._compose(authority, member, meta, arena, await authority.load())
+                view = await authority.load()
+                for warning in joining.warnings(self.config, view):
+                    log.warning("%s", warning)
+                self._compose(authority, member, meta, arena, view)
                 try:
                     await self._serve(authority)
                 finally:
@@ -249,6 +253,7 @@ class Node:
         """Make all parts, each of those that it stands on."""
         config, limits, listeners = self.config, self.config.limits, self._listeners
         self._ownership = Ownership(member, view, meta.fingerprint)
+        self._resets = Resets()
         self._contacts = Contacts(config, member)
         swim = Swim(
             config.swim, member, listeners.gossip_endpoint, self._random, clock.monotonic(),
@@ -438,6 +443,7 @@ class Node:
             self._handlers.sharing.quarantine.reap(now)
             self._listeners.keep_house(now)
             self._open_gates()
+            self._resets.report()
             await asyncio.sleep(HOUSEKEEPING_S)
 
     def _open_gates(self) -> None:
@@ -457,6 +463,7 @@ class Node:
         """Records of buckets that the cluster does not have were written by hand."""
         count = self._ownership.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
+        self._resets.observe(ours)
         self._replicas.adopt(ours, clock.monotonic())
 
     def _on_ring_change(self) -> None:

@@ -154,7 +154,7 @@ class Planner:
 
     def _expected_back(self, view: View, members: dict[NodeId, Member], now: int) -> set[NodeId]:
         """Nodes that are gone for less than ``rebuild_delay_s``, if there are other copies."""
-        if view.meta is None or view.meta.replication_factor == 1:
+        if view.replication_factor == 1:
             return set()
         named = {node for v in view.buckets.values() for node in v.record.assigned}
         since = self._gone_since
@@ -197,7 +197,7 @@ def _inputs(view: View, members: dict[NodeId, Member]) -> _Inputs:
         for node, record in view.nodes.items()
         if node in members
     }
-    return _Inputs(specs, view.meta.bucket_count, view.meta.replication_factor)
+    return _Inputs(specs, view.meta.bucket_count, view.replication_factor)
 
 
 class _Round:

@@ -7,6 +7,7 @@ One cluster's keys, under ``/p2pkv/<cluster>/``::
     boots/<id>    decimal        highest boot ever registered, never deleted
     buckets/<b>   BucketRecord   who owns the bucket; token: mod_revision
     planner       Member         under a session: the one node that plans placement
+    copies        decimal        replication_factor, once an operator has changed it
     history       History        once etcd was restored from a backup or emptied; see ``histories``
 
 Values are JSON, so that ``etcdctl get --prefix`` is readable when nothing else works.
@@ -19,11 +20,13 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta as Limit
 
-from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
+from p2pkv.types import COPIES_MAX, BootId, BucketId, Epoch, Member, NodeId, Revision
 
 FORMAT_VERSION = 1
 NUMBER_MAX = (1 << 62) - 1
 """More than that, which people may write by hand, no message holds."""
+
+Copies = Annotated[int, Limit(ge=1, le=COPIES_MAX)]
 
 
 class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -110,12 +113,18 @@ class View(msgspec.Struct, kw_only=True):
     boots: dict[NodeId, BootId] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned] = msgspec.field(default_factory=dict)
     planner: Member | None = None
+    copies: int | None = None
+
+    @property
+    def replication_factor(self) -> int:
+        """In force: what an operator set last, else what the cluster was created with."""
+        return self.copies or (self.meta.replication_factor if self.meta else 1)
 
 
 class Delta(msgspec.Struct, frozen=True, kw_only=True):
     """What changed in a View up to ``revision``; None stands for a record that was deleted.
 
-    ``meta``, ``planner`` and ``history`` are UNSET if they did not change. ``gap``: states in
+    Fields that are no dictionaries are UNSET if they did not change. ``gap``: states in
     between were not seen (everything was read anew, or a node record changed twice).
     ``newcomer``: another history was declared, and this node knows etcd only from after the time
     when its data were replaced.
@@ -130,10 +139,11 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
     boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
+    copies: int | msgspec.UnsetType | None = msgspec.UNSET
 
     def __bool__(self) -> bool:
         """Whether anything changed."""
-        single = (self.meta, self.planner, self.history)
+        single = (self.meta, self.planner, self.history, self.copies)
         rest = any(value is not msgspec.UNSET for value in single)
         return bool(self.nodes or self.boots or self.buckets or rest)
 
@@ -149,6 +159,8 @@ def apply(view: View, delta: Delta) -> None:
         view.planner = delta.planner
     if not isinstance(delta.history, msgspec.UnsetType):
         view.history = delta.history
+    if not isinstance(delta.copies, msgspec.UnsetType):
+        view.copies = delta.copies
     view.revision = delta.revision
 
 
@@ -162,6 +174,7 @@ def difference(old: View, new: View) -> Delta:
         buckets=_difference(old.buckets, new.buckets),
         planner=msgspec.UNSET if old.planner == new.planner else new.planner,
         history=msgspec.UNSET if old.history == new.history else new.history,
+        copies=msgspec.UNSET if old.copies == new.copies else new.copies,
     )
 
 

@@ -12,6 +12,7 @@ import logging
 import re
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -262,6 +263,12 @@ def origins(config: msgspec.Struct) -> Mapping[str, str]:
     return dict.fromkeys(fields(type(config)), "") if found is None else found
 
 
+def told(config: msgspec.Struct, name: str) -> str:
+    """``name = value (from where)``, for messages."""
+    value = attrgetter(name)(config)
+    return f"{name} = {shown(name, value)}{_from(origins(config).get(name, ''))}"
+
+
 def given(config: msgspec.Struct) -> Source:
     """The source that would make the same configuration."""
     known = origins(config)
@@ -282,5 +289,6 @@ __all__ = [
     "origins",
     "refusal",
     "shown",
+    "told",
     "variable_of",
 ]

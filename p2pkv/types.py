@@ -7,6 +7,8 @@ from typing import Annotated, NewType
 import msgspec
 from msgspec import Meta as Limit
 
+COPIES_MAX = 8
+"""Of one bucket."""
 NAME = r"[A-Za-z0-9._-]{1,64}"
 """What the names of clusters and nodes look like."""
 

@@ -27,7 +27,7 @@ NO_SPACE = explain("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space excee
         ("DATA_LOSS", "etcdserver: corrupt cluster", Against.CLUSTER, "alarm list"),
         ("INVALID_ARGUMENT", "etcdserver: duplicate key given", Against.REQUEST, ""),
         ("UNKNOWN", "what is this", Against.NOTHING, ""),
-        ("UNAVAILABLE", "last error: (TSI_DATA_CORRUPTED)", Against.NOTHING, "etcd.cert_file"),
+        ("UNAVAILABLE", "last error: (TSI_DATA_CORRUPTED)", Against.ADDRESS, "etcd.cert_file"),
     ],
 )
 def test_an_error_says_whom_it_speaks_against_and_the_way_out(

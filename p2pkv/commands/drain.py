@@ -10,7 +10,7 @@ import typer
 
 from p2pkv.commands.data import open_client
 from p2pkv.commands.output import FAILED, MISS, Failure, print_json, say
-from p2pkv.commands.parameters import Json, with_connection
+from p2pkv.commands.parameters import Json, Limit, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.records import View
 from p2pkv.types import NodeId
@@ -27,9 +27,7 @@ def drain(
     follow: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait until the node holds nothing.")
     ] = True,
-    limit_s: Annotated[
-        float, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")
-    ] = 3600.0,
+    limit_s: Limit = 3600.0,
     as_json: Json = False,
 ) -> None:
     """Let a node give all its buckets and copies to the others; it goes on running.

@@ -17,6 +17,7 @@ import typer
 from p2pkv.errors import ConfigError
 
 Json = Annotated[bool, typer.Option("--json", help="Machine-readable output on stdout.")]
+Limit = Annotated[float, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")]
 LocalName = Annotated[
     str | None,
     typer.Option(

@@ -22,6 +22,7 @@ from p2pkv.commands.output import (
 )
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
+from p2pkv.types import NodeId
 
 if TYPE_CHECKING:
     from p2pkv.commands.survey import Said
@@ -264,7 +265,7 @@ def forget(
         if node in view.nodes:
             say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
         _confirm(f"Forget {node!r}?")
-    boot = _forget(config, node)
+    boot = survey.change(config, lambda authority: authority.forget(NodeId(node)))
     if as_json:
         print_json({"node": node, "boot": boot, "buckets": owned})
     else:
@@ -276,17 +277,3 @@ def _confirm(question: str) -> None:
         raise Failure("stdin is no terminal to ask on: say --yes", USAGE)
     if not typer.confirm(question, err=True):
         raise Failure("nothing was changed", FAILED)
-
-
-def _forget(config: ClientConfig, node: str) -> int:
-    import asyncio
-
-    from p2pkv.authority import EtcdAuthority
-    from p2pkv.types import NodeId
-
-    async def forget() -> int:
-        assert config.etcd is not None
-        async with EtcdAuthority(config.etcd, config.cluster) as authority:
-            return await authority.forget(NodeId(node))
-
-    return asyncio.run(forget())

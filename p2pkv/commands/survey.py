@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
 
 import msgspec
 
 from p2pkv import clock
+from p2pkv.authority import EtcdAuthority, discover
 from p2pkv.blocking_driver import SocketDriver
 from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import ClientConfig
@@ -18,11 +20,11 @@ from p2pkv.routing import Answer, Exchange, Operation, Reply, Request, Router
 from p2pkv.types import BucketId, Member, NodeId
 from p2pkv.wire import Empty, Kind, NodeStats
 
+T = TypeVar("T")
+
 
 def read_view(config: ClientConfig) -> View:
     """The cluster's records. Raises AuthorityUnavailable, and Failure without etcd or cluster."""
-    from p2pkv.authority import discover
-
     if config.etcd is None:
         raise Failure("this needs etcd: give --etcd-endpoints instead of --seeds", USAGE)
     view = asyncio.run(discover(config.etcd, config.cluster))
@@ -30,6 +32,17 @@ def read_view(config: ClientConfig) -> View:
         places = ", ".join(config.etcd.endpoints)
         raise Failure(f"there is no cluster {config.cluster!r} in the etcd at {places}", MISS)
     return view
+
+
+def change(config: ClientConfig, how: Callable[[EtcdAuthority], Awaitable[T]]) -> T:
+    """Write an operator's word to etcd, after ``read_view`` has found the cluster."""
+
+    async def run() -> T:
+        assert config.etcd is not None
+        async with EtcdAuthority(config.etcd, config.cluster) as authority:
+            return await how(authority)
+
+    return asyncio.run(run())
 
 
 class Said(msgspec.Struct, frozen=True):
@@ -99,7 +112,7 @@ class Buckets(msgspec.Struct):
 def count_buckets(view: View) -> Buckets:
     """How many buckets are not as they should be."""
     total = view.meta.bucket_count if view.meta else 0
-    factor = view.meta.replication_factor if view.meta else 1
+    factor = view.replication_factor
     alive = registered(view)
     buckets = Buckets(total)
     for bucket in map(BucketId, range(total)):
@@ -139,16 +152,3 @@ def shares(view: View) -> dict[NodeId, Share]:
 def control_endpoints(view: View) -> Mapping[Member, str]:
     """Where each registered node is asked."""
     return {Member(n, r.boot): r.control[0] for n, r in view.nodes.items() if r.control}
-
-
-__all__ = [
-    "Buckets",
-    "Said",
-    "Share",
-    "ask_nodes",
-    "control_endpoints",
-    "count_buckets",
-    "moving",
-    "read_view",
-    "shares",
-]

@@ -1,0 +1,94 @@
+"""``p2pkv replicas``: how many copies of each bucket the cluster keeps."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated
+
+import typer
+
+from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure, print_json, progress
+from p2pkv.commands.parameters import Json, Limit, whole, with_connection
+from p2pkv.config import ClientConfig
+from p2pkv.records import View
+from p2pkv.types import COPIES_MAX
+
+POLL_S = 0.5
+
+
+@with_connection
+def replicas(
+    config: ClientConfig,
+    *,
+    count: Annotated[
+        str | None, typer.Argument(metavar="[N]", help="Copies to keep from now on.")
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--wait/--no-wait", help="Wait until every bucket has them.")
+    ] = True,
+    limit_s: Limit = 3600.0,
+    as_json: Json = False,
+) -> None:
+    """Show or change the number of copies (replication_factor) of a running cluster.
+
+    Copies are made or dropped bucket by bucket, while the cluster serves. Code 1 if it waited, and
+    some buckets have another number at the end.
+    With --json: {"replication_factor", "buckets", "pending"}.
+    """
+    from p2pkv.commands import survey
+
+    wanted = None if count is None else whole("N", count, 1, COPIES_MAX)
+    view = survey.read_view(config)
+    if wanted is not None and wanted != view.replication_factor:
+        _check_number(wanted, view)
+        _check_nodes(config, view)
+        survey.change(config, lambda authority: authority.set_replication_factor(wanted))
+        view = survey.read_view(config)
+    waits = follow and wanted is not None
+    deadline = time.monotonic() + limit_s
+    with progress("making and dropping copies"):
+        while waits and _pending(view) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+            view = survey.read_view(config)
+    factor, total, pending = view.replication_factor, len(view.buckets), _pending(view)
+    if as_json:
+        print_json({"replication_factor": factor, "buckets": total, "pending": pending})
+    else:
+        print(f"replication_factor = {factor}: {total - pending} of {total} buckets have that")
+    if waits and pending:
+        raise typer.Exit(FAILED)
+
+
+def _pending(view: View) -> int:
+    return sum(len(v.record.in_sync) != view.replication_factor for v in view.buckets.values())
+
+
+def _check_number(wanted: int, view: View) -> None:
+    assert view.meta is not None
+    if wanted < view.meta.min_in_sync:
+        raise Failure(
+            f"N = {wanted}: must be at least the cluster's min_in_sync = {view.meta.min_in_sync}, "
+            "or no write would be accepted",
+            USAGE,
+        )
+    takers = sum(node.weight > 0 and not node.draining for node in view.nodes.values())
+    if wanted > max(takers, view.replication_factor):
+        raise Failure(
+            f"N = {wanted}: must be at most {takers}, the number of nodes that take buckets; "
+            "start more nodes first",
+            USAGE,
+        )
+
+
+def _check_nodes(config: ClientConfig, view: View) -> None:
+    """A node that does not know the setting would undo it whenever it is elected to plan."""
+    from p2pkv.commands import survey
+
+    places = survey.control_endpoints(view)
+    answers = survey.ask_nodes(config, list(places.values()))
+    for member, place in places.items():
+        said = answers[place]
+        if said.stats is None:
+            raise Failure(f"nothing was changed: {member} at {place}: {said.reason}", UNREACHABLE)
+        if "replication_factor" not in said.stats.figures:
+            raise Failure(f"nothing was changed: {member} runs an older version; upgrade it first")
