@@ -115,9 +115,9 @@ class Gossip:
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
         return _Peer(endpoint, socket, monitor, lambda: self._on_broken(member))
 
-    def bind(self, address: str) -> int:
-        """Listen on any free port; returns it. Raises ConfigError."""
-        return self._inbox.bind(address)
+    def bind(self, address: str, port: int = 0) -> int:
+        """Listen (0: on any free port); returns the port. Raises ConfigError."""
+        return self._inbox.bind(address, port)
 
     def start(self) -> None:
         self._inbox.start(self._on_message)
