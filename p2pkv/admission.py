@@ -41,11 +41,11 @@ class Admission:
         """Buckets of the keys, and a status for each that may not be served (empty: all may)."""
         limits = self.limits
         if len(keys) > limits.batch_keys_max:
-            raise ProtocolError(f"{len(keys)} keys, limit batch_keys_max = {limits.batch_keys_max}")
+            raise self._over(f"{len(keys)} keys", "batch_keys_max")
         if limits.key_bytes_max < wire.KEY_BYTES_MAX and keys:
             longest = max(map(len, keys))
             if longest > limits.key_bytes_max:
-                raise ProtocolError(f"a key of {longest} bytes, limit {limits.key_bytes_max}")
+                raise self._over(f"a key of {longest} bytes", "key_bytes_max")
         buckets = ring.buckets_of(keys, self.bucket_count)
         if self.all_readable(now) and self.primary.issuperset(buckets):
             return buckets, b""
@@ -94,4 +94,8 @@ class Admission:
         """Raises ProtocolError if one of the values is too large."""
         bound = self.limits.value_bytes_max
         if sizes and max(sizes) > bound:
-            raise ProtocolError(f"a value of {max(sizes)} bytes, limit value_bytes_max = {bound}")
+            raise self._over(f"a value of {max(sizes)} bytes", "value_bytes_max")
+
+    def _over(self, what: str, name: str) -> ProtocolError:
+        limit = f"limit {name} = {getattr(self.limits, name)} of the node"
+        return ProtocolError(f"{what}, {limit}: raise limits.{name} of all nodes")

@@ -10,8 +10,9 @@ from p2pkv.buffers import bytes_of
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, TooLarge
 from p2pkv.memory import RegisteredMemory, is_place
+from p2pkv.outcomes import over_own_limit
 from p2pkv.parts import Parts
-from p2pkv.wire import PutOptions
+from p2pkv.wire import KEY_BYTES_MAX, PutOptions
 
 Key = str | bytes
 
@@ -63,7 +64,7 @@ def encode_prefix(prefix: Key, limits: Limits) -> bytes:
     """The bytes of a prefix, which may be empty. Raises InvalidArgument, TooLarge."""
     data = _encoded(prefix, "prefix")
     if len(data) > limits.key_bytes_max:
-        raise TooLarge(f"prefix: {len(data)} bytes, limit key_bytes_max = {limits.key_bytes_max}")
+        raise TooLarge(f"prefix: {len(data)} bytes, {_key_limit(limits)}")
     return data
 
 
@@ -83,7 +84,13 @@ def _key_length(key: bytes, limits: Limits) -> InvalidArgument:
         return InvalidArgument(
             f"key: is empty; it must have 1 to key_bytes_max = {limits.key_bytes_max} bytes"
         )
-    return TooLarge(f"key: {len(key)} bytes, limit key_bytes_max = {limits.key_bytes_max}")
+    return TooLarge(f"key: {len(key)} bytes, {_key_limit(limits)}")
+
+
+def _key_limit(limits: Limits) -> str:
+    if limits.key_bytes_max < KEY_BYTES_MAX:
+        return over_own_limit("key_bytes_max", limits.key_bytes_max)
+    return f"limit key_bytes_max = {KEY_BYTES_MAX}"
 
 
 def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> tuple[list[Any], list[Any]]:
@@ -137,7 +144,8 @@ def encode_parts(parts: Any, limits: Limits, memory: RegisteredMemory) -> Parts:
 
 
 def _value_length(size: int, limits: Limits) -> TooLarge:
-    return TooLarge(f"value: {size} bytes, limit value_bytes_max = {limits.value_bytes_max}")
+    limit = over_own_limit("value_bytes_max", limits.value_bytes_max)
+    return TooLarge(f"value: {size} bytes, {limit}")
 
 
 def _is_several(parts: Any) -> bool:
@@ -195,9 +203,11 @@ def nanoseconds(name: str, seconds: float) -> int:
 
 
 def _within(name: str, seconds: float, bound: float) -> float:
+    if seconds is True:
+        raise InvalidArgument(f"{name} = True: must be a number of seconds")
     try:
         fits = 0 < seconds < bound
-    except TypeError:
+    except (TypeError, ValueError):
         fits = False
     if not fits:
         raise InvalidArgument(

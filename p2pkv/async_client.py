@@ -47,10 +47,11 @@ class AsyncClient(AsyncTensorCalls):
         path: str = PATH,
         near_cache_bytes: int = 0,
         checksums: str = CHECKSUMS,
+        **fields: Any,
     ) -> None:
         config = client_config(
-            etcd_endpoints, seeds, etcd,
-            cluster=cluster, timeout_s=timeout, path=path, checksums=checksums,
+            etcd_endpoints, seeds, etcd, timeout,
+            cluster=cluster, path=path, checksums=checksums, **fields,
         )  # fmt: skip
         self._connect(config, near_cache_bytes)
 

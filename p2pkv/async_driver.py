@@ -42,6 +42,7 @@ from p2pkv.routing import (
     Answer,
     Effect,
     Exchange,
+    Found,
     Lost,
     Operation,
     Pause,
@@ -98,7 +99,7 @@ class _Peer:
         self.link = link
         self._session = session
         self._config = config
-        self._credit = config.limits.inflight_max
+        self._ucx_only = data and config.path == "ucx"
         self._no_data_before = 0 if data else 1 << 63
         self._off_loop = off_loop
         self._published = published
@@ -126,7 +127,7 @@ class _Peer:
         path = self.path
         if path is None or not path.ready or self.backlog:
             return None
-        return path if len(self.waiting) + path.under_way < self._credit else None
+        return path if len(self.waiting) + path.under_way < self.link.credit else None
 
     @property
     def path_broken(self) -> bool:
@@ -151,7 +152,7 @@ class _Peer:
             self.backlog.append(call)
 
     def _send(self, call: Call) -> bool:
-        if len(self.waiting) + self._on_path >= self._credit:
+        if len(self.waiting) + self._on_path >= self.link.credit:
             return False
         if call.request.kind == Kind.CANCEL:
             self._cancel = call
@@ -180,6 +181,8 @@ class _Peer:
                 call.answer(Lost(str(e)))
                 return True
             self._listen()
+        if self._ucx_only and self.link.welcome is None:  # which tells whether it can be had
+            return False
         sent = self.link.send(call.request)
         if sent:
             self.waiting[call.request.id] = call
@@ -198,12 +201,12 @@ class _Peer:
             for request_id, reply in self.link.receive():
                 self._take(request_id, reply)
         except ProtocolError as e:
-            self._lose(str(e))
+            self._lose(Lost(str(e)))
             return False
         if lost is not None:
             self._lose(lost)
             if self.path is not None:
-                self.path.lose(lost)
+                self.path.lose(lost.reason)
             return False
         if self.path is None:
             self._connect()
@@ -241,11 +244,11 @@ class _Peer:
         for call in calls:
             call.answer(answer)
 
-    def _lose(self, reason: str) -> None:
+    def _lose(self, lost: Lost) -> None:
         """Drop the control link; the next request that needs it connects anew."""
         self._close_waiters()
         self.link.reset()
-        self._end_all(Lost(reason))
+        self._end_all(lost)
 
     # -- the data connection
 
@@ -381,7 +384,7 @@ class _Peer:
         for i in left:
             self.waiting.pop(i).answer(silence)
         if payload:
-            self._lose("a request with a payload ended early")
+            self._lose(Lost("a request with a payload ended early"))
         if self.path is not None:
             self.path.give_up(calls, _LATE)
         self._send_backlog()
@@ -416,6 +419,7 @@ class AsyncDriver:
     ) -> None:
         self._config = config
         self._router = router
+        self._table = router.table
         self._own_context = context is None
         self._context = context or new_context()
         self._hello = wire.Hello(config.cluster, member)
@@ -427,7 +431,7 @@ class AsyncDriver:
         self._published = router.published = Published(OFF_LOOP_MIN)
         self._local = local
         self._find = find
-        self._finding: asyncio.Task[list[str]] | None = None
+        self._finding: asyncio.Task[Found] | None = None
         self._peers: dict[Peer, _Peer] = {}
         self._threads: ThreadPoolExecutor | None = None
         self._engine = engine
@@ -503,21 +507,25 @@ class AsyncDriver:
             return None
         return await self._rediscover(effect.deadline_ns)
 
-    async def _rediscover(self, deadline_ns: int) -> list[str]:
-        left = max((deadline_ns - monotonic()) / 1e9, 0.01)
+    async def _rediscover(self, deadline_ns: int) -> Found:
+        left = discovery.seconds_until(deadline_ns)
         if self._find is not None:
             return self._find(left)
         if self._finding is None or self._finding.done():  # one search serves all calls
-            self._finding = asyncio.create_task(discovery.find(self._config, left))
+            self._finding = asyncio.create_task(discovery.find(self._config, deadline_ns))
         finding = self._finding
         done, _ = await asyncio.wait({finding}, timeout=left)
-        return list(finding.result()) if done and not finding.cancelled() else []
+        if done and not finding.cancelled():
+            return finding.result()
+        return discovery.too_late(self._config)
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
         """Send all requests, credit permitting, and wait for the answers. Raises ClosedClient."""
         if self.closed:
             raise ClosedClient("the client is closed")
         loop = self._be_here()
+        if self._table is not self._router.table:
+            self._follow_ring()
         calls = Calls(requests, loop, deadline_ns)
         used: set[_Peer] = set()
         for index, request in enumerate(requests):
@@ -613,7 +621,14 @@ class AsyncDriver:
             self._forget_old_members()
             ring = isinstance(to, str)
             session = self._ring_session if ring else self._session
-            link = Link(self._context, endpoint, session, self._hello, self._config.limits)
+            link = Link(
+                self._context,
+                endpoint,
+                session,
+                self._hello,
+                self._config.limits,
+                self._router.welcomed,
+            )
             data = not ring and self._config.path != "zmq"
             peer = self._peers[to] = _Peer(
                 to,
@@ -626,6 +641,12 @@ class AsyncDriver:
                 self._ucx_of_all,
             )
         return peer
+
+    def _follow_ring(self) -> None:
+        self._table = self._router.table
+        for to, peer in list(self._peers.items()):
+            if self._router.moved(to, peer.link.endpoint):
+                self._peers.pop(to).close()
 
     def _forget_old_members(self) -> None:
         table = self._router.table

@@ -25,9 +25,10 @@ from p2pkv.connection import Connection, Outgoing
 from p2pkv.errors import P2PKVError, ProtocolError
 from p2pkv.remote_memory import RemotePut
 from p2pkv.routing import Answer, Lost, Reply, Request
-from p2pkv.shared_memory import LocatedValues, Memory, SharedArena, SharedPut, message_for
+from p2pkv.shared_memory import LocatedValues, Memory, SharedArena, SharedPut, arena_of, message_for
 from p2pkv.stream import Closed, Landing, configure, opening, parse_endpoint, preface, wait_for_ever
 from p2pkv.transport import ClientSession
+from p2pkv.welcomes import for_answers
 from p2pkv.wire import Fault, Kind
 
 CONNECT_TIMEOUT_S = 1.0
@@ -236,11 +237,12 @@ class AsyncPath(Connection):
         self._flush: asyncio.Handle | None = None
         loop = asyncio.get_running_loop()
         sock = _connecting(welcome)
+        limits = for_answers(welcome, limits)
         super().__init__(sock, loop, limits.head_bytes_max, 2 * limits.message_bytes_max)
         try:
             self._arena = self._views = None
             if shared and welcome.arena:
-                self._arena = SharedArena.open(*welcome.arena, index=welcome.index)
+                self._arena = arena_of(welcome)
             if self._arena is not None:
                 self._views = Views(self._arena, welcome, session.id, limits)
             if self._arena is not None or remote is not None:

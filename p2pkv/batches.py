@@ -12,7 +12,7 @@ from p2pkv import wire
 from p2pkv.checksums import checksums_of
 from p2pkv.errors import OutOfRange, ProtocolError, QuotaExceeded, TooLarge
 from p2pkv.keyed import Keyed
-from p2pkv.outcomes import name_of
+from p2pkv.outcomes import name_of, over_own_limit
 from p2pkv.parts import Copy, Parts, cut, fill, flat, sizes_of
 from p2pkv.routing import Reply, Request, Source
 from p2pkv.types import Member
@@ -258,7 +258,8 @@ class GetFresh(GetBatch):
 
     def _memory(self, size: int) -> memoryview:
         if size > self.size_max:
-            raise ProtocolError(f"a value of {size} bytes is over value_bytes_max")
+            limit = over_own_limit("value_bytes_max", self.size_max)
+            raise ProtocolError(f"a value of {size} bytes, {limit}")
         return self.make(size)
 
     def take_views(self, items: Sequence[int], views: Sequence[memoryview]) -> None:

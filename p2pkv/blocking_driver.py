@@ -98,12 +98,15 @@ class Channel:
         self._no_data_before: dict[Peer, float] = {}
         self._no_ucx_before: dict[Peer, float] = {}
         self._engine: BlockingEngine | None = None
+        self._table = router.table
         self._calls = 0
         self._spin_pays = True
         self.routes = ReadRoutes(config, router, self._data)
 
     def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
         """Send all requests, credit permitting, and wait for the answers."""
+        if self._table is not self._router.table:
+            self._follow_ring()
         if len(requests) == 1:
             answer = self._ask_natively(requests[0], deadline_ns)
             if answer is not None:
@@ -118,6 +121,18 @@ class Channel:
             if answers is not None:
                 return answers
         return self._exchange_control(requests, deadline_ns)
+
+    def _follow_ring(self) -> None:
+        self._table = self._router.table
+        for peer, link in list(self._links.items()):
+            if self._router.moved(peer, link.endpoint):
+                self._leave(peer)
+
+    def _leave(self, peer: Peer) -> None:
+        self._links.pop(peer).leave()
+        self._no_data_before.pop(peer, None)
+        if peer in self._data:
+            self._data.pop(peer).close()
 
     def _ask_natively(self, request: Request, deadline_ns: int) -> Answer | None:
         """The answer to a usual read or put; None: it has to go the way of all others."""
@@ -190,10 +205,9 @@ class Channel:
 
     def _connect(self, peer: Peer, deadline_ns: int) -> DataPath | None:
         """The data path to a peer that has welcomed us."""
-        link = self._links.get(peer)
-        if isinstance(peer, str) or link is None or self._config.path == "zmq":
+        if isinstance(peer, str) or self._config.path == "zmq":
             return None
-        welcome = link.fresh_welcome()
+        welcome = self._welcome(peer, deadline_ns)
         if welcome is None:
             return None
         if time.monotonic() < self._no_data_before.get(peer, 0.0):
@@ -213,6 +227,14 @@ class Channel:
         if isinstance(path.arena, SharedArena):
             self._published.add(peer, path.arena)
         return path
+
+    def _welcome(self, peer: Member, deadline_ns: int) -> wire.Welcome | None:
+        """Waited for where the path must be UCX: else a first request goes over ZeroMQ."""
+        link = self._links.get(peer)
+        if self._config.path == "ucx" and not (link and link.fresh_welcome()):
+            self._exchange_control([Request(peer, Kind.PING, wire.Empty())], deadline_ns)
+            link = self._links.get(peer)
+        return link.fresh_welcome() if link else None
 
     # -- UCX
 
@@ -252,7 +274,7 @@ class Channel:
 
     def _exchange_control(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
         """Over ZeroMQ: what begins a session, and all for which there is no data connection."""
-        exchange = _Exchange(self, requests, self._config.limits.inflight_max)
+        exchange = _Exchange(self, requests)
         if len(requests) == 1:
             link = self._known_link(requests[0].to)
             if link is not None and link.connected and link.send(requests[0]):
@@ -310,7 +332,14 @@ class Channel:
             if endpoint is None:
                 return None
             session = self._ring_session if isinstance(peer, str) else self._session
-            link = Link(self._context, endpoint, session, self._hello, self._config.limits)
+            link = Link(
+                self._context,
+                endpoint,
+                session,
+                self._hello,
+                self._config.limits,
+                self._router.welcomed,
+            )
             self._links[peer] = link
         return link
 
@@ -324,10 +353,7 @@ class Channel:
         table = self._router.table
         for peer in self._links.keys() - needed:
             if isinstance(peer, str) or (table and peer not in table.endpoints):
-                self._links.pop(peer).leave()
-                self._no_data_before.pop(peer, None)
-                if peer in self._data:
-                    self._data.pop(peer).close()
+                self._leave(peer)
 
     def close(self) -> None:
         if self._engine is not None:  # before the nodes hear of the end
@@ -353,10 +379,9 @@ class Channel:
 class _Exchange:
     """One exchange under way: what waits for an answer, and what waits for credit."""
 
-    def __init__(self, channel: Channel, requests: Sequence[Request], credit: int) -> None:
+    def __init__(self, channel: Channel, requests: Sequence[Request]) -> None:
         self.channel = channel
         self.requests = requests
-        self.credit = credit
         self.answers: list[Answer | None] = [None] * len(requests)
         self.waiting: dict[Link, dict[int, int]] = {}
         self.backlog: dict[Link, deque[int]] = {}
@@ -411,7 +436,7 @@ class _Exchange:
 
     def _submit(self, link: Link, index: int) -> bool:
         waiting = self.waiting[link]
-        if len(waiting) >= self.credit or not link.send(self.requests[index]):
+        if len(waiting) >= link.credit or not link.send(self.requests[index]):
             return False
         waiting[self.requests[index].id] = index
         return True
@@ -421,7 +446,7 @@ class _Exchange:
             lost = link.lost()
             self._take(link, link.receive())
         except ProtocolError as e:
-            lost = str(e)
+            lost = Lost(str(e))
         if lost is not None and link in self.waiting:
             self._lose(link, lost)
 
@@ -464,17 +489,14 @@ class _Exchange:
         waiting = self.waiting.pop(link, {})
         return [*waiting.values(), *self.backlog.pop(link, ())]
 
-    def _lose(self, link: Link, reason: str) -> None:
+    def _lose(self, link: Link, lost: Lost) -> None:
         for index in self._all_of(link):
-            self.answers[index] = Lost(reason)
+            self.answers[index] = lost
         link.reset()
 
     def _expire(self) -> None:
         for link in list(self.waiting):
-            silence = link.silence()
-            for index in self._all_of(link):
-                self.answers[index] = silence
-            link.reset()
+            self._lose(link, link.silence())
 
 
 class SocketDriver:
@@ -551,8 +573,7 @@ class SocketDriver:
         if isinstance(effect, Pause):
             time.sleep(effect.duration_ns / 1e9)
             return None
-        left = (effect.deadline_ns - clock.monotonic()) / 1e9
-        return discovery.find_blocking(self._config, max(left, 0.01))
+        return discovery.find_blocking(self._config, effect.deadline_ns)
 
     def path_to(self, peer: Peer) -> str:
         """How the last operation's values travel to and from a peer: shm, ucx, tcp, or zmq."""

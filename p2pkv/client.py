@@ -22,7 +22,7 @@ from p2pkv.blocking_driver import Driver, SocketDriver
 from p2pkv.buffers import copy
 from p2pkv.config import ClientConfig, EtcdConfig, load
 from p2pkv.dropped import aside, watch
-from p2pkv.errors import Conflict, InvalidArgument, Miss
+from p2pkv.errors import ConfigError, Conflict, InvalidArgument, Miss
 from p2pkv.lanes import reads_of
 from p2pkv.near_cache import NearCache, near_batch_get
 from p2pkv.operations import Key, Operations, ScanCursor, encode_key, encode_prefix
@@ -56,11 +56,14 @@ def client_config(
     etcd_endpoints: Sequence[str] | str | None,
     seeds: Sequence[str] | str | None,
     etcd: EtcdConfig | None,
+    timeout: float,
     **more: Any,
 ) -> ClientConfig:
     """A ClientConfig from what Client and AsyncClient are given. Raises ConfigError."""
     left_out = (_LeftOutText, _LeftOutNumber)
     given = {name: value for name, value in more.items() if not isinstance(value, left_out)}
+    if not isinstance(timeout, left_out) and given.setdefault("timeout_s", timeout) is not timeout:
+        raise ConfigError("timeout and timeout_s are the same: give one of them", "timeout_s")
     if etcd is not None:
         given["etcd"] = etcd
     elif etcd_endpoints is not None:
@@ -76,12 +79,16 @@ class Client(TensorCalls):
 
     Without arguments it is the cluster that environment and file name (see ``p2pkv.config``), or
     that ``p2pkv up`` runs here. Else give ``etcd_endpoints`` (or ``etcd=EtcdConfig(...)`` for TLS
-    and passwords), or ``seeds``: the control endpoints of some nodes.
+    and passwords), or ``seeds``: the control endpoints of some nodes. Every other field of
+    ``ClientConfig`` is an argument, too; ``timeout`` stands for ``timeout_s``.
+
+    A first call that finds no cluster says why within two seconds: by Unreachable; or, where a
+    timeout was chosen or the cluster seems to be starting, in the log, and waits on.
 
     Keys are str (UTF-8) or bytes, 1 to 1,024 bytes; values are any contiguous buffer of 0 bytes to
-    ``value_bytes_max`` (default 1 GiB). Wherever a buffer is taken, so is an ``(address, length)``
+    ``limits.value_bytes_max``. Wherever a buffer is taken, so is an ``(address, length)``
     in memory that was given to ``register_buffer``. Every call takes ``timeout`` in seconds
-    (default: the client's, 5.0).
+    (default: the client's).
 
     Raises, besides what each call names: InvalidArgument and TooLarge before anything is sent;
     Unreachable, DeadlineExceeded, Stalled at the deadline; Indeterminate for a write that may have
@@ -106,10 +113,11 @@ class Client(TensorCalls):
         path: str = PATH,
         near_cache_bytes: int = 0,
         checksums: str = CHECKSUMS,
+        **fields: Any,
     ) -> None:
         config = client_config(
-            etcd_endpoints, seeds, etcd,
-            cluster=cluster, timeout_s=timeout, path=path, checksums=checksums,
+            etcd_endpoints, seeds, etcd, timeout,
+            cluster=cluster, path=path, checksums=checksums, **fields,
         )  # fmt: skip
         self._connect(config, near_cache_bytes)
 

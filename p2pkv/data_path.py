@@ -21,12 +21,13 @@ from p2pkv.errors import DeviceError, ProtocolError
 from p2pkv.read_link import ReadLink, kind_of
 from p2pkv.remote_memory import RemotePut, RemoteValues
 from p2pkv.routing import Answer, Lost, Reply, Request
-from p2pkv.shared_memory import LocatedValues, SharedArena, SharedPut, message_for
+from p2pkv.shared_memory import LocatedValues, SharedArena, SharedPut, arena_of, message_for
 from p2pkv.stream import Closed, DataLink, Late, wait_for_ever
 from p2pkv.transport import IDLE_NS, ClientSession
 from p2pkv.ucx_client import FAILURES, RemoteArena
 from p2pkv.ucx_peers import TransferTimeout
 from p2pkv.views import Lessor
+from p2pkv.welcomes import for_answers
 from p2pkv.wire import Kind
 
 CONNECT_TIMEOUT_S = 1.0
@@ -61,10 +62,11 @@ class DataPath:
         """Raises OSError, ValueError if there is no way to the node's data endpoint."""
         if not welcome.data:
             raise ValueError("the node has no data endpoint")
+        limits = for_answers(welcome, limits)
         self.link = DataLink(welcome.data[0], session.id, welcome.token, limits, CONNECT_TIMEOUT_S)
         self.arena: SharedArena | RemoteArena | None = None
         if shared and welcome.arena:
-            self.arena = SharedArena.open(*welcome.arena, index=welcome.index)
+            self.arena = arena_of(welcome)
         if self.arena is not None:
             wait_for_ever(self.link.socket)
         self.ahead = (

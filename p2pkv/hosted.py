@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from p2pkv.async_driver import AsyncDriver
-from p2pkv.client import Client
+from p2pkv.client import TIMEOUT_S, Client
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ClosedClient, ForkedClient
 from p2pkv.node import Node
@@ -118,9 +118,9 @@ class NodeThread:
         await node.start()
         self._node = node
 
-    def client(self, timeout: float = 5.0) -> Client:
+    def client(self, timeout: float = TIMEOUT_S) -> Client:
         """The client's calls in process, for any thread."""
-        config, router, driver = self.node.hosting(timeout)
+        config, router, driver = self.node.hosting(float(timeout))
         return Client._hosted(config, router, LoopDriver(self._loop, driver))
 
     def drain(self, timeout_s: float | None = None) -> bool:

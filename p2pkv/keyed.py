@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from p2pkv import wire
+from p2pkv import ring, wire
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
 from p2pkv.outcomes import (
@@ -30,7 +30,6 @@ from p2pkv.outcomes import (
     PASSING_FAULTS,
     RETRY,
     error_of,
-    gave_up,
     indeterminate,
     name_of,
     refusal,
@@ -47,6 +46,7 @@ from p2pkv.routing import (
     reason_of,
 )
 from p2pkv.types import Member
+from p2pkv.welcomes import limit_of
 from p2pkv.wire import Fault, Kind, Status
 
 AT_ONCE_NS = 200 * MILLISECOND_NS
@@ -109,7 +109,7 @@ class Keyed:
 class Sent:
     """A request under way: the items it carries and the generations of their buckets."""
 
-    __slots__ = ("generations", "items", "losses", "request", "unsure")
+    __slots__ = ("generations", "items", "losses", "request", "unsure", "why")
 
     def __init__(self, request: Request, items: Sequence[int], generations: list[int]) -> None:
         self.request = request
@@ -119,6 +119,8 @@ class Sent:
         """How often in a row it got no answer."""
         self.unsure = False
         """Whether an earlier attempt may have run."""
+        self.why = ""
+        """What went wrong last, if it was more than silence."""
 
 
 def keyed(
@@ -136,7 +138,9 @@ def keyed(
         table = yield from ctx.table()
     if not op.mutating:
         ctx.hurry(op.any_copy)
-    run = _Run(op, ctx.limits, range(len(op.keys)) if items is None else items)
+    run = _Run(op, ctx, range(len(op.keys)) if items is None else items)
+    if table.bucket_count != ctx.bucket_count:
+        run.sort_anew(table)
     while True:
         answers: list[Answer] = []
         if begun is not None:
@@ -155,7 +159,9 @@ def keyed(
             except P2PKVError as e:
                 run.end(e)
                 return
-            table = ctx.router.table or table
+            table, former = ctx.router.table or table, table
+            if table.bucket_count != former.bucket_count:
+                run.sort_anew(table)
             run.reconsider(table)
         if ctx.expired():
             run.give_up()
@@ -169,9 +175,9 @@ def _who_answered(sent: Sequence[Sent], answers: Sequence[Answer]) -> dict[Peer,
 class _Run:
     """The items of one batch on their way: not asked, asked without an answer, done."""
 
-    def __init__(self, op: Keyed, limits: Any, items: Sequence[int]) -> None:
+    def __init__(self, op: Keyed, ctx: Context, items: Sequence[int]) -> None:
         self.op = op
-        self.limits = limits
+        self.ctx = ctx
         self.pending: Sequence[int] = items
         self.unanswered: list[Sent] = []
         self.disturbed = False
@@ -201,7 +207,7 @@ class _Run:
                 homeless = items
                 self.why.update(dict.fromkeys(items, "no owner"))
                 continue
-            for part in _parts(items, op.sizes, self.limits):
+            for part in _parts(items, op.sizes, self.ctx.limits):
                 generations = self._generations(table, part) if op.mutating else []
                 request = op.request(table.members[owner], part)
                 request.direct = self.deferred
@@ -209,6 +215,13 @@ class _Run:
         self.pending, self.unanswered, self.disturbed = list(homeless), [], bool(homeless)
         self.deferred = False
         return sent
+
+    def sort_anew(self, table: Table) -> None:
+        """The cluster was made anew, with another number of buckets."""
+        self.op.buckets = ring.buckets_of(self.op.keys, table.bucket_count)
+        for one in self.unanswered:
+            self._fail(one.items, "the cluster was made anew")
+        self.unanswered = []
 
     def _generations(self, table: Table, items: Sequence[int]) -> list[int]:
         buckets = self.op.buckets
@@ -238,12 +251,31 @@ class _Run:
         if self.op.mutating and (one.unsure or one.request.sent):
             one.unsure = True
             one.losses += 0 if answer.deadline else 1
-            self.unanswered.append(one)
+            one.why = one.why if answer.deadline else answer.reason
+            if not answer.deadline and (excess := self._excess(one)):
+                self._fail(one.items, f"{answer.reason}: {excess}")
+            else:
+                self.unanswered.append(one)
         else:
             self.freshly_lost |= one.request.to not in self.lost
             broke = self.at_once and not answer.deadline
             self.lost[one.request.to] = ROUNDS_WITHOUT if broke else ALWAYS
             self._again(one.items, reason_of(answer))
+
+    def _excess(self, one: Sent) -> str:
+        """In words, if a message has more bytes than its node has said, since, that it takes."""
+        sizes, to = self.op.sizes, one.request.to
+        welcome = None if isinstance(to, str) else self.ctx.router.welcomes.of.get(to)
+        if sizes is None or welcome is None:
+            return ""
+        size = sum(sizes[i] for i in one.items)
+        limit = limit_of(welcome, "message_bytes_max", self.ctx.limits)
+        if size <= limit:
+            return ""
+        return (
+            f"{size} bytes are over limits.message_bytes_max = {limit} of {to}, which is lower "
+            "than that of other nodes; the next call keeps to it"
+        )
 
     def _again(self, items: Iterable[int], reason: str) -> None:
         items = list(items)
@@ -259,6 +291,8 @@ class _Run:
         forgotten = one.unsure and fault == Fault.NO_SESSION
         if forgotten or fault in (Fault.FORGOTTEN, Fault.INTERNAL):
             self._fail(one.items, error.message)
+        elif fault == Fault.BAD_REQUEST and len(one.items) > self.ctx.limits.batch_keys_max:
+            self._again(one.items, error.message)  # it left before the node had told its limit
         elif fault not in PASSING_FAULTS:
             for i in one.items:
                 self.op.results[i] = refusal(error, name_of(self.op.keys[i]))
@@ -318,9 +352,12 @@ class _Run:
     def give_up(self) -> None:
         """The deadline has passed."""
         for one in self.unanswered:
-            self._fail(one.items, "no answer before the deadline")
+            cause = f" ({one.why})" if one.why else ""
+            self._fail(one.items, f"no answer before the deadline from {one.request.to}{cause}")
         for i in self.pending:
-            self.op.results[i] = gave_up(self.why.get(i, DEADLINE), name_of(self.op.keys[i]))
+            self.op.results[i] = self.ctx.gave_up(
+                self.why.get(i, DEADLINE), name_of(self.op.keys[i])
+            )
 
     def end(self, error: P2PKVError) -> None:
         """There is no going on."""

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pkv import wire
+from p2pkv import ring, wire
 from p2pkv.batches import CommitOne, Make, expect, no_room, out_of_range
 from p2pkv.checking import ask_owner
 from p2pkv.checksums import checksums_of
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Conflict, CorruptValue, P2PKVError, ProtocolError
 from p2pkv.keyed import keyed
-from p2pkv.outcomes import DEADLINE, RETRY, error_of, gave_up, name_of
+from p2pkv.outcomes import DEADLINE, RETRY, error_of, name_of, over_own_limit
 from p2pkv.parts import Copy, Parts, cut, fill, flat, size_of
 from p2pkv.routing import Context, Exchange, Lost, Operation, Reply, Request, reason_of
 from p2pkv.types import Member
@@ -51,7 +51,7 @@ def get_large(
     again = False
     while True:
         body = wire.Open([key])
-        owner, opened = yield from _ask_owner(ctx, bucket, key, Kind.OPEN, body, Kind.OPENED)
+        owner, opened = yield from _ask_owner(ctx, key, Kind.OPEN, body, Kind.OPENED)
         status = _only_status(opened.statuses)
         if status == Status.MISS:
             return None
@@ -59,7 +59,8 @@ def get_large(
             raise error_of(status, key)
         token, total = _only(opened.tokens), _only(opened.sizes)
         if total > ctx.limits.value_bytes_max:
-            raise ProtocolError(f"{name_of(key)}: a value of {total} bytes is over value_bytes_max")
+            limit = over_own_limit("value_bytes_max", ctx.limits.value_bytes_max)
+            raise ProtocolError(f"{name_of(key)}: a value of {total} bytes, {limit}")
         size = total - start if length < 0 else length
         refusal: P2PKVError | None = None
         if size < 0 or start + size > total:
@@ -105,7 +106,7 @@ def put_large(
     checksum = checksums_of([value])[0] if checksums else 0
     while True:
         body = wire.Alloc([key], [size_of(value)], options)
-        owner, made = yield from _ask_owner(ctx, bucket, key, Kind.ALLOC, body, Kind.ALLOCATED)
+        owner, made = yield from _ask_owner(ctx, key, Kind.ALLOC, body, Kind.ALLOCATED)
         status = _only_status(made.statuses)
         if status == Status.EXISTS:
             return 0
@@ -177,13 +178,13 @@ def _write_pieces(ctx: Context, owner: Member, allocation: int, value: Parts) ->
 
 
 def _ask_owner(
-    ctx: Context, bucket: int, key: bytes, kind: Kind, body: wire.Body, answer_kind: Kind
+    ctx: Context, key: bytes, kind: Kind, body: wire.Body, answer_kind: Kind
 ) -> Operation[tuple[Member, Any]]:
     """One request that changes nothing, to the bucket's owner, until it is not sent away."""
     reason = DEADLINE
     while not ctx.expired():
         table = yield from ctx.table()
-        owner = table.owner(bucket)
+        owner = table.owner(ring.bucket_of(key, table.bucket_count))
         reason, answered = "no owner", False
         if owner is not None:
             answer = yield from ctx.ask(Request(owner, kind, body))
@@ -198,12 +199,12 @@ def _ask_owner(
                 reason = Status(status).name.lower()
         yield from ctx.backoff()
         yield from ctx.refresh({owner: answered} if owner is not None else {})
-    raise gave_up(reason, name_of(key))
+    raise ctx.gave_up(reason, name_of(key))
 
 
 def _begin_again(ctx: Context, key: bytes, reason: str) -> Operation[None]:
     if ctx.expired():
-        raise gave_up(reason, name_of(key))
+        raise ctx.gave_up(reason, name_of(key))
     yield from ctx.backoff()
     yield from ctx.refresh()
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any
 
-from p2pkv import large, ring, scanning, wire
+from p2pkv import large, ring, scanning, settings, wire
 from p2pkv.arguments import (
     Key,
     encode_key,
@@ -53,6 +53,7 @@ from p2pkv.routing import (
     Context,
     Known,
     Location,
+    Lost,
     Operation,
     Place,
     Reply,
@@ -93,6 +94,7 @@ class Operations:
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self._writing = config.checksums in WRITING
         self._timeout_ns = nanoseconds("timeout_s", config.timeout_s)
+        self._timeout_chosen = "timeout_s" in settings.origins(config)
 
     @property
     def compares(self) -> bool:
@@ -101,7 +103,8 @@ class Operations:
 
     def context(self, timeout: float | None) -> Context:
         wait = self._timeout_ns if timeout is None else nanoseconds("timeout", timeout)
-        return Context(self.router, self.clock, self.clock() + wait, self.random, self.limits)
+        waits = self._timeout_chosen or timeout is not None
+        return Context(self.router, self.clock, wait, self.random, self.limits, waits)
 
     def locate(self, keys: Iterable[Key]) -> list[Location | None]:
         """Where each key lies, as the newest table says that was seen. Asks nobody."""
@@ -112,6 +115,7 @@ class Operations:
 
     def _buckets(self, ctx: Context, keys: Sequence[bytes]) -> Operation[list[int]]:
         table = self.router.table or (yield from ctx.table())
+        ctx.bucket_count = table.bucket_count
         return ring.buckets_of(keys, table.bucket_count)
 
     # -- get
@@ -381,7 +385,7 @@ class Operations:
         """The usual end of a put of one key: the copies. Else what was asked, if anything was, and
         what came of it."""
         table = None if self.router.silent or self._writing else self.router.table
-        if table is None or value.nbytes > self.limits.message_bytes_max:
+        if table is None or value.nbytes > ctx.limits.message_bytes_max:
             return None
         bucket = ring.bucket_of(key, table.bucket_count)
         owner = table.owner(bucket)
@@ -453,7 +457,7 @@ class Operations:
         begun: tuple[Sent, Answer] | None = None,
     ) -> Operation[list[Any]]:
         buckets = yield from self._buckets(ctx, keys)
-        bound = self.limits.message_bytes_max
+        bound = ctx.limits.message_bytes_max
         op = PutBatch(keys, buckets, values, options, self._writing)
         if max(op.sizes, default=0) <= bound:
             yield from _run_put(ctx, op, begun)
@@ -615,7 +619,10 @@ class Operations:
         (member,) = yield from self._chosen(ctx, [node])
         answer = yield from ctx.ask(Request(member, Kind.DRAIN, wire.Drain(draining)))
         if not isinstance(answer, Reply) or answer.kind != Kind.PONG:
-            raise Unreachable(f"node {node!r} did not take the request to drain: ask it again")
+            why = answer.reason if isinstance(answer, Lost) else answer.body
+            raise Unreachable(
+                f"node {node!r} did not take the request to drain ({why}): ask it again"
+            )
 
     def scrub(
         self, members: Sequence[str], bytes_per_s: int, timeout: float | None = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from p2pkv import errors
 from p2pkv.errors import P2PKVError, ProtocolError
+from p2pkv.settings import variable_of
 from p2pkv.wire import Error, Fault, Status
 
 RETRY = frozenset({Status.NOT_PRIMARY, Status.MOVING, Status.STALLED})
@@ -36,6 +37,14 @@ _BUCKET_WAITS = {Status(status).name.lower() for status in RETRY}
 def name_of(key: bytes) -> str:
     """How messages name a key."""
     return f"key {key[:80]!r}"
+
+
+def over_own_limit(name: str, limit: int) -> str:
+    """How messages name a limit of the client, and the way out."""
+    return (
+        f"limit {name} = {limit} of this client: raise limits.{name} "
+        f"({variable_of(f'limits.{name}')}), up to that of the nodes"
+    )
 
 
 def error_of(status: int, key: bytes) -> P2PKVError:

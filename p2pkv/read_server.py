@@ -22,8 +22,8 @@ SPIN_NS: Final = 50_000
 class ReadServer:
     """Listens at once, answers from ``start`` on. Raises ConfigError where it cannot listen."""
 
-    def __init__(self, address: str, threads: int) -> None:
-        self._listener = listen(address)
+    def __init__(self, address: str, threads: int, port: int = 0) -> None:
+        self._listener = listen(address, port)
         self._number = threads
         self._threads: ReadThreads | None = None
         self.port = int(self._listener.getsockname()[1])

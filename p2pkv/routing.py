@@ -8,6 +8,7 @@ knows a socket. (The pattern is "sans I/O": https://sans-io.readthedocs.io.)
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -16,11 +17,15 @@ import msgspec
 
 from p2pkv import wire
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
-from p2pkv.outcomes import DEADLINE, PASSING_FAULTS, refusal
+from p2pkv.outcomes import DEADLINE, PASSING_FAULTS, gave_up, refusal
 from p2pkv.parts import Parts
 from p2pkv.types import Member
+from p2pkv.welcomes import Welcomes
 from p2pkv.wire import Kind
+
+log = logging.getLogger("p2pkv.client")
 
 Peer = Member | str
 """Whom to send to: a member of the ring, or an endpoint (before the ring is known)."""
@@ -38,6 +43,8 @@ PATIENCE_PARTS = 3
 the copy gets its chance."""
 ROUTES_PEERS_MAX = 3
 """Members that are asked for the ring before the seeds, or etcd, are."""
+SEARCH_NS = 1200 * MILLISECOND_NS
+"""So long a client looks for its cluster before it says why there is none."""
 
 NOBODY: Mapping[Peer, bool] = {}
 
@@ -130,6 +137,10 @@ class Lost(msgspec.Struct, frozen=True):
     reason: str
     deadline: bool = False
     """Whether it was the deadline that ended the waiting."""
+    unconnected: bool = False
+    """Whether no connection came about: it was refused, or the network did not let it through."""
+    stands_still: bool = False
+    """Whether a connection was accepted, and nothing said on it."""
 
 
 Answer = Reply | Lost
@@ -160,9 +171,20 @@ class Pause(msgspec.Struct, frozen=True):
 
 
 class Rediscover(msgspec.Struct, frozen=True):
-    """Find endpoints of nodes anew (seeds, etcd). Answer: a list of endpoints, maybe empty."""
+    """Find endpoints of nodes anew (seeds, etcd). Answer: ``Found``."""
 
     deadline_ns: int
+
+
+class Nowhere(msgspec.Struct, frozen=True):
+    """Why no node was found, or none gave the ring."""
+
+    why: str
+    passing: bool = False
+    """Whether it looks like a cluster that is starting, failing over, or slow."""
+
+
+Found = list[str] | Nowhere
 
 
 Effect = Exchange | Pause | Rediscover
@@ -328,6 +350,19 @@ class Router:
         self.silent: frozenset[Peer] = frozenset()
         """Those that did not answer, since others were asked for the ring: it may have changed
         without anybody who could have said so."""
+        self.welcomes = Welcomes()
+        self.nowhere: Nowhere | None = None
+        """Why nobody gave the ring, if nobody did when it was last asked for."""
+        self.warned = False
+        """Whether the log has been told that the cluster is waited for."""
+
+    def welcomed(self, welcome: wire.Welcome) -> None:
+        """For drivers: a session has begun."""
+        self.welcomes.add(welcome, self.table.endpoints if self.table else ())
+
+    def moved(self, peer: Peer, endpoint: str) -> bool:
+        """Whether a peer is elsewhere now: a cluster that is made anew uses its names again."""
+        return self.endpoint(peer) not in (endpoint, None)
 
     def endpoint(self, peer: Peer) -> str | None:
         """Where a peer is reached, if that is known."""
@@ -339,44 +374,58 @@ class Router:
     def install(self, body: wire.Table) -> bool:
         """Take a table unless ours is as new. A new fingerprint is another cluster: always.
 
-        Raises ProtocolError for a table that makes no sense, ClusterMismatch if the number of
-        buckets is no longer what it was.
+        Raises ProtocolError for a table that makes no sense.
         """
         table, old = Table(body), self.table
-        if old and old.bucket_count != table.bucket_count:
-            raise ClusterMismatch(
-                f"the cluster was created anew with bucket_count = {table.bucket_count} (it was "
-                f"{old.bucket_count}): make a new client"
-            )
         if old and old.fingerprint == table.fingerprint and old.revision >= table.revision:
             return False
+        if old and old.fingerprint != table.fingerprint:
+            log.warning("the cluster was made anew: what the former one held is gone")
         self.table = table
         return True
 
 
 class Context:
-    """What an operation needs: the ring, the time, the deadline, and its chance."""
+    """What an operation needs: the ring, the time, the deadline, and its chance.
 
-    __slots__ = ("attempt", "clock", "deadline", "limits", "mismatch", "patience", "random",
-                 "router")  # fmt: skip
+    ``waits``: somebody chose the timeout, so it is used up also where there seems to be no cluster.
+    """
+
+    __slots__ = ("_limits", "attempt", "began", "bucket_count", "clock", "deadline", "mismatch",
+                 "patience", "random", "router", "waits")  # fmt: skip
 
     def __init__(
         self,
         router: Router,
         clock: Callable[[], int],
-        deadline_ns: int,
+        timeout_ns: int,
         random: Random,
-        limits: Any,
+        limits: Limits,
+        waits: bool,
     ) -> None:
         self.router = router
         self.clock = clock
-        self.deadline = deadline_ns
+        self.began = clock()
+        self.deadline = self.began + timeout_ns
         self.random = random
-        self.limits = limits
+        self.waits = waits
+        self._limits = limits
         self.attempt = 0
         self.patience = PATIENCE_FIRST_NS
+        self.bucket_count = 0
+        """Of the ring by which the operation has put its keys into buckets."""
         self.mismatch = ""
         """What a node of another cluster said when it was asked for the ring."""
+
+    @property
+    def limits(self) -> Limits:
+        """What may be sent: the client's limits, or lower ones of nodes."""
+        return self.router.welcomes.within(self._limits)
+
+    def gave_up(self, reason: str, what: str) -> P2PKVError:
+        """As ``outcomes.gave_up``, with what is known of the whole cluster."""
+        error, nowhere = gave_up(reason, what), self.router.nowhere
+        return error if nowhere is None else type(error)(f"{error}; {nowhere.why}")
 
     def hurry(self, any_copy: bool) -> None:
         """This one gets less time: somebody else could answer, now (``any_copy``) or soon."""
@@ -427,15 +476,22 @@ class Context:
         while self.router.table is None:
             yield from self.refresh()
             if self.router.table is None:
-                if self.mismatch:
-                    raise ClusterMismatch(self.mismatch)
-                if self.expired():
-                    raise Unreachable(
-                        "no node gave the ring before the deadline; check that the cluster runs "
-                        "(p2pkv status) and that the endpoints are right"
-                    )
+                self._may_search_on()
                 yield from self.backoff()
         return self.router.table
+
+    def _may_search_on(self) -> None:
+        """Raises why there is no ring, unless it is worth waiting for; then the log is told."""
+        if self.mismatch:
+            raise ClusterMismatch(self.mismatch)
+        router = self.router
+        nowhere = router.nowhere or Nowhere("there was no time to ask one", passing=True)
+        searched = self.clock() - self.began >= SEARCH_NS
+        if self.expired() or (searched and not (self.waits or nowhere.passing)):
+            raise Unreachable(f"no node gave the ring: {nowhere.why}")
+        if searched and not router.warned:
+            router.warned = True
+            log.warning("waiting for the p2pkv cluster: %s", nowhere.why)
 
     def refresh(self, asked: Mapping[Peer, bool] = NOBODY) -> Operation[bool]:
         """Ask nodes, one after the other, for the ring. Tells whether it got a newer one.
@@ -447,37 +503,76 @@ class Context:
         peers: list[Peer] = list(table.reachable()) if table else []
         self.random.shuffle(peers)
         peers.sort(key=lambda peer: -asked[peer] if peer in asked else -0.5)
-        answered, newer = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
-        if not answered and not self.expired():
-            try:
-                found: list[str] = yield Rediscover(self.deadline)
-            except P2PKVError:
-                if table is None:  # nothing is under way yet; who asks learns what is wrong
-                    raise
-                found = []
-            self.random.shuffle(found)
-            _, newer = yield from self._ask_for_routes(found)
-        return newer
+        failed = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
+        if failed is not None and not self.expired():
+            yield from self._search()
+        return self.router.table is not table
 
-    def _ask_for_routes(self, peers: Iterable[Peer]) -> Operation[tuple[bool, bool]]:
+    def _search(self) -> Operation[None]:
+        """Ask the seeds for the ring, or the nodes that etcd knows; note why that fails."""
+        began, until = self.clock(), self.deadline
+        if self.router.table is None and began < self.began + SEARCH_NS:
+            until = min(until, self.began + SEARCH_NS)
+        try:
+            found: Found = yield Rediscover(until)
+        except P2PKVError as e:
+            if self.router.table is None:  # nothing is under way yet; who asks learns what is wrong
+                raise
+            found = Nowhere(str(e))
+        if not isinstance(found, Nowhere):
+            found = list(found)  # other calls may have the same
+            self.random.shuffle(found)
+            failed = yield from self._ask_for_routes(found)
+            if not failed:
+                return
+            reasons = "; ".join(sorted(one.why for one in failed)[:ROUTES_PEERS_MAX])
+            found = Nowhere(reasons, any(one.passing for one in failed))
+        cut_short = until - began < ROUTES_TIMEOUT_NS and 2 * self.clock() > began + until
+        if self.router.nowhere is None or not (found.passing and cut_short):
+            self.router.nowhere = found  # "too slow" of a search without time hides no cause
+
+    def _ask_for_routes(self, peers: Iterable[Peer]) -> Operation[list[Nowhere] | None]:
+        """None: one gave the ring. Else why each of those that were asked did not."""
+        failed: list[Nowhere] = []
         for peer in peers:
-            now = self.clock()
-            if now >= self.deadline:
+            if self.expired():
                 break
-            table = self.router.table
-            request = Request(peer, Kind.ROUTES, wire.Routes(table.revision if table else 0))
-            answers: list[Answer] = yield Exchange(
-                (request,), min(self.deadline, now + ROUTES_TIMEOUT_NS)
-            )
-            answer = answers[0]
-            if isinstance(answer, Lost):
-                continue
-            if answer.kind == Kind.ERROR and answer.body.fault == wire.Fault.CLUSTER:
-                self.mismatch = answer.body.message
-            if answer.kind == Kind.TABLE:
-                self.router.silent = frozenset()
-                try:
-                    return True, bool(answer.body.members) and self.router.install(answer.body)
-                except ProtocolError:
-                    continue
-        return False, False
+            failure = self._take_routes(peer, (yield from self._routes_of(peer)))
+            if failure is None:
+                return None
+            failed.append(failure)
+        return failed
+
+    def _routes_of(self, peer: Peer, whole: bool = False) -> Operation[Answer]:
+        table = None if whole else self.router.table
+        request = Request(peer, Kind.ROUTES, wire.Routes(table.revision if table else 0))
+        until = min(self.deadline, self.clock() + ROUTES_TIMEOUT_NS)
+        answers: list[Answer] = yield Exchange((request,), until)
+        answer = answers[0]
+        if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:
+            anew = answer.body.fingerprint != table.fingerprint
+            if anew and not answer.body.members:  # its revisions have begun again, below ours
+                return (yield from self._routes_of(peer, whole=True))
+        return answer
+
+    def _take_routes(self, peer: Peer, answer: Answer) -> Nowhere | None:
+        if isinstance(answer, Lost):
+            named = str(peer) in answer.reason
+            why = answer.reason if named else f"{peer}: {answer.reason}"
+            return Nowhere(why, passing=answer.deadline or answer.stands_still)
+        if answer.kind == Kind.ERROR:
+            why = f"{peer}: {answer.body.message}"
+            if answer.body.fault == wire.Fault.CLUSTER:
+                self.mismatch = f"{why}: correct cluster, or seeds"
+            return Nowhere(why, passing=answer.body.fault in PASSING_FAULTS)
+        if answer.kind != Kind.TABLE:
+            return Nowhere(f"{peer}: an answer of kind {answer.kind} in place of the ring")
+        try:
+            if answer.body.members:
+                self.router.install(answer.body)
+        except ProtocolError as e:
+            return Nowhere(f"{peer}: {e}")
+        if self.router.table is None:
+            return Nowhere(f"{peer} knows of no members yet", passing=True)
+        self.router.silent, self.router.nowhere = frozenset(), None
+        return None

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from p2pkv import ring, wire
 from p2pkv.batches import expect
-from p2pkv.errors import Indeterminate, P2PKVError, ProtocolError
-from p2pkv.outcomes import RETRY, gave_up
+from p2pkv.errors import ClusterMismatch, Indeterminate, P2PKVError, ProtocolError
+from p2pkv.outcomes import RETRY
 from p2pkv.routing import Answer, Context, Lost, Operation, Reply, Request, Table, reason_of
 from p2pkv.types import Member
 from p2pkv.wire import Kind, Status
@@ -33,6 +33,12 @@ class ScanCursor:
         self.left: dict[int, None] | None = None
 
     def begin(self, bucket_count: int) -> None:
+        """Before each step. Raises ClusterMismatch."""
+        if self.left is not None and bucket_count != self.bucket_count:
+            raise ClusterMismatch(
+                f"{self.name}: the cluster was made anew with bucket_count = {bucket_count} (it "
+                f"was {self.bucket_count}): begin again"
+            )
         if self.left is None:
             self.bucket_count = bucket_count
             only = ring.bucket_of_prefix(self.prefix, bucket_count)
@@ -153,11 +159,12 @@ def _insist(ctx: Context, request: Request) -> Operation[tuple[Answer, bool]]:
 def _next_owner(ctx: Context, cursor: ScanCursor) -> Operation[tuple[Member, list[int]]]:
     while True:
         table = yield from ctx.table()
+        cursor.begin(table.bucket_count)
         owner = table.owner(cursor.next_bucket)
         if owner is not None:
             return owner, cursor.run_of(table)
         if ctx.expired():
-            raise gave_up("no owner", cursor.name)
+            raise ctx.gave_up("no owner", cursor.name)
         yield from ctx.backoff()
         yield from ctx.refresh()
 
@@ -180,6 +187,6 @@ def _again(ctx: Context, answer: Answer, member: Member, cursor: ScanCursor) -> 
     else:
         raise ProtocolError(f"{cursor.name}: got the unexpected status {answer.body.status}")
     if ctx.expired():
-        raise gave_up(reason, cursor.name)
+        raise ctx.gave_up(reason, cursor.name)
     yield from ctx.backoff()
     yield from ctx.refresh({member: isinstance(answer, Reply)})

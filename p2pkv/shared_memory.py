@@ -11,12 +11,14 @@ That a host is the same is proven by content: the file must hold the proof that 
 
 from __future__ import annotations
 
+import logging
 import mmap
 import os
+import pwd
 import stat
 import weakref
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Protocol
 from weakref import WeakSet
 
@@ -33,12 +35,16 @@ from p2pkv.forked import leave_memory
 from p2pkv.objects import HEADER_BYTES, read_header
 from p2pkv.parts import Parts, fill, flat, size_of, sizes_of
 from p2pkv.routing import Reply, Request
-from p2pkv.stream import inline_sizes
+from p2pkv.stream import inline_sizes, is_here
 from p2pkv.transport import ClientSession
 from p2pkv.wire import Kind, Status
 
+log = logging.getLogger("p2pkv.client")
+
 SHARED_PUT_MIN = 128 << 10
 """Puts of fewer bytes go over the connection: one round trip instead of two."""
+
+ON_THIS_HOST = "the node is on this host"
 
 PROOF_BYTES_MIN = 16
 BLOCK_BYTES = 512
@@ -190,6 +196,46 @@ class SharedArena:
             and header.size == size
             and header.key_hash == xxh3_64_intdigest(key)
         )
+
+
+def arena_of(welcome: wire.Welcome) -> SharedArena | None:
+    """A node's memory, if it can be mapped. The log is told why that of this host cannot."""
+    arena = SharedArena.open(*welcome.arena, index=welcome.index) if welcome.arena else None
+    if arena is None and (why := why_not_mapped(welcome)):
+        _warn_once(f"values of p2pkv node {welcome.member} take a slower path than shm: {why}")
+    return arena
+
+
+@lru_cache(256)
+def _warn_once(text: str) -> None:
+    log.warning("%s", text)
+
+
+def why_not_mapped(welcome: wire.Welcome) -> str:
+    """Of memory that could not be mapped: cause and way out. Empty: it is another host's."""
+    if not welcome.arena or not welcome.data or not is_here(welcome.data[0]):
+        return ""
+    path = welcome.arena[0]
+    but = f"{ON_THIS_HOST}, but its file {path}"
+    try:
+        owner = os.lstat(path).st_uid
+    except FileNotFoundError:
+        return (
+            f"{but} is gone, or in another /dev/shm: restart the node, with RemoveIPC=no in "
+            "logind.conf; give containers one /dev/shm (--ipc=host)"
+        )
+    except (OSError, ValueError) as e:
+        return f"{but} cannot be looked at: {e}"
+    if owner != os.geteuid():
+        return f"{but} belongs to {_user(owner)}, not {_user(os.geteuid())}: run both as one user"
+    return f"{but} cannot be mapped, or was replaced: see its mode, `ulimit -v` and `ulimit -n`"
+
+
+def _user(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"user {uid}"
 
 
 def _taken(fd: int, size: int) -> int:

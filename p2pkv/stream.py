@@ -94,6 +94,17 @@ def parse_endpoint(endpoint: str) -> tuple[str, int]:
     return host, int(port)
 
 
+def is_here(endpoint: str) -> bool:
+    """Whether its address is one of this host: only those can be bound."""
+    try:
+        host, _ = parse_endpoint(endpoint)
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
+            sock.bind((host, 0))
+    except (OSError, ValueError):
+        return False
+    return True
+
+
 def configure(sock: socket.socket) -> None:
     leave_socket(sock)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

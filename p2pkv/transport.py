@@ -36,6 +36,7 @@ from p2pkv.stream import (
     KEEPALIVE_PROBES,
     UNACKNOWLEDGED_MS,
 )
+from p2pkv.welcomes import limit_of
 from p2pkv.wire import Kind
 
 CLIENT_ID_BYTES = 9
@@ -46,6 +47,8 @@ LEAVE_MS = 100
 """How long a closed socket may go on to send its good-bye."""
 HANDSHAKE_MS = 5_000
 CONNECT_TIMEOUT_MS = 2_000
+REFUSED_NS = 500 * MILLISECOND_NS
+"""ZeroMQ does not tell why a connection failed: within so long it was refused."""
 FRAME_SLACK = 64 << 10
 
 JOIN_MAX = 256 << 10
@@ -154,13 +157,17 @@ class Link:
     """
 
     def __init__(self, context: zmq.Context[Any], endpoint: str, session: ClientSession,
-                 hello: wire.Hello, limits: Limits) -> None:  # fmt: skip
+                 hello: wire.Hello, limits: Limits,
+                 welcomed: Callable[[wire.Welcome], None] = lambda _: None) -> None:  # fmt: skip
         self.endpoint = endpoint
         self.session = session
         self.revision = 0
         self._context = context
         self._hello = hello
         self._limits = limits
+        self._welcomed = welcomed
+        self.credit = limits.inflight_max
+        """Requests that may be under way."""
         self.open()
 
     def open(self) -> None:
@@ -178,7 +185,8 @@ class Link:
         self.welcome: wire.Welcome | None = None
         """The peer's word on this session, once it is here."""
         self.heard_ns = 0
-        self._ended = False
+        self._opened_ns = monotonic()
+        self._accepted = self._ended = False
         self._first: list[Request] = []
         self._renewed_ns = -SECOND_NS
         try:
@@ -288,23 +296,43 @@ class Link:
             head = wire.decode(frames[0], self._limits.head_bytes_max)
             self.heard_ns = monotonic()
             if head.kind == Kind.WELCOME:
-                self.welcome = head.body
+                self._take_welcome(head.body)
             self.connected = True
             replies.append((head.request, Reply(head.kind, head.body, frames[1:], head.revision)))
         return replies
 
-    def lost(self) -> str | None:
+    def _take_welcome(self, welcome: wire.Welcome) -> None:
+        own = self._limits
+        self.welcome = welcome
+        self.credit = min(own.inflight_max, limit_of(welcome, "inflight_max", own))
+        self._welcomed(welcome)
+
+    def lost(self) -> Lost | None:
         """Why the peer is gone, if it is. Reads what the monitor has to say."""
         while zmq_poll(((self.monitor, zmq.POLLIN),), 0):
             event, _ = self.monitor.recv_multipart(zmq.NOBLOCK)
             kind = int.from_bytes(event[:2], "little")
             if kind == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self.connected = True
-            elif kind != zmq.EVENT_CONNECTED:
+            elif kind == zmq.EVENT_CONNECTED:
+                self._accepted = True
+            else:
                 self._ended = True
         if not self._ended:
             return None
-        return f"{'connection lost' if self.connected else 'no connection'} to {self.endpoint}"
+        return Lost(f"connection lost to {self.endpoint}") if self.connected else self._unmet()
+
+    def _unmet(self) -> Lost:
+        """Why no node was met."""
+        to = f"no connection to {self.endpoint}"
+        if not self._accepted:
+            refused = self._ended and monotonic() - self._opened_ns < REFUSED_NS
+            why = "nothing listens there" if refused else "its host does not answer"
+            return Lost(f"{to}: {why}, or the network does not let us through", unconnected=True)
+        stranger = f"{to}: what listens there is no control port of a p2pkv node"
+        if self._ended and monotonic() - self._opened_ns < HANDSHAKE_MS * MILLISECOND_NS:
+            return Lost(f"{stranger}, or turns us away")
+        return Lost(f"{stranger}, or stands still", stands_still=True)
 
     def left(self) -> bool:
         """Whether the peer has gone while the link was idle. Of what is sent then, nobody can tell
@@ -317,7 +345,7 @@ class Link:
         if not self.closed:
             self.lost()
         if not self.connected:
-            return Lost(f"no connection to {self.endpoint}")
+            return self._unmet()
         return Lost("no answer", deadline=True)
 
 

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
+from msgspec.structs import force_setattr
+
 from p2pkv import ring, wire
 from p2pkv.buffers import copy
 from p2pkv.clock import SECOND_NS
@@ -17,7 +19,6 @@ from p2pkv.wire import Kind, Status
 
 A, B, C = (Member(NodeId(n), BootId(1)) for n in "abc")
 BUCKETS = 8
-TIMEOUT_S = 5.0
 SMALL = Limits(key_bytes_max=16, value_bytes_max=200, batch_keys_max=4, message_bytes_max=40,
                scan_keys_max=100)  # fmt: skip
 
@@ -73,11 +74,10 @@ class Desk:
             self.router.install(known)
         config = ClientConfig(
             seeds=("tcp://seed:1",),
-            timeout_s=TIMEOUT_S,
-            limits=limits or Limits(),
             checksums=checksums,
             read=read,
         )
+        force_setattr(config, "limits", limits or Limits())  # smaller than anybody may set
         self.ops = Operations(config, lambda: self.now, Random(1), copy, self.router)
 
     def start(self, operation: Operation[Any]) -> Script:

@@ -229,7 +229,7 @@ def test_a_key_one_byte_over_key_bytes_max_is_refused(host: Host, kind: Kind) ->
     frames = [b"x" * 3] if kind is Kind.PUT else []
     assert host.ask(kind, KEYS_ONLY[kind]([b"k" * 64]), frames)[0] != Kind.ERROR
     message = refused(host, kind, KEYS_ONLY[kind]([b"k" * 65]), frames)
-    assert "65 bytes, limit 64" in message
+    assert "65 bytes, limit key_bytes_max = 64 of the node" in message
 
 
 @pytest.mark.parametrize("kind", [Kind.PUT, Kind.ALLOC], ids=lambda kind: kind.name)

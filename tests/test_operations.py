@@ -136,8 +136,8 @@ def test_good_keys_are_sent_as_bytes(desk: Desk, key: Any) -> None:
     ],
 )
 def test_a_bad_value_is_refused(small: Desk, bad: Any, complaint: str) -> None:
-    assert refuses(small.ops.put("k", bad, PLAIN)) == complaint
-    assert refuses(small.ops.batch_put([("a", b""), ("b", bad)], PLAIN)) == complaint
+    assert refuses(small.ops.put("k", bad, PLAIN)).startswith(complaint)
+    assert refuses(small.ops.batch_put([("a", b""), ("b", bad)], PLAIN)).startswith(complaint)
 
 
 @pytest.mark.parametrize(
@@ -786,7 +786,7 @@ def test_a_large_value_whose_reading_fails_is_read_anew(small: Desk, answer: Any
 def test_the_size_of_a_large_value_is_not_trusted(small: Desk) -> None:
     script = start_get(small).answer(opened(size=201))
     assert isinstance(script.error, ProtocolError)
-    assert "201 bytes is over value_bytes_max" in str(script.error)
+    assert "201 bytes, limit value_bytes_max = 200 of this client" in str(script.error)
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,7 @@ from p2pkv.outcomes import error_of
 from p2pkv.routing import (
     BACKOFF_LAST_NS,
     Location,
+    Nowhere,
     Pause,
     Rediscover,
     Reply,
@@ -163,7 +164,7 @@ def test_seeds_of_another_cluster_are_told_at_once() -> None:
     script = desk.start(desk.ops.get(K0)).found("tcp://1:1", "tcp://2:1")
     script.answer(refused(Fault.CLUSTER, "this is cluster 'x', not 'y'")).answer(BROKEN)
     assert isinstance(script.error, ClusterMismatch)
-    assert str(script.error) == "this is cluster 'x', not 'y'"
+    assert "tcp://1:1: this is cluster 'x', not 'y'" in str(script.error)
 
 
 def test_no_more_nodes_are_asked_for_the_ring_after_the_deadline() -> None:
@@ -238,14 +239,54 @@ def test_a_client_tells_where_keys_lie_and_asks_nobody() -> None:
         desk.ops.locate([b""])
 
 
-def test_a_cluster_with_another_number_of_buckets_ends_the_client() -> None:
+def test_a_cluster_with_another_number_of_buckets_is_followed() -> None:
     desk = Desk(table(AB))
     script = put(desk, K0, K1).answer(BROKEN, statuses(Status.MOVING)).pause()
     script.routes(table([A] * 16, generations=[1] * 16, revision=9))
-    unsure, clear = outcomes(script)
+    assert (script.request.to, script.request.body.keys) == (A, [K1])
+    unsure, clear = outcomes(script.answer(statuses()))
     assert isinstance(unsure, Indeterminate)
-    assert isinstance(clear, ClusterMismatch)
-    assert "bucket_count = 16" in str(clear)
+    assert clear == 1
+
+
+def test_a_cluster_whose_revisions_began_again_is_asked_for_its_whole_ring() -> None:
+    script = put(Desk(table(revision=900)), K0).answer(statuses(Status.NOT_PRIMARY)).pause()
+    script.routes(table([None] * BUCKETS, members=[], fingerprint="new"))
+    assert script.request.body == wire.Routes(0)
+    assert script.routes(table([B] * BUCKETS, fingerprint="new")).request.to == B
+
+
+@pytest.mark.parametrize(
+    ("timeout", "passing", "waits"), [(None, False, False), (None, True, True), (5, False, True)]
+)
+def test_why_there_is_no_cluster_is_said_within_two_seconds(
+    timeout: float | None, passing: bool, waits: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    desk = Desk()
+    began, script = desk.now, desk.start(desk.ops.get(K0, timeout))
+
+    def search_for(seconds: int) -> None:
+        while not script.done and desk.now - began <= seconds * SECOND_NS:
+            if isinstance(script.effect, Pause):
+                script.pause()
+            else:
+                script.send(Nowhere("the cause", passing))
+
+    search_for(2)
+    assert script.done is not waits
+    search_for(5)
+    assert caplog.text.count("the cause") == waits
+    assert isinstance(script.error, Unreachable)
+    assert "the cause" in str(script.error)
+
+
+def test_a_node_that_takes_less_than_it_was_sent_is_named_and_then_kept_to() -> None:
+    desk = Desk(table())
+    items = {K0: bytes(30), K1: bytes(30)}
+    script = desk.start(desk.ops.batch_put(items, PLAIN))
+    desk.router.welcomed(wire.Welcome(A, 1000, {"message_bytes_max": 40}))
+    assert "limits.message_bytes_max = 40 of a@1" in str(script.answer(BROKEN).error)
+    assert len(desk.start(desk.ops.batch_put(items, PLAIN)).routes().requests) == 2
 
 
 # --- a read may be sent again, to anyone

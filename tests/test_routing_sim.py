@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import force_setattr
 
 from p2pkv.buffers import copy
 from p2pkv.clock import SECOND_NS
@@ -53,7 +54,8 @@ class Caller:
         self.timeout_s = timeout_s
         self.random = Random(seed)
         self.cluster = SimCluster(self.random, trouble=trouble)
-        config = ClientConfig(seeds=("tcp://seed:1",), timeout_s=timeout_s, limits=LIMITS)
+        config = ClientConfig(seeds=("tcp://seed:1",), timeout_s=timeout_s)
+        force_setattr(config, "limits", LIMITS)  # smaller than anybody may set
         self.ops = Operations(config, self.cluster.clock, self.random, copy)
         self.keys = [b"k%d" % i for i in range(12)] + [b"{t}%d" % i for i in range(4)]
         self.calls = 0

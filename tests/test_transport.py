@@ -89,7 +89,7 @@ def loss(link: Link) -> str:
     while (reason := link.lost()) is None:
         assert time.monotonic() < end, "the loss was not noticed"
         link.monitor.poll(10)
-    return reason
+    return reason.reason
 
 
 def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
@@ -137,7 +137,7 @@ def test_where_nobody_listens_requests_have_certainly_not_left(
     request = ping()
     assert link.send(request)
     assert request.sent
-    assert loss(link) == f"no connection to {endpoint}"
+    assert f"no connection to {endpoint}: nothing listens" in loss(link)
     link.reset()
     assert not request.sent
 
@@ -154,7 +154,7 @@ def test_a_repeat_that_finds_nobody_does_not_make_its_first_sending_undone(
     link.reset()
     assert request.sent
     link.send(request)
-    assert loss(link) == f"no connection to {peer.endpoint}"
+    assert f"no connection to {peer.endpoint}" in loss(link)
     link.reset()
     assert request.sent
     assert request.id == 1

@@ -19,8 +19,9 @@ from p2pkv.commands.output import size
 from p2pkv.config import ClientConfig, replace
 from p2pkv.errors import P2PKVError
 from p2pkv.paths import Ability, choose
+from p2pkv.shared_memory import ON_THIS_HOST, why_not_mapped
 from p2pkv.types import Member
-from p2pkv.wire import NodeStats
+from p2pkv.wire import NodeStats, Welcome
 
 VALUES = 16
 VALUE_BYTES = 1 << 20
@@ -117,11 +118,12 @@ def _measured(kv: Client, wanted: str, said: NodeStats, keys: Sequence[str]) -> 
         path = _path_of(kv, said.member)
     finally:
         kv.batch_delete(keys)
+    welcome = kv._ops.router.welcomes.of.get(said.member)
     return Way(
         node=str(said.member),
         path=path,
         chosen=wanted == "auto",
-        why=_why(path, said) if wanted == "auto" else "",
+        why=_why(path, said, welcome) if wanted == "auto" else "",
         round_trip_us=trip * 1e6,
         get_bytes_per_s=get,
         put_bytes_per_s=put,
@@ -134,7 +136,9 @@ def _path_of(kv: Client, member: Member) -> str:
     return driver.path_to(member)
 
 
-def _why(path: str, said: NodeStats) -> str:
+def _why(path: str, said: NodeStats, welcome: Welcome | None) -> str:
+    if path in ("tcp", "ucx") and welcome is not None and (why := why_not_mapped(welcome)):
+        return why
     there = Ability[said.labels.get("ucx", "none").upper()]
     choice = choose("auto", path == "shm", ucx_library.ability("auto"), there)
     return choice.why if choice.path == path else f"{choice.path} was chosen and did not work"
@@ -182,6 +186,8 @@ def _remedy(way: Way, host: str) -> str:
         return ""
     if way.path == "zmq":
         return "no data connection: does a firewall let this machine reach the node's data port?"
+    if way.why.startswith(ON_THIS_HOST):
+        return way.why
     if host == socket.gethostname():
         return (
             "the node is on this host, but its memory cannot be mapped: run both as the same user, "
