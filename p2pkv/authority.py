@@ -14,7 +14,7 @@ import math
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Protocol
 
 import msgspec
@@ -33,7 +33,7 @@ from p2pkv.etcd import EtcdClient, LeaseLost, delete, get, if_revision, if_value
 from p2pkv.etcd_buckets import Outcome, Result
 from p2pkv.etcd_following import Follower
 from p2pkv.etcd_session import Session
-from p2pkv.records import BucketChange, Delta, Meta, NodeRecord, View
+from p2pkv.records import BucketChange, Delta, LinkReport, Meta, NodeRecord, View
 from p2pkv.types import BootId, Member, NodeId
 
 log = logging.getLogger("p2pkv.node")
@@ -71,6 +71,9 @@ class Authority(Protocol):
 
     async def update_node(self, **changes: Any) -> None:
         """Publish other values in our record (``draining=True``). Raises Conflict if superseded."""
+
+    async def report_links(self, report: LinkReport | None) -> None:
+        """Publish it under our session, or take it back. Raises Conflict if superseded."""
 
     async def deregister(self) -> None:
         """End the session now."""
@@ -293,6 +296,31 @@ class EtcdAuthority:
             await self._session.update(changes)
         except (ConfigError, LeaseLost) as e:  # of what stands in etcd
             raise AuthorityUnavailable(str(e)) from None
+
+    async def report_links(self, report: LinkReport | None) -> None:
+        key, lease = self._keys.links(self._node), self._session.lease
+        change = delete(key) if report is None else put(key, msgspec.json.encode(report), lease)
+        try:
+            await self._client.txn([], [change])
+        except LeaseLost as e:
+            raise AuthorityUnavailable(str(e)) from None
+
+    async def drain(self, node: NodeId, draining: bool) -> None:
+        """The operator's word for a node that only etcd reaches: set ``draining`` in its record.
+
+        Raises InvalidArgument if it is not registered.
+        """
+        key = self._keys.node(node)
+        while (kv := await self._client.get(key)) is not None:
+            record = self._decoder.view(kv.mod_revision, [kv], View()).nodes.get(node)
+            if record is None:
+                break
+            value = msgspec.json.encode(msgspec.structs.replace(record, draining=draining))
+            with suppress(LeaseLost):
+                guard = if_revision(key, kv.mod_revision)
+                if (await self._client.txn([guard], [put(key, value, kv.lease)])).succeeded:
+                    return
+        raise InvalidArgument(f"node {node!r} is not up in cluster {self._cluster!r}")
 
     async def deregister(self) -> None:
         await self._session.end()

@@ -18,6 +18,7 @@ from p2pkv.records import (
     Copies,
     Delta,
     History,
+    LinkReport,
     Meta,
     NodeRecord,
     Versioned,
@@ -64,6 +65,9 @@ class Keys:
 
     def boot(self, node: NodeId) -> bytes:
         return self.prefix + f"boots/{node}".encode()
+
+    def links(self, node: NodeId) -> bytes:
+        return self.prefix + f"links/{node}".encode()
 
     def bucket(self, bucket: BucketId) -> bytes:
         return self.prefix + b"buckets/%d" % bucket
@@ -138,7 +142,7 @@ class Decoder:
             return kind, None
         if key == self._keys.history:
             return None
-        if kind in ("nodes", "boots") and NAME.fullmatch(name):
+        if kind in ("nodes", "boots", "links") and NAME.fullmatch(name):
             return kind, NodeId(name)
         if kind == "buckets" and name.isascii() and name.isdigit() and len(name) < 6:
             bucket = int(name)
@@ -169,6 +173,7 @@ _TYPES: dict[str, Any] = {
     "nodes": NodeRecord,
     "boots": BootId,
     "buckets": BucketRecord,
+    "links": LinkReport,
     "planner": Member,
     "copies": Copies,
 }
@@ -183,6 +188,7 @@ class _Changes(msgspec.Struct):
     nodes: dict[NodeId, NodeRecord | None] = msgspec.field(default_factory=dict)
     boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
+    links: dict[NodeId, LinkReport | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
 
@@ -243,6 +249,7 @@ def copy(view: View) -> View:
         nodes=dict(view.nodes),
         boots=dict(view.boots),
         buckets=dict(view.buckets),
+        links=dict(view.links),
         planner=view.planner,
         copies=view.copies,
     )

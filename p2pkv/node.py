@@ -32,6 +32,7 @@ from p2pkv.fabric import Fabric, OneSided
 from p2pkv.forked import leave_memory
 from p2pkv.frontend import Frontend
 from p2pkv.handlers import Handlers
+from p2pkv.hearing import Hearing, Patience
 from p2pkv.heartbeats import Heartbeats
 from p2pkv.hostlock import HostLock
 from p2pkv.journal import Journal
@@ -46,6 +47,7 @@ from p2pkv.ownership import News, Ownership
 from p2pkv.paths import Ability
 from p2pkv.planner import PlannerLimits
 from p2pkv.planning import Planning
+from p2pkv.prober import Prober
 from p2pkv.records import Meta, View
 from p2pkv.replicas import BATCH_BYTES, Pace, Replicas
 from p2pkv.replicated import TALK
@@ -298,16 +300,19 @@ class Node:
             config, store, self._replicas, self._driver, self._random,
             lambda: self._replicator.wake(),
         )  # fmt: skip
+        patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
+        hearing = Hearing(self._replicas, patience, lambda: 0, clock.monotonic())
+        self._prober = Prober(member, hearing, self._driver, authority, self._random)
         self._replicator = Replicator(
             config, journal, self._learning, self._ownership, self._driver, listeners.talks,
-            self._mover, authority, self._random,
+            self._mover, self._prober, authority, self._random,
         )  # fmt: skip
         journal.wake, journal.hurry = self._replicator.wake, self._replicator.hurry
         journal.empty_rooms = listeners.data.empty_rooms
         self._comparing = Comparing(config, journal, self._driver, self._random)
         self._load = Load(store, listeners.data, self._driver)
         self._planning = Planning(
-            authority, self._ownership, self._contacts,
+            authority, self._ownership, self._contacts, hearing,
             PlannerLimits(rebuild_delay_s=config.rebuild_delay_s),
         )  # fmt: skip
         self._affirming = Affirming(authority, self._ownership, self._renewed, self._random)
@@ -323,6 +328,7 @@ class Node:
         self._ownership.on_news = self._adopt
         self._ownership.proposed = self._replicas.proposed
         self._register_contacts(gap=True)
+        self._prober.adopt(view)
         self._ownership.begin()
 
     def _keep(self, member: Member, meta: Meta, arena: Arena) -> tuple[Store, Journal]:
@@ -394,7 +400,7 @@ class Node:
             jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [
                 self._follow, self._keep_house, self._heartbeats.run, self._planning.run,
                 self._affirming.run, self._draining.run, self._replicator.run, self._comparing.run,
-                self._scrub.run, self.liveness.run,
+                self._scrub.run, self.liveness.run, self._prober.run,
             ]  # fmt: skip
             tasks = [group.create_task(job(), name=job.__qualname__) for job in jobs]
             if not self._ready.done():
@@ -429,6 +435,8 @@ class Node:
                 self._ownership.take_delta(delta)
                 if self._ownership.is_refounded:
                     self._stopping.set()
+                if delta.nodes or delta.links:
+                    self._prober.adopt(view)
                 if delta.nodes or delta.gap:
                     self._register_contacts(delta.gap)
                 else:

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from p2pkv.clock import seconds
+from p2pkv.detours import Detours
 from p2pkv.errors import InvalidArgument
 from p2pkv.histories import counts, next_epoch
 from p2pkv.records import BucketChange, BucketRecord, History, Versioned, View
@@ -97,6 +98,7 @@ class Planner:
         self.limits = limits or PlannerLimits()
         self._settle_ns = seconds(self.limits.settle_s)
         self._rebuild_ns = seconds(self.limits.rebuild_delay_s)
+        self.detours = Detours(self._rebuild_ns)
         self._gone_since: dict[NodeId, int] = {}
         """Nodes that ought to hold copies and are not there."""
         self._return_ns = seconds(self.limits.return_s)
@@ -129,6 +131,7 @@ class Planner:
         expected = self._expected_back(view, members, now)
         if not expected:
             self._replan(view, members, now)
+        self.detours.adopt(view, now)
         return _Round(self, view, members, set(live), set(lost), expected).changes()
 
     @property
@@ -214,6 +217,7 @@ class _Round:
     ) -> None:
         self.limits = planner.limits
         self.target = planner.target
+        self.detours = planner.detours
         self.view = view
         self.members = members
         """Those that are registered and heard from: they may be given buckets."""
@@ -244,15 +248,16 @@ class _Round:
 
     def _start(self, bucket: BucketId, wanted: tuple[NodeId, ...]) -> BucketChange | None:
         """Make the bucket's record, or start it again, empty, if all its copies are gone."""
+        versioned = self.view.buckets.get(bucket)
+        if versioned is not None and not self.gone.issuperset(copies(versioned.record)):
+            return None
+        wanted = self.detours.around(bucket, None, wanted, self.takers)
         home = self.members.get(wanted[0]) if wanted else None
         if home is None:
             return None  # the next plan will have a node that is there
-        versioned = self.view.buckets.get(bucket)
         if versioned is None:
             return BucketChange(bucket, Revision(0), _fresh(home, wanted, Epoch(1), 1))
         old = versioned.record
-        if not self.gone.issuperset(copies(old)):
-            return None
         epoch = next_epoch(versioned, self.view.history)
         record = _fresh(home, wanted, epoch, old.generation + 1)
         return BucketChange(bucket, versioned.mod_revision, record)
@@ -263,7 +268,8 @@ class _Round:
         return record.primary in self.live and record.primary not in self.gone
 
     def _move(self, bucket: BucketId, versioned: Versioned) -> BucketChange | None:
-        record, wanted = versioned.record, self.target[bucket]
+        record = versioned.record
+        wanted = self.detours.around(bucket, record, self.target[bucket], self.takers)
         if not wanted:
             return None
         if _in_flight(record, record.assigned):
@@ -280,7 +286,10 @@ class _Round:
 
     def _redirected(self, record: BucketRecord, wanted: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
         """A move goes on while its targets are there; else to the new ones, or it is called off."""
-        if self.takers.issuperset(_incoming(record, record.assigned) - self.expected):
+        there = self.takers.issuperset(_incoming(record, record.assigned) - self.expected)
+        if there and (
+            wanted == record.assigned or not self.detours.blocks(record, record.assigned)
+        ):
             return record.assigned
         self._count(record, record.assigned, -1)
         if not self._affordable(record, wanted):
@@ -300,7 +309,8 @@ class _Round:
         )
 
     def _count(self, record: BucketRecord, assigned: tuple[NodeId, ...], by: int) -> None:
-        if _in_flight(record, assigned) and self.expected.isdisjoint(assigned):
+        waits = self.expected.intersection(assigned) or self.detours.blocks(record, assigned)
+        if _in_flight(record, assigned) and not waits:
             self.moves += by
             self.sources[record.primary.node] += by
             for node in _incoming(record, assigned):

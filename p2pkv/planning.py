@@ -10,6 +10,7 @@ import msgspec
 from p2pkv import clock
 from p2pkv.authority import Authority
 from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.hearing import Hearing
 from p2pkv.membership import Contacts
 from p2pkv.ownership import Ownership
 from p2pkv.planner import Planner, PlannerLimits, holders, registered
@@ -26,11 +27,17 @@ class Planning:
     """Gives the planner what it is to know, and carries its proposals to etcd."""
 
     def __init__(
-        self, authority: Authority, ownership: Ownership, contacts: Contacts, limits: PlannerLimits
+        self,
+        authority: Authority,
+        ownership: Ownership,
+        contacts: Contacts,
+        hearing: Hearing,
+        limits: PlannerLimits,
     ) -> None:
         self._authority = authority
         self._ownership = ownership
         self._contacts = contacts
+        self._hearing = hearing
         self._planner = Planner(limits)
         self._wanted = asyncio.Event()
         self._meta = ownership.view.meta
@@ -63,7 +70,10 @@ class Planning:
             return []
         now = clock.monotonic()
         lost = self._contacts.lost(now, holders(view))
-        return self._planner.step(view, registered(view), lost, now)
+        changes = self._planner.step(view, registered(view), lost, now)
+        # A node that has just come gets nothing before it is known whether it can be reached.
+        untried = self._hearing.untried
+        return [change for change in changes if untried.isdisjoint(change.record.assigned)]
 
     def _is_as_created(self, view: View) -> bool:
         """``meta`` is written once; without it, or by another one, there is nothing to plan."""

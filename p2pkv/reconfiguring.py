@@ -13,6 +13,7 @@ import msgspec
 from p2pkv.instructions import Changed, Copy, Instruction, Propose
 from p2pkv.leading import Copying, Follower, Leading, Settings
 from p2pkv.leases import Leases
+from p2pkv.links import ALL_WELL, Verdict, Verdicts, goes_on_without
 from p2pkv.records import BucketChange, BucketRecord
 from p2pkv.replicated import NONCE_BITS, Session
 from p2pkv.types import BucketId, Epoch, Member, NodeId
@@ -48,7 +49,13 @@ class Reconfiguring(Leading):
         present = {self.me.node, *(m.node for m in self.followers)}
         return present != set(record.assigned) or self.me.node not in record.assigned[:1]
 
-    def tick(self, now: int, dead: Collection[Member], etcd_answers: bool = True) -> None:
+    def tick(
+        self,
+        now: int,
+        dead: Collection[Member],
+        etcd_answers: bool = True,
+        verdicts: Verdicts = ALL_WELL,
+    ) -> None:
         """Time has passed. ``dead`` are those that are thought to be gone; without etcd nothing
         is handed over."""
         if not self.tenure or self.inferior:
@@ -56,7 +63,7 @@ class Reconfiguring(Leading):
         self._resend(now)
         self.advance(now)
         if self.proposing is None and now >= self.patient_ns:
-            self._reconfigure(now, dead, etcd_answers)
+            self._reconfigure(now, dead, etcd_answers, verdicts)
 
     # -- bringing in
 
@@ -66,16 +73,17 @@ class Reconfiguring(Leading):
         members = map(self._member_of, self.record.assigned)
         return [m for m in members if m is not None]
 
-    def missing(self) -> Member | None:
-        """Who should get a copy next."""
+    def missing(self, verdicts: Verdicts = ALL_WELL) -> Member | None:
+        """Who should get a copy next, of those that are not known to be out of reach."""
         if self.record is None:
             return None
         present = {self.me, *self.followers}
-        return next((m for m in self.wanted() if m not in present), None)
+        absent = (m for m in self.wanted() if m not in present)
+        return next((m for m in absent if verdicts.get(m) in (None, Verdict.OPEN)), None)
 
-    def start_copy(self, now: int) -> bool:
+    def start_copy(self, now: int, verdicts: Verdicts = ALL_WELL) -> bool:
         """Begin to bring a missing member into step, if this may be."""
-        member = self.missing()
+        member = self.missing(verdicts)
         if member is None or self.copying is not None or not self.serving or self.proposing:
             return False
         assert self.record is not None
@@ -142,7 +150,9 @@ class Reconfiguring(Leading):
 
     # -- leaving behind
 
-    def _reconfigure(self, now: int, dead: Collection[Member], etcd_answers: bool) -> None:
+    def _reconfigure(
+        self, now: int, dead: Collection[Member], etcd_answers: bool, verdicts: Verdicts
+    ) -> None:
         record = self.record
         assert record is not None
         failed = {
@@ -153,13 +163,18 @@ class Reconfiguring(Leading):
         copying = self.copying
         if copying is not None and (copying.member in failed or copying.member in dead):
             self._give_up_copy()
-        out_of_sync = failed.intersection(record.in_sync)
+        out_of_sync = {
+            m
+            for m in self.followers
+            if m in record.in_sync
+            and goes_on_without(verdicts.get(m), primary=True, overdue=m in failed)
+        }
         if out_of_sync:
             self._hand_to(None)
             self._propose_shrunk(record, out_of_sync)
         elif self.log and self._bound:
             self._propose(msgspec.structs.replace(record, eligible=()))
-        elif self.active:
+        elif self.active and failed.isdisjoint(record.in_sync):
             self._improve(record, now, etcd_answers)
 
     def _silent(self, member: Member, follower: Follower, now: int) -> bool:

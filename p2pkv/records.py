@@ -6,6 +6,7 @@ One cluster's keys, under ``/p2pkv/<cluster>/``::
     nodes/<id>    NodeRecord     under the node's session: there while the process keeps it alive
     boots/<id>    decimal        highest boot ever registered, never deleted
     buckets/<b>   BucketRecord   who owns the bucket; token: mod_revision
+    links/<id>    LinkReport     under the node's session, and only while links fail; see ``links``
     planner       Member         under a session: the one node that plans placement
     copies        decimal        replication_factor, once an operator has changed it
     history       History        once etcd was restored from a backup or emptied; see ``histories``
@@ -60,6 +61,18 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     """The node wants to leave: it takes no bucket and gives its own away."""
 
 
+class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node says of its links while some of them fail."""
+
+    boot: BootId
+    unheard: tuple[tuple[Member, int], ...] = ()
+    """Who does not answer it, each with the number of a question: are you there?"""
+    answers: tuple[tuple[Member, int], ...] = ()
+    """The questions of others to it that it has read."""
+    clients: bool = False
+    """Whether clients of other hosts have reached it since."""
+
+
 class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Who owns a bucket. ``epoch`` rises with every change of ``primary`` or ``generation``."""
 
@@ -112,6 +125,7 @@ class View(msgspec.Struct, kw_only=True):
     nodes: dict[NodeId, NodeRecord] = msgspec.field(default_factory=dict)
     boots: dict[NodeId, BootId] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned] = msgspec.field(default_factory=dict)
+    links: dict[NodeId, LinkReport] = msgspec.field(default_factory=dict)
     planner: Member | None = None
     copies: int | None = None
 
@@ -138,6 +152,7 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
     nodes: dict[NodeId, NodeRecord | None] = msgspec.field(default_factory=dict)
     boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
     buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
+    links: dict[NodeId, LinkReport | None] = msgspec.field(default_factory=dict)
     planner: Member | msgspec.UnsetType | None = msgspec.UNSET
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
 
@@ -145,7 +160,7 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
         """Whether anything changed."""
         single = (self.meta, self.planner, self.history, self.copies)
         rest = any(value is not msgspec.UNSET for value in single)
-        return bool(self.nodes or self.boots or self.buckets or rest)
+        return bool(self.nodes or self.boots or self.buckets or self.links or rest)
 
 
 def apply(view: View, delta: Delta) -> None:
@@ -153,6 +168,7 @@ def apply(view: View, delta: Delta) -> None:
     _apply(view.nodes, delta.nodes)
     _apply(view.boots, delta.boots)
     _apply(view.buckets, delta.buckets)
+    _apply(view.links, delta.links)
     if not isinstance(delta.meta, msgspec.UnsetType):
         view.meta = delta.meta
     if not isinstance(delta.planner, msgspec.UnsetType):
@@ -172,6 +188,7 @@ def difference(old: View, new: View) -> Delta:
         nodes=_difference(old.nodes, new.nodes),
         boots=_difference(old.boots, new.boots),
         buckets=_difference(old.buckets, new.buckets),
+        links=_difference(old.links, new.links),
         planner=msgspec.UNSET if old.planner == new.planner else new.planner,
         history=msgspec.UNSET if old.history == new.history else new.history,
         copies=msgspec.UNSET if old.copies == new.copies else new.copies,

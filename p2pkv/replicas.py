@@ -32,6 +32,7 @@ from p2pkv.instructions import (
 )
 from p2pkv.leading import Settings
 from p2pkv.leases import Leases
+from p2pkv.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.records import BucketChange, BucketRecord, Versioned
 from p2pkv.replicated import (
     TALK_ITEMS_MAX,
@@ -174,6 +175,7 @@ class Replicas:
         self.dead: set[Member] = set()
         """Those that are thought to be gone: a hint, which lapses after ``slow_ns``."""
         self._suspected: dict[Member, int] = {}
+        self._verdicts = ALL_WELL
         self.by_bucket: dict[int, Replica] = {}
         self.reads_until = 0
         """Until then all served buckets may be read; after that, ask ``serve_until`` for each."""
@@ -515,8 +517,9 @@ class Replicas:
 
     # -- time
 
-    def tick(self, now: int, etcd_answers: bool = True) -> None:
+    def tick(self, now: int, etcd_answers: bool = True, verdicts: Verdicts = ALL_WELL) -> None:
         """To be called often: a few times in a beacon interval."""
+        self._verdicts = verdicts
         self.show_hidden(now)
         if self.dead:
             self._forget_hints(now)
@@ -524,11 +527,11 @@ class Replicas:
         self._written = {bucket for bucket in self._written if self.by_bucket[bucket].log}
         for bucket in self._written | self._restless | self._unheard:
             replica = self.by_bucket[bucket]
-            replica.tick(now, self.dead, etcd_answers)
+            replica.tick(now, self.dead, etcd_answers, verdicts)
             if replica.log:
                 self._unsent.add(bucket)
             self._follow_up(replica)
-        if now - self._beacon_ns >= self._pace.beacon_ns or self._claims is None:
+        if now - self._beacon_ns >= self._pace.beacon_ns:
             self._beacon_ns = now
             self._send_beacons(now)
             self._promote(now)
@@ -541,7 +544,8 @@ class Replicas:
         slow_ns = self._settings.timing.slow_ns
         self._unheard.clear()
         for member, claims in self._all_claims().items():
-            if member in self.dead or now - self.leases.heard_ns(member) > slow_ns:
+            overdue = member in self.dead or now - self.leases.heard_ns(member) > slow_ns
+            if goes_on_without(self._verdicts.get(member), primary=True, overdue=overdue):
                 self._unheard.update(claims)
 
     def _hear(self, member: Member, now: int) -> None:
@@ -595,7 +599,7 @@ class Replicas:
             return  # while it granted nothing itself, it could not tell who was silent
         for replica in self.by_bucket.values():
             replica.drop_spared(now)
-            if replica.synced and not replica.tenure and replica.may_promote(now, self.dead):
+            if replica.synced and replica.may_promote(now, self.dead, self._verdicts):
                 assert replica.record is not None
                 self.promotions += 1
                 log.info("bucket %d: taking over from %s", replica.bucket, replica.record.primary)
@@ -605,7 +609,7 @@ class Replicas:
         for bucket in list(self._restless):
             if len(self._copying) >= self._pace.copies_max:
                 return
-            if self.by_bucket[bucket].start_copy(now):
+            if self.by_bucket[bucket].start_copy(now, self._verdicts):
                 self._copying.add(bucket)
 
     # -- learning, on both sides; see Replica
@@ -652,11 +656,10 @@ class Replicas:
     def silent(self, now: int, limit_ns: int) -> list[Member]:
         """Members that matter to us and were not heard of for so long."""
         heard = self._heard
-        return [
-            m for m in self._all_peers() if now - heard.get(m, 0) > limit_ns and m not in self.dead
-        ]
+        return [m for m in self.partners if now - heard.get(m, 0) > limit_ns and m not in self.dead]
 
-    def _all_peers(self) -> set[Member]:
+    @property
+    def partners(self) -> set[Member]:
         """Those who follow us, and the primaries that we follow."""
         if self._claims is None or self._peers is None:
             self._peers = set(self._all_claims())
@@ -665,6 +668,11 @@ class Replicas:
                     self._peers.add(replica.record.primary)
             self._peers.discard(self.me)
         return self._peers
+
+    def probe(self, member: Member, now: int) -> None:
+        """See to it that it gets a beacon, if only one that claims nothing."""
+        if member not in self._all_claims():
+            self.talks.setdefault(member, []).append(self.leases.beacon(member, {}, now))
 
     def suspect(self, member: Member) -> None:
         """It is thought to be gone, until it is heard of again."""

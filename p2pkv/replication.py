@@ -24,6 +24,7 @@ import msgspec
 from p2pkv.instructions import Changed, Instruction, Tell
 from p2pkv.leading import Settings
 from p2pkv.leases import Leases
+from p2pkv.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.reconfiguring import Reconfiguring
 from p2pkv.records import BucketChange, BucketRecord, Versioned
 from p2pkv.replicated import Session, SteppedDown
@@ -157,11 +158,10 @@ class Replica(Reconfiguring):
 
     # -- promotion
 
-    def may_promote(self, now: int, dead: Collection[Member]) -> bool:
-        """Whether to try to take over from the primary.
-
-        Its silence is what counts; that it is thought to be gone only shortens the waiting.
-        """
+    def may_promote(
+        self, now: int, dead: Collection[Member], verdicts: Verdicts = ALL_WELL
+    ) -> bool:
+        """Whether to try to take over from the primary."""
         record = self.record
         if record is None or self.tenure or self.proposing is not None or not self.synced:
             return False
@@ -171,6 +171,11 @@ class Replica(Reconfiguring):
             return False
         if record.generation != self.generation:
             return False
+        overdue = self._is_overdue(record, now, dead)
+        return goes_on_without(verdicts.get(record.primary), primary=False, overdue=overdue)
+
+    def _is_overdue(self, record: BucketRecord, now: int, dead: Collection[Member]) -> bool:
+        """The primary's silence counts; that it is thought to be gone only shortens the waiting."""
         heard_ns = self.leases.granted_ns(self.bucket)
         if now - heard_ns <= self.leases.grace_ns:
             return False  # whatever else is to be waited for

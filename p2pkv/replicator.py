@@ -28,6 +28,7 @@ from p2pkv.mover import Mover
 from p2pkv.objects import Object
 from p2pkv.oversized import PIECES_PER_MESSAGE, is_alone, send_staged
 from p2pkv.ownership import Ownership
+from p2pkv.prober import Prober
 from p2pkv.reading import LOCATE_MIN
 from p2pkv.records import BucketChange
 from p2pkv.replicas import Batch, Replicas
@@ -85,6 +86,7 @@ class Replicator:
         driver: AsyncDriver,
         sockets: Gossip,
         mover: Mover,
+        prober: Prober,
         authority: Authority,
         random: Random,
     ) -> None:
@@ -100,6 +102,7 @@ class Replicator:
         self._driver = driver
         self._sockets = sockets
         self._mover = mover
+        self._prober = prober
         self._authority = authority
         self._random = random
         self._under_way: dict[Member, int] = {}
@@ -134,7 +137,7 @@ class Replicator:
                 self._group = None  # from here on it takes no tasks
 
     def _tick(self, now: int) -> None:
-        self._replicas.tick(now, self._etcd_answers(now))
+        self._replicas.tick(now, self._etcd_answers(now), self._prober.tick(now))
         self._journal.tell_evictions()
         self._learning.reap(now)
         self._knock(now)

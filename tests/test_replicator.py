@@ -19,8 +19,10 @@ from p2pkv.async_path import Posted
 from p2pkv.config import ClientConfig, Limits, NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.gossip import Gossip
+from p2pkv.hearing import Hearing, Patience
 from p2pkv.instructions import Entry
 from p2pkv.ownership import Ownership
+from p2pkv.prober import Prober
 from p2pkv.records import View
 from p2pkv.replicas import Batch
 from p2pkv.replicated import Beacon, Grant, Op, OpKind, Prepare, Talk, decode, encode
@@ -123,9 +125,11 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     driver = AsyncDriver(ClientConfig(seeds=("tcp://127.0.0.1:1",)), Router(), member=A)
     mover: Any = None
     silent: Any = Silent()
+    hearing = Hearing(node.replicas, Patience.within(2 * 10**9, 10**8), lambda: 0, 0)
+    prober = Prober(A, hearing, driver, silent, random.Random(1))
     yield Replicator(
         NodeConfig(), node.journal, node.learning, Ownership(A, view, "f"), driver, sockets,
-        mover, silent, random.Random(1),
+        mover, prober, silent, random.Random(1),
     )  # fmt: skip
     driver.close()
     sockets.close()
