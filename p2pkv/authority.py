@@ -264,6 +264,8 @@ class EtcdAuthority:
                 if not isinstance(delta.history, msgspec.UnsetType):
                     self._history = delta.history
                     self._session.disown()
+                elif (own := delta.nodes.get(self._node)) is not None:
+                    self._session.adopt(own)
                 yield delta
 
     async def update_buckets(self, changes: Sequence[BucketChange]) -> list[Outcome]:

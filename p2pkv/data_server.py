@@ -184,6 +184,11 @@ class DataServer:
         """Connections that are in the middle of a request or an answer."""
         return sum(peer.busy for peer in self._peers)
 
+    def remote_client_ns(self) -> int:
+        """When bytes last went to or from a client of another host."""
+        clients = (p for p in self._peers if p.remote and p.session[:1] not in (b"", NODE))
+        return max((client.progress_ns for client in clients), default=0)
+
     def bind(self, address: str, port: int = 0) -> int:
         """Listen; returns the port. Raises ConfigError."""
         self._listener = listen(address, port)
@@ -243,6 +248,13 @@ class DataServer:
             connection.close()
 
 
+def _is_remote(sock: socket.socket) -> bool:
+    try:
+        return bool(sock.getpeername()[:1] != sock.getsockname()[:1])
+    except OSError:  # reset already
+        return False
+
+
 class _Peer(Connection):
     """The connection of one client: its requests are answered in their order."""
 
@@ -255,6 +267,7 @@ class _Peer(Connection):
         last: bool,
     ) -> None:
         self.session = b""
+        self.remote = _is_remote(sock)
         self.shared = Shared()
         """What its client may be writing into the arena by itself."""
         self._server = server

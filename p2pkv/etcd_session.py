@@ -165,6 +165,11 @@ class Session:
         if self._record is not None and boot is not None and boot > self._record.boot:
             self._supersede(boot)
 
+    def adopt(self, record: NodeRecord) -> None:
+        """Our record was seen so: an operator may have set ``draining`` in it."""
+        if self._record is not None and record.boot == self._record.boot:
+            self._record = msgspec.structs.replace(self._record, draining=record.draining)
+
     # -- steps
 
     @property

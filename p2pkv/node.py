@@ -301,7 +301,9 @@ class Node:
             lambda: self._replicator.wake(),
         )  # fmt: skip
         patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
-        hearing = Hearing(self._replicas, patience, lambda: 0, clock.monotonic())
+        hearing = Hearing(
+            self._replicas, patience, listeners.data.remote_client_ns, clock.monotonic()
+        )
         self._prober = Prober(member, hearing, self._driver, authority, self._random)
         self._replicator = Replicator(
             config, journal, self._learning, self._ownership, self._driver, listeners.talks,

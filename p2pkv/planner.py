@@ -9,7 +9,7 @@ primary from here.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Set
 
 import msgspec
 
@@ -116,14 +116,19 @@ class Planner:
         return self._target
 
     def step(
-        self, view: View, live: Collection[Member], lost: Collection[Member], now: int
+        self,
+        view: View,
+        live: Collection[Member],
+        lost: Collection[Member],
+        now: int,
+        untried: Set[NodeId] = frozenset(),
     ) -> list[BucketChange]:
         """The changes to propose now; each is guarded by what ``view`` shows of its bucket.
 
         ``live`` are the members that are heard from, ``lost`` those that the Reset rule gives up
         (``Contacts.lost``). To be called when one of the three changed, and at least once in
         ``settle_s`` as long as ``pending``. What it proposed and is not in ``view`` yet is
-        proposed again.
+        proposed again. ``untried`` nodes get nothing yet: nobody knows if they can be reached.
         """
         if view.meta is None or self._returning(view, now):
             return []
@@ -132,7 +137,8 @@ class Planner:
         if not expected:
             self._replan(view, members, now)
         self.detours.adopt(view, now)
-        return _Round(self, view, members, set(live), set(lost), expected).changes()
+        changes = _Round(self, view, members, set(live), set(lost), expected).changes()
+        return [change for change in changes if untried.isdisjoint(change.record.assigned)]
 
     @property
     def pending(self) -> bool:
@@ -287,9 +293,8 @@ class _Round:
     def _redirected(self, record: BucketRecord, wanted: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
         """A move goes on while its targets are there; else to the new ones, or it is called off."""
         there = self.takers.issuperset(_incoming(record, record.assigned) - self.expected)
-        if there and (
-            wanted == record.assigned or not self.detours.blocks(record, record.assigned)
-        ):
+        blocked = wanted != record.assigned and self.detours.blocks(record, record.assigned)
+        if there and not blocked:
             return record.assigned
         self._count(record, record.assigned, -1)
         if not self._affordable(record, wanted):

@@ -70,10 +70,7 @@ class Planning:
             return []
         now = clock.monotonic()
         lost = self._contacts.lost(now, holders(view))
-        changes = self._planner.step(view, registered(view), lost, now)
-        # A node that has just come gets nothing before it is known whether it can be reached.
-        untried = self._hearing.untried
-        return [change for change in changes if untried.isdisjoint(change.record.assigned)]
+        return self._planner.step(view, registered(view), lost, now, self._hearing.untried)
 
     def _is_as_created(self, view: View) -> bool:
         """``meta`` is written once; without it, or by another one, there is nothing to plan."""
