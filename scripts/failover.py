@@ -3,6 +3,7 @@
 
     scripts/failover.py --faults kill=10,stop=3             a cluster of its own on this machine
     scripts/failover.py --replicas 2 --seconds 120 --json   the report as JSON
+    scripts/failover.py --hosts 5 --rounds 30 --within 3    hosts whose links fail; needs root
     scripts/failover.py --etcd http://etcd:2379 --nodes a,b,c \\
         --kill-command "ssh {host} systemctl kill -s KILL p2pkv" \\
         --start-command "ssh {host} systemctl start p2pkv"  a running cluster of yours

@@ -10,8 +10,10 @@ import pytest
 from zmtpside import HEAD, LIMITS, until
 
 from p2pkv import descriptors
-from p2pkv.testing.namespaces import Namespaces, why_not
+from p2pkv.testing.namespaces import Namespaces
 from p2pkv.zmtp import ServerSocket
+
+pytestmark = pytest.mark.isolated
 
 CLIENTS = """
 import sys, time, zmq
@@ -37,10 +39,8 @@ while True:
 """They connect again under their names while their old connections are silent."""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def network() -> Iterator[Namespaces]:
-    if reason := why_not():
-        pytest.skip(reason)
     with Namespaces() as network:
         network.add("clients")
         yield network

@@ -15,13 +15,23 @@ from p2pkv import ring
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import ConfigError
 from p2pkv.records import BucketRecord, Meta, NodeRecord, Versioned, View
-from p2pkv.testing.failover import Plan, unavailable
-from p2pkv.testing.faultplan import DURATIONS_S, Cut, FaultKind, parse, plan
+from p2pkv.testing.failover import Plan, shortcomings, unavailable
+from p2pkv.testing.faultplan import (
+    DURATIONS_S,
+    OF_LINKS,
+    Cut,
+    FaultKind,
+    directions,
+    in_turn,
+    parse,
+    plan,
+)
 from p2pkv.testing.history import Record
 from p2pkv.testing.linearizability import Kind
 from p2pkv.testing.observer import lacking
 from p2pkv.testing.probe import keys_of_buckets, quantiles
-from p2pkv.testing.targets import Commands, OperatedCluster, _directions
+from p2pkv.testing.rounds import Injected
+from p2pkv.testing.targets import Commands, OperatedCluster
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 SCRIPT = Path(__file__).parent.parent / "scripts" / "failover.py"
@@ -41,7 +51,7 @@ def test_counts_that_make_no_sense_are_refused(text: str) -> None:
         parse(text)
 
 
-COUNTS = parse("kill=20,stop=10,etcd_kill=5,etcd_stop=5,kill_without_etcd=4,partition=10")
+COUNTS = dict.fromkeys(FaultKind, 5)
 
 
 def test_a_seed_gives_the_same_faults_again() -> None:
@@ -63,7 +73,8 @@ def test_a_plan_has_what_was_asked_for_within_bounds() -> None:
         assert 0.2 <= fault.pause_s <= 1.8
         names = ["a", "b", "c"]
         assert fault.pick(names) in names
-        assert fault.pick_other(names) in set(names) - {fault.pick(names)}
+        assert fault.pick_other(names, "b") in ("a", "c")
+        assert fault.pick_primary({"a": 0, "b": 3, "c": 1}) != "a"
 
 
 @pytest.mark.parametrize(
@@ -76,14 +87,41 @@ def test_a_run_that_makes_no_sense_is_refused(field: dict[str, Any]) -> None:
 
 def test_each_cut_drops_the_packets_that_it_says() -> None:
     nodes = ["a", "b", "c"]
-    assert _directions(Cut.NODE_TO_NODE, "a", "b", nodes) == [("a", "b")]
-    assert _directions(Cut.NODE_FROM_NODE, "a", "b", nodes) == [("a", "b"), ("b", "a")]
-    assert _directions(Cut.NODE_FROM_ETCD, "a", "b", nodes) == [("a", "etcd"), ("etcd", "a")]
-    away = {receiver for sender, receiver in _directions(Cut.NODE_FROM_ALL, "a", "b", nodes)
+    assert directions(Cut.NODE_TO_NODE, "a", "b", nodes) == [("a", "b")]
+    assert directions(Cut.NODE_FROM_NODE, "a", "b", nodes) == [("a", "b"), ("b", "a")]
+    assert directions(Cut.NODE_FROM_ETCD, "a", "b", nodes) == [("a", "etcd"), ("etcd", "a")]
+    away = {receiver for sender, receiver in directions(Cut.NODE_FROM_ALL, "a", "b", nodes)
             if sender == "a"}  # fmt: skip
     assert away == {"b", "c", "etcd", "clients"}
-    among = {name for pair in _directions(Cut.NODE_FROM_NODES, "a", "b", nodes) for name in pair}
+    among = {name for pair in directions(Cut.NODE_FROM_NODES, "a", "b", nodes) for name in pair}
     assert among == {"a", "b", "c"}
+
+
+def test_rounds_go_through_all_faults_of_links() -> None:
+    assert in_turn(3) == parse("isolate=1,isolate_kill=1,reset_kill=1")
+    assert sum(in_turn(30).values()) == 30
+    assert all(in_turn(30)[kind] >= 2 for kind in OF_LINKS)
+
+
+# -- rounds
+
+
+def injected(**fields: Any) -> Injected:
+    return Injected(kind=FaultKind.ISOLATE, at_ns=0, victim="a", duration_s=1, **fields)
+
+
+def test_one_round_in_thirty_may_be_late_by_its_slowest_bucket() -> None:
+    good, late = injected(first_ack_s=[0.1, 3.0]), injected(first_ack_s=[0.1, 3.1])
+    assert not list(shortcomings([late] + [good] * 29, 3))
+    assert "in 2 of 30 rounds" in next(shortcomings([late] * 2 + [good] * 28, 3))
+    assert "in 1 of 3 rounds" in next(shortcomings([late, good, good], 3))
+    assert not list(shortcomings([late], 0))
+
+
+@pytest.mark.parametrize("wrong", [{"emptied": 1}, {"unanswered": 1}, {"broken": ["no copies"]}])
+def test_a_round_that_went_wrong_is_named(wrong: dict[str, Any]) -> None:
+    (reason,) = shortcomings([injected(), injected(**wrong)], 0)
+    assert reason.startswith("round 2, isolate of a: ")
 
 
 # -- copies
@@ -220,6 +258,8 @@ def script(*arguments: str) -> subprocess.CompletedProcess[str]:
         (["--faults", "explode=1"], "'explode' must be one of kill, stop"),
         (["--nodes", "0"], "nodes = 0: must be from 1 to 32"),
         (["--nodes", "a,b"], "must be a number, unless etcd is given"),
+        (["--rounds", "3"], "hosts = 0: must be from 2 to 32"),
+        (["--hosts", "3", "--nodes", "3"], "leave out nodes and etcd"),
         (["--seconds", "0"], "seconds = 0.0: must be from 0.1"),
     ],
 )

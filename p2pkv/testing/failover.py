@@ -29,12 +29,14 @@ from p2pkv.client import Client
 from p2pkv.config import MiB
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.testing import history, judge
-from p2pkv.testing.faultplan import FaultKind, plan
-from p2pkv.testing.faults import Injected, Injector
+from p2pkv.testing.cluster import wait_for
+from p2pkv.testing.faultplan import OF_LINKS, FaultKind, plan
+from p2pkv.testing.faults import inject
 from p2pkv.testing.history import Record, Recorder
 from p2pkv.testing.observer import Observer
 from p2pkv.testing.probe import quantiles
 from p2pkv.testing.recording import RecordedClient
+from p2pkv.testing.rounds import Injected, Scene
 from p2pkv.testing.targets import Target
 from p2pkv.testing.workers import Workers
 from p2pkv.testing.workload import Job
@@ -43,6 +45,7 @@ START_TIMEOUT_S = 60.0
 AUDIT_TIMEOUT_S = 60.0
 AUDIT_BATCH = 128
 FINDINGS_SHOWN_MAX = 20
+ROUNDS_FOR_ONE_LATE = 30
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +75,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     what it had."""
     fault_s: float = 0.0
     """How long each fault lasts; 0: as the seed says."""
+    within_s: float = 0.0
+    """A round is late if a probed bucket takes longer to acknowledge a write; one round in
+    ROUNDS_FOR_ONE_LATE may be. 0: times are reported and not judged."""
 
     def __post_init__(self) -> None:
         for name, low, high in _LIMITS:
@@ -94,6 +100,7 @@ _LIMITS = [
     ("repair_timeout_s", 1, 3600),
     ("fault_s_max", 0.1, 3600),
     ("fault_s", 0, 3600),
+    ("within_s", 0, 3600),
 ]
 
 
@@ -135,6 +142,12 @@ class Report(msgspec.Struct, kw_only=True):
     findings: list[str]
     violations: dict[str, str]
     events: list[dict[str, Any]]
+    first_ack_after_cut_s: dict[str, Any] = {}
+    """From the failure of a node's links to the first acknowledged write, over its buckets."""
+    late_rounds: int = 0
+    """See ``Plan.within_s``."""
+    buckets_emptied: int = 0
+    """How often a bucket started again without its objects."""
 
 
 class Watch:
@@ -191,6 +204,7 @@ class Session:
             wanted.fault_s_max,
             wanted.fault_s,
         )
+        self._done: list[Injected] = []
         self._began_ns = self._ended_ns = 0
         self._stopped = threading.Event()
 
@@ -201,38 +215,40 @@ class Session:
         with ExitStack() as stack:
             kv = stack.enter_context(self._client())
             probe = stack.enter_context(_recorder(self._directory, "probe"))
-            injector = Injector(
+            jobs = self._jobs()
+            scene = Scene(
                 self._target,
                 self._observer,
                 RecordedClient(kv, probe, min(1.0, self._plan.timeout_s)),
+                job=jobs[0],
+                dead=set(),
                 repair_timeout_s=self._plan.repair_timeout_s,
                 say=self._watch.say,
             )
-            if not injector.whole(START_TIMEOUT_S):
-                raise TimeoutError(_told(injector.lacking()))
-            failures = self._load(injector, kv)
+            if not scene.whole(START_TIMEOUT_S):
+                raise TimeoutError(_told(scene.lacking()))
+            failures = self._load(scene, jobs, kv)
             self._watch.say("the final reading of every key")
             unread = self._audit(kv)
             self._count_evictions(kv)
         self._watch.say("judging")
-        return self._report(injector.done, failures + unread)
+        return self._report(self._done, failures + unread)
 
     # -- load and faults
 
-    def _load(self, injector: Injector, kv: Client) -> list[str]:
+    def _load(self, scene: Scene, jobs: list[Job], kv: Client) -> list[str]:
         """Clients at work, and all faults; what went wrong with the harness itself."""
-        with Workers(self._jobs()) as workers:
-            if not _wait(lambda: workers.all_at_work, START_TIMEOUT_S):
-                raise TimeoutError("the clients do not begin")
+        with Workers(jobs) as workers:
+            wait_for(lambda: workers.all_at_work, "the clients do not begin", START_TIMEOUT_S)
             failures: list[str] = []
-            faults = threading.Thread(target=self._hurt, args=(injector, failures), daemon=True)
+            faults = threading.Thread(target=self._hurt, args=(scene, failures), daemon=True)
             self._began_ns = clock.monotonic()
             faults.start()
             try:
                 while faults.is_alive() or self._elapsed_s() < self._plan.seconds:
                     self._stopped.wait(0.5)
                     self._watch.counts(
-                        workers.operations, workers.errors, self._elapsed_s(), len(injector.done)
+                        workers.operations, workers.errors, self._elapsed_s(), len(self._done)
                     )
                     self._count_evictions(kv)
             finally:
@@ -245,18 +261,21 @@ class Session:
     def _elapsed_s(self) -> float:
         return (clock.monotonic() - self._began_ns) / 1e9
 
-    def _hurt(self, injector: Injector, failures: list[str]) -> None:
-        for fault in self._faults:
-            try:
-                injected = injector.inject(fault, self._stopped)
-            except Exception as e:
-                failures.append(f"{fault.kind.value}: {type(e).__name__}: {e}")
+    def _hurt(self, scene: Scene, failures: list[str]) -> None:
+        """Each fault meets a whole cluster, so that a copy in sync outlives it."""
+        for number, fault in enumerate(self._faults, 1):
+            if self._stopped.wait(fault.pause_s):
                 return
-            if injected is None or injected.repair_s is None:
-                failures.append(
-                    f"{_told(injector.lacking())} {self._plan.repair_timeout_s} s after fault "
-                    f"{len(injector.done)} of {len(self._faults)}"
-                )
+            try:
+                if not scene.registered(*self._target.nodes()):
+                    raise TimeoutError("not all nodes have come back")
+                if not scene.whole():
+                    raise TimeoutError(f"{_told(scene.lacking())} before it")
+                self._done.append(inject(scene, fault, number))
+                if self._done[-1].repair_s is None:
+                    raise TimeoutError(f"{_told(scene.lacking())} after it")
+            except Exception as e:
+                failures.append(f"round {number}, {fault.kind.value}: {type(e).__name__}: {e}")
                 return
 
     def _jobs(self) -> list[Job]:
@@ -325,7 +344,6 @@ class Session:
         verdict = judge.judge(history.by_key(records), evicted=evicted > 0)
         seconds = (self._ended_ns - self._began_ns) / 1e9
         load = sum(self._began_ns <= r.called < self._ended_ns for r in records)
-        unanswered = sum(i.unanswered for i in done)
         rate = load / seconds
         reasons = [*failures, *_reasons(verdict)]
         if rate < self._plan.operations_per_s_min:
@@ -333,8 +351,9 @@ class Session:
                 f"{rate:.0f} operations a second prove nothing: at least "
                 f"{self._plan.operations_per_s_min:.0f} are asked for"
             )
-        if unanswered:
-            reasons.append(f"{unanswered} probes of killed primaries' buckets were never answered")
+        reasons += shortcomings(done, self._plan.within_s)
+        cuts = [i for i in done if i.kind in OF_LINKS]
+        kills = [i for i in done if i.kind not in OF_LINKS]
         repairs = [i.repair_s for i in done if i.repair_s is not None]
         return Report(
             passed=not reasons,
@@ -357,14 +376,34 @@ class Session:
             not_linearizable=len(verdict.unexplained),
             undecided=len(verdict.undecided),
             evicted=evicted,
-            first_ack_after_kill_s=quantiles([t for i in done for t in i.first_ack_s]),
-            first_read_after_kill_s=quantiles([t for i in done for t in i.first_read_s]),
+            first_ack_after_kill_s=quantiles([t for i in kills for t in i.first_ack_s]),
+            first_read_after_kill_s=quantiles([t for i in kills for t in i.first_read_s]),
             repair_s=quantiles(repairs),
             unavailable_s=quantiles(list(unavailable(records, self._observer.bucket_count()))),
             findings=_shown(verdict),
             violations=verdict.unexplained,
             events=[_event(i, self._began_ns) for i in done],
+            first_ack_after_cut_s=quantiles([t for i in cuts for t in i.first_ack_s]),
+            late_rounds=_late(done, self._plan.within_s),
+            buckets_emptied=sum(i.emptied for i in done),
         )
+
+
+def shortcomings(done: Sequence[Injected], within_s: float) -> Iterator[str]:
+    """What was wrong in these rounds, whatever the history says."""
+    for number, injected in enumerate(done, 1):
+        where = f"round {number}, {injected.kind.value} of {injected.victim}"
+        yield from (f"{where}: {what}" for what in injected.broken)
+        if injected.emptied:
+            yield f"{where}: {injected.emptied} buckets started again empty"
+        if injected.unanswered:
+            yield f"{where}: {injected.unanswered} probes were never answered"
+    if (late := _late(done, within_s)) > len(done) // ROUNDS_FOR_ONE_LATE:
+        yield f"in {late} of {len(done)} rounds a bucket took no write for over {within_s} s"
+
+
+def _late(done: Sequence[Injected], within_s: float) -> int:
+    return sum(0 < within_s < max(i.first_ack_s, default=0) for i in done)
 
 
 def unavailable(records: Sequence[Record], bucket_count: int) -> Iterator[float]:
@@ -432,13 +471,4 @@ def _recorder(directory: Path, client: str) -> Iterator[Recorder]:
         recorder.close()
 
 
-def _wait(condition: Callable[[], bool], timeout_s: float) -> bool:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.05)
-    return True
-
-
-__all__ = ["Plan", "Report", "Watch", "run", "unavailable"]
+__all__ = ["Plan", "Report", "Watch", "run", "shortcomings", "unavailable"]

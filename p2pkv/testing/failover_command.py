@@ -16,11 +16,11 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pkv.commands.output import command, print_json
-from p2pkv.config import EtcdConfig
+from p2pkv.config import EtcdConfig, MiB
 from p2pkv.errors import ConfigError
-from p2pkv.testing import namespaces
+from p2pkv.testing import isolation
 from p2pkv.testing.failover import Plan, Report, Watch, run
-from p2pkv.testing.faultplan import FaultKind, parse
+from p2pkv.testing.faultplan import OF_LINKS, FaultKind, in_turn, parse
 from p2pkv.testing.observer import Observer
 from p2pkv.testing.targets import Commands, OperatedCluster, OwnCluster
 
@@ -38,6 +38,12 @@ def failover(
             metavar="KIND=COUNT,...", help=", ".join(kind.value for kind in FaultKind) + "."
         ),
     ] = "kill=3,stop=1,etcd_kill=1",
+    rounds: Annotated[
+        int, typer.Option(help="In place of --faults: so many of what befalls hosts, in turn.")
+    ] = 0,
+    within: Annotated[
+        float, typer.Option(help="Seconds until a victim's buckets take writes; 0: not judged.")
+    ] = 0.0,
     seconds: Annotated[float, typer.Option(help="Load lasts at least so long.")] = 60.0,
     seed: Annotated[
         int | None, typer.Option(help="Of the faults' order, victims and lengths; else random.")
@@ -59,7 +65,17 @@ def failover(
     nodes: Annotated[
         str, typer.Option(help="How many; of a running cluster: the ids that may be hurt.")
     ] = "",
-    replicas: Annotated[int, typer.Option(help="Copies.", rich_help_panel=_OWN)] = 1,
+    hosts: Annotated[
+        int,
+        typer.Option(
+            help="So many nodes, each with its own network and /dev/shm; needs root.",
+            rich_help_panel=_OWN,
+        ),
+    ] = 0,
+    replicas: Annotated[
+        int | None, typer.Option(help="Copies: 1, with --hosts 2.", rich_help_panel=_OWN)
+    ] = None,
+    buckets: Annotated[int, typer.Option(rich_help_panel=_OWN)] = 64,
     min_in_sync: Annotated[
         int, typer.Option(help="Copies that a write must have.", rich_help_panel=_OWN)
     ] = 1,
@@ -85,7 +101,7 @@ def failover(
     """Hurt a cluster under load, and judge what its clients saw."""
     wanted = Plan(
         seconds=seconds,
-        faults=parse(faults),
+        faults=in_turn(rounds) or parse(faults),
         seed=secrets.randbelow(1 << 32) if seed is None else seed,
         processes=processes,
         threads=threads,
@@ -95,7 +111,14 @@ def failover(
         repair_timeout_s=repair_timeout,
         fault_s_max=longest,
         fault_s=lasting,
+        within_s=within,
     )
+    if hosts or rounds:
+        _check_hosts(hosts, nodes, etcd)
+    links = any(wanted.faults.get(kind) for kind in OF_LINKS)
+    apart = bool(hosts) or (links and not etcd and not isolation.why_not())
+    if apart and not isolation.inside():
+        raise typer.Exit(isolation.run([sys.executable, *sys.orig_argv[1:]]))
     print(f"seed = {wanted.seed}", file=sys.stderr, flush=True)
     with _watch() as watch:
         if etcd:
@@ -112,8 +135,17 @@ def failover(
             theirs = _operated(etcd, cluster, _ids(nodes), commands)
             report = run(wanted, theirs, cluster, _made(history), watch)
         else:
-            copies = {"replicas": replicas, "min_in_sync": min_in_sync}
-            report = _run_own(wanted, nodes, copies, etcd_members, fast, history, watch)
+            own = OwnCluster(
+                hosts or _count(nodes),
+                replicas=(2 if hosts else 1) if replicas is None else replicas,
+                etcd_members=etcd_members,
+                partitions=apart,
+                fast=fast,
+                min_in_sync=min_in_sync,
+                bucket_count=buckets,
+                memory_limit_bytes=256 * MiB,
+            )
+            report = _run_own(wanted, own, _made(history), watch)
     if as_json:
         print_json(msgspec.to_builtins(report))
     else:
@@ -122,19 +154,31 @@ def failover(
         raise typer.Exit(1)
 
 
-def _run_own(
-    wanted: Plan, nodes: str, copies: dict[str, int], etcd_members: int, fast: bool,
-    history: Path | None, watch: Watch,
-) -> Report:  # fmt: skip
+def _check_hosts(hosts: int, nodes: str, etcd: str) -> None:
+    if not 2 <= hosts <= 32:
+        raise ConfigError(f"hosts = {hosts}: must be from 2 to 32")
+    if nodes or etcd:
+        raise ConfigError(f"hosts = {hosts}: makes its own cluster; leave out nodes and etcd")
+    if why := isolation.why_not():
+        raise ConfigError(f"hosts = {hosts}: {why}")
+
+
+def _count(nodes: str) -> int:
     if nodes and not nodes.isdigit():
         raise ConfigError(f"nodes = {nodes!r}: must be a number, unless etcd is given")
     count = int(nodes or "3")
     if not 1 <= count <= 32:
         raise ConfigError(f"nodes = {count}: must be from 1 to 32")
-    cut = bool(wanted.faults.get(FaultKind.PARTITION)) and not namespaces.why_not()
+    return count
+
+
+def _run_own(wanted: Plan, own: OwnCluster, history: Path | None, watch: Watch) -> Report:
     watch.say("starting a cluster")
-    with OwnCluster(count, etcd_members=etcd_members, partitions=cut, fast=fast, **copies) as own:
-        return run(wanted, own, own.cluster_name, _made(history), watch)
+    with own:
+        report = run(wanted, own, own.cluster_name, history, watch)
+        if history:
+            own.keep_logs(history)
+        return report
 
 
 def _operated(etcd: str, cluster: str, nodes: list[str], commands: Commands) -> OperatedCluster:

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import enum
 import math
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from itertools import cycle, islice
 from random import Random
 from typing import NamedTuple
 
 from p2pkv.errors import ConfigError
 
 COUNT_MAX = 10_000
+CLIENTS, ETCD = "clients", "etcd"
+"""The ends of links that are no nodes."""
 
 
 class FaultKind(enum.Enum):
@@ -27,6 +32,47 @@ class FaultKind(enum.Enum):
     """SIGKILL of a node while all of etcd is stopped; it starts again when etcd goes on."""
     PARTITION = "partition"
     """Packets between some machines are dropped, and flow again."""
+    KILL_MOST = "kill_most"
+    """Nodes are killed until no majority is left, each once the copies are made again."""
+    ISOLATE = "isolate"
+    """A node reaches etcd and nobody else."""
+    ISOLATE_KILL = "isolate_kill"
+    """The same, and then it is killed."""
+    ISOLATE_TERM = "isolate_term"
+    """The same, and then it is told to end."""
+    RESET_KILL = "reset_kill"
+    """A node's connections are reset, but for those to etcd; then it is killed."""
+    SPLIT = "split"
+    """Two nodes do not reach each other; all others reach both."""
+    ONE_WAY = "one_way"
+    """The same, with the packets of one direction."""
+    FLAP = "flap"
+    """A node's links to nodes and clients fail and come back, again and again."""
+    SLOW = "slow"
+    """A node's link carries little."""
+    HIDE = "hide"
+    """Clients do not reach a node; other nodes do."""
+    JOIN_HIDDEN = "join_hidden"
+    """A node joins that clients do not reach."""
+    JOIN_ISOLATED = "join_isolated"
+    """A node joins that other nodes do not reach."""
+
+
+OF_LINKS = (
+    FaultKind.ISOLATE,
+    FaultKind.ISOLATE_KILL,
+    FaultKind.RESET_KILL,
+    FaultKind.ISOLATE_TERM,
+    FaultKind.SPLIT,
+    FaultKind.ONE_WAY,
+    FaultKind.FLAP,
+    FaultKind.SLOW,
+    FaultKind.HIDE,
+    FaultKind.JOIN_HIDDEN,
+    FaultKind.JOIN_ISOLATED,
+    FaultKind.PARTITION,
+)
+"""The kinds that need a host for each node."""
 
 
 class Cut(enum.Enum):
@@ -46,6 +92,18 @@ DURATIONS_S = {
     FaultKind.ETCD_STOP: (0.5, 8.0),
     FaultKind.KILL_WITHOUT_ETCD: (1.5, 6.0),
     FaultKind.PARTITION: (0.3, 8.0),
+    FaultKind.KILL_MOST: (0.5, 4.0),
+    FaultKind.ISOLATE: (4.0, 8.0),
+    FaultKind.ISOLATE_KILL: (4.0, 8.0),
+    FaultKind.ISOLATE_TERM: (4.0, 8.0),
+    FaultKind.RESET_KILL: (0.5, 2.0),
+    FaultKind.SPLIT: (4.0, 8.0),
+    FaultKind.ONE_WAY: (4.0, 8.0),
+    FaultKind.FLAP: (4.0, 8.0),
+    FaultKind.SLOW: (3.0, 8.0),
+    FaultKind.HIDE: (4.0, 8.0),
+    FaultKind.JOIN_HIDDEN: (4.0, 8.0),
+    FaultKind.JOIN_ISOLATED: (4.0, 8.0),
 }
 """From the fault to its end: shorter and longer than the store's own deadlines."""
 
@@ -65,10 +123,41 @@ class Fault(NamedTuple):
         """The victim."""
         return names[int(self.choice * len(names))]
 
-    def pick_other(self, names: list[str]) -> str:
+    def pick_primary(self, buckets: Mapping[str, int]) -> str:
+        """Half of the time the node that is primary of most buckets, else any that is of one."""
+        names = sorted(name for name, count in buckets.items() if count) or sorted(buckets)
+        return max(names, key=lambda n: buckets[n]) if self.other < 0.5 else self.pick(names)
+
+    def pick_other(self, names: list[str], victim: str) -> str:
         """Somebody else."""
-        rest = [name for name in names if name != self.pick(names)]
+        rest = [name for name in names if name != victim]
         return rest[int(self.other * len(rest))]
+
+
+def directions(cut: Cut, node: str, other: str, nodes: list[str]) -> list[tuple[str, str]]:
+    """The pairs of sender and receiver whose packets are dropped."""
+    if cut is Cut.NODE_TO_NODE:
+        return [(node, other)]
+    far = {
+        Cut.NODE_FROM_ALL: [*nodes, ETCD, CLIENTS],
+        Cut.NODE_FROM_ETCD: [ETCD],
+        Cut.NODE_FROM_NODE: [other],
+        Cut.NODE_FROM_NODES: nodes,
+    }
+    return both_ways(node, far[cut])
+
+
+def both_ways(node: str, others: Iterable[str]) -> list[tuple[str, str]]:
+    """Sender and receiver of all packets between a node and others."""
+    return [pair for name in others if name != node for pair in ((node, name), (name, node))]
+
+
+def in_turn(rounds: int) -> dict[FaultKind, int]:
+    """Counts for so many rounds of what befalls hosts, one kind after the other."""
+    if not 0 <= rounds <= COUNT_MAX:
+        raise ConfigError(f"rounds = {rounds}: must be from 0 to {COUNT_MAX}")
+    kinds = (*OF_LINKS, FaultKind.KILL_WITHOUT_ETCD, FaultKind.KILL_MOST)
+    return dict(Counter(islice(cycle(kinds), rounds)))
 
 
 def parse(text: str) -> dict[FaultKind, int]:
@@ -116,4 +205,18 @@ def _log_uniform(rng: Random, low: float, high: float) -> float:
     return float(low * (high / low) ** rng.random())
 
 
-__all__ = ["COUNT_MAX", "DURATIONS_S", "Cut", "Fault", "FaultKind", "parse", "plan"]
+__all__ = [
+    "CLIENTS",
+    "COUNT_MAX",
+    "DURATIONS_S",
+    "ETCD",
+    "OF_LINKS",
+    "Cut",
+    "Fault",
+    "FaultKind",
+    "both_ways",
+    "directions",
+    "in_turn",
+    "parse",
+    "plan",
+]

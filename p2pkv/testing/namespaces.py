@@ -1,64 +1,69 @@
-"""Machines that can be cut off from each other, on one host: network namespaces and a router.
+"""Hosts whose links can fail, on one machine: namespaces and a router between them.
 
-Each machine is a namespace with one address, linked to a namespace that forwards between them; a
-cut is a routing rule there that drops packets of one direction. The host itself has two addresses:
-one for etcd and one for whatever else runs on it, such as clients. Needs root and the program
-``ip``; on the host nothing changes but for one interface and one route, which go at the end.
+Each host has one address and a ``/dev/shm`` of its own. Packets are dropped or refused in the
+router, so that a sender learns no more than on a real network. The calling process has two
+addresses, one for etcd and one for clients, and must be isolated: see ``isolation``.
 """
 
 from __future__ import annotations
 
 import os
-import secrets
-import shutil
 import subprocess
-from types import TracebackType
+from collections.abc import Iterable
+from contextlib import ExitStack
 from typing import Self
 
 from p2pkv.errors import ConfigError
+from p2pkv.testing import isolation
+from p2pkv.testing.isolation import SCRATCH, why_not
 
-BLOCK = "198.18"
-"""Addresses set aside for tests of networks (RFC 2544)."""
+NET = "198.18.0"
+"""Of the addresses set aside for tests of networks (RFC 2544)."""
 MACHINES_MAX = 200
 _FIRST_MACHINE = 10
 _COMMAND_TIMEOUT_S = 20.0
+_HOLD = f"""
+ip link set lo up
+cd {SCRATCH}
+mount -t tmpfs shm /dev/shm
+mkdir {SCRATCH}
+mount --no-canonicalize --bind . {SCRATCH}
+echo ready
+exec cat
+"""
+_CHAIN = "ip faults links"
 
-
-def why_not() -> str:
-    """Why namespaces cannot be had here; empty if they can."""
-    if os.geteuid() != 0:
-        return "network namespaces need root"
-    if shutil.which("ip") is None:
-        return "the program ip (iproute2) is not on PATH"
-    try:
-        with Namespaces():
-            return ""
-    except ConfigError as e:
-        return str(e)
+Link = tuple[str, str]
+"""One direction: the sender and the receiver."""
 
 
 class Namespaces:
-    """A network of machines. A context manager.
+    """A network of hosts. A context manager.
 
     with Namespaces() as network:
-        network.add("a"), network.add("b")
+        a, b = network.add("a"), network.add("b")
         subprocess.Popen([*network.prefix("a"), "program"])
-        network.cut(network.address("a"), network.address("b"))
+        network.cut(a, b)
     """
 
+    client_address = f"{NET}.1"
+    """Of this process, in general."""
+    etcd_address = f"{NET}.2"
+    """Of this process, for etcd to listen on."""
+
     def __init__(self) -> None:
-        self._id = secrets.token_hex(3)
-        self._router = f"p2pkv-{self._id}"
-        self._host_link = f"p2pkv{self._id}"
-        self._net = f"{BLOCK}.{secrets.randbelow(256)}"
-        self._names: list[str] = []
-        self._cuts: set[tuple[str, str]] = set()
-        self.client_address = f"{self._net}.1"
-        """Of this host, in general."""
-        self.etcd_address = f"{self._net}.2"
-        """Of this host, for etcd to listen on."""
+        self._hosts: dict[str, int] = {}
+        """The process that holds the namespaces of each."""
+        self._slow: set[str] = set()
+        self._stack = ExitStack()
 
     def __enter__(self) -> Self:
+        if not isolation.inside():
+            raise ConfigError(
+                why_not()
+                or "hosts are not made on the machine's own network: start this program by "
+                f"`python -m {isolation.__name__} COMMAND`"
+            )
         try:
             self._open()
         except BaseException:
@@ -66,93 +71,122 @@ class Namespaces:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                 trace: TracebackType | None) -> None:  # fmt: skip
+    def __exit__(self, *reason: object) -> None:
         self.close()
 
+    def close(self) -> None:
+        """Take everything away. What still runs on the hosts loses its network."""
+        self._stack.close()
+
     def add(self, name: str) -> str:
-        """A new machine; its address."""
-        if len(self._names) >= MACHINES_MAX:
-            raise ConfigError(f"machines = {len(self._names) + 1}: must be at most {MACHINES_MAX}")
-        self._names.append(name)
-        space, link = self._space(name), f"m{len(self._names)}"
-        _ip("netns", "add", space)
-        _ip("-n", self._router, "link", "add", link, "type", "veth",
-            "peer", "name", "eth0", "netns", space)  # fmt: skip
-        for interface in ("lo", "eth0"):
-            _ip("-n", space, "link", "set", interface, "up")
-        _ip("-n", space, "addr", "add", f"{self.address(name)}/32", "dev", "eth0")
-        _ip("-n", space, "route", "add", "default", "dev", "eth0")
-        self._attach(link, self.address(name))
+        """A new host; its address."""
+        if len(self._hosts) >= MACHINES_MAX:
+            raise ConfigError(f"machines = {len(self._hosts) + 1}: must be at most {MACHINES_MAX}")
+        self._hosts[name] = self._hold()
+        self._plug(self._hosts[name], self.address(name))
         return self.address(name)
 
     def address(self, name: str) -> str:
-        return f"{self._net}.{_FIRST_MACHINE + self._names.index(name)}"
+        return f"{NET}.{_FIRST_MACHINE + list(self._hosts).index(name)}"
 
     def prefix(self, name: str) -> tuple[str, ...]:
-        """What to put before a command so that it runs on this machine."""
-        return ("ip", "netns", "exec", self._space(name))
+        """What to put before a command so that it runs on this host."""
+        return ("nsenter", f"--target={self._hosts[name]}", "--net", "--mount", "--wd=.")
+
+    # -- faults
 
     def cut(self, sender: str, receiver: str) -> None:
         """Drop all packets from one address to another, silently."""
-        if (sender, receiver) not in self._cuts:
-            self._cuts.add((sender, receiver))
-            self._rule("add", sender, receiver)
+        self.drop([(sender, receiver)])
+
+    def drop(self, links: Iterable[Link]) -> None:
+        """Cut all these links in the same instant."""
+        self._filter(links, "drop")
+
+    def reset(self, links: Iterable[Link]) -> None:
+        """Answer their packets as if nobody listened: connections break, new ones are refused."""
+        self._filter(links, "ip protocol tcp reject with tcp reset", "reject")
+
+    def slow(self, name: str, bits_per_s: int) -> None:
+        """Let no more go to a host, and from it. Packets queue for 0.2 s; the rest is dropped."""
+        self._slow.add(name)
+        self._shape(name, "replace", f"tbf rate {bits_per_s}bit burst 16k latency 200ms")
 
     def heal(self) -> None:
-        """Drop no packets any more."""
-        while self._cuts:
-            self._rule("del", *self._cuts.pop())
+        """End all faults."""
+        _run(self._router, f"nft flush chain {_CHAIN}")
+        while self._slow:
+            self._shape(self._slow.pop(), "del")
 
-    def close(self) -> None:
-        """Take everything away. What still runs in the namespaces loses its network."""
-        for space in (*map(self._space, self._names), self._router):
-            subprocess.run(["ip", "netns", "del", space], capture_output=True, check=False)
-        subprocess.run(["ip", "link", "del", self._host_link], capture_output=True, check=False)
+    def _filter(self, links: Iterable[Link], *verdicts: str) -> None:
+        if pairs := ", ".join(f"{sender} . {receiver}" for sender, receiver in links):
+            rule = f"add rule {_CHAIN} ip saddr . ip daddr {{ {pairs} }}"
+            _run(self._router, f"nft '{'; '.join(f'{rule} {v}' for v in verdicts)}'")
+
+    def _shape(self, name: str, act: str, how: str = "") -> None:
+        host = self._hosts[name]
+        _run(self._router, f"tc qdisc {act} dev to{host} root {how}")
+        _run(host, f"tc qdisc {act} dev eth0 root {how}")
+
+    # -- building
 
     def _open(self) -> None:
-        _ip("netns", "add", self._router)
-        _ip("-n", self._router, "link", "set", "lo", "up")
-        # The router asks for the machines' hardware addresses with an address of its own.
-        _ip("-n", self._router, "addr", "add", f"{self._net}.254/32", "dev", "lo")
-        self._set("net.ipv4.ip_forward=1")
-        _ip("-n", self._router, "link", "add", "host", "type", "veth",
-            "peer", "name", self._host_link, "netns", str(os.getpid()))  # fmt: skip
-        _ip("link", "set", self._host_link, "up")
-        for address in (self.client_address, self.etcd_address):
-            _ip("addr", "add", f"{address}/32", "dev", self._host_link)
-        _ip("route", "add", f"{self._net}.0/24", "dev", self._host_link,
-            "src", self.client_address)  # fmt: skip
-        self._attach("host", self.client_address, self.etcd_address)
+        self._router = self._hold()
+        _run(
+            self._router,
+            "echo 1 >/proc/sys/net/ipv4/ip_forward",
+            "nft add table ip faults",
+            f"nft 'add chain {_CHAIN} {{ type filter hook forward priority 0; }}'",
+        )
+        self._plug(os.getpid(), self.client_address, self.etcd_address)
+        # It would go with the router, but not before the next network wants its name.
+        self._stack.callback(_run, os.getpid(), "ip link del eth0")
 
-    def _attach(self, link: str, *addresses: str) -> None:
-        """Forward what goes to these addresses; answer in the place of all others."""
-        _ip("-n", self._router, "link", "set", link, "up")
-        self._set(f"net.ipv4.conf.{link}.proxy_arp=1", f"net.ipv4.conf.{link}.rp_filter=0",
-                  f"net.ipv4.neigh.{link}.proxy_delay=0")  # fmt: skip
-        for address in addresses:
-            _ip("-n", self._router, "route", "add", f"{address}/32", "dev", link)
+    def _hold(self) -> int:
+        """New namespaces; the process that keeps them."""
+        holder = subprocess.Popen(
+            ["unshare", "--net", "--mount", "sh", "-ec", _HOLD],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
+        )
+        self._stack.enter_context(holder)
+        self._stack.callback(holder.kill)
+        assert holder.stdout is not None
+        if (said := holder.stdout.readline().strip()) != "ready":
+            raise ConfigError(f"a host cannot be made: {said}")
+        return holder.pid
 
-    def _rule(self, act: str, sender: str, receiver: str) -> None:
-        _ip("-n", self._router, "rule", act, "from", sender, "to", receiver, "blackhole")
+    def _plug(self, pid: int, *addresses: str) -> None:
+        """Link the network of a process to the router."""
+        _run(
+            self._router,
+            f"ip link add to{pid} up type veth peer name eth0 netns {pid}",
+            f"ip addr add {NET}.254/32 dev to{pid}",
+            *(f"ip route add {address} dev to{pid}" for address in addresses),
+        )
+        _run(
+            pid,
+            "ip link set eth0 up",
+            *(f"ip addr add {address}/32 dev eth0" for address in addresses),
+            f"ip route add default via {NET}.254 dev eth0 onlink src {addresses[0]}",
+        )
 
-    def _set(self, *settings: str) -> None:
-        _run("ip", "netns", "exec", self._router, "sysctl", "-qw", *settings)
 
-    def _space(self, name: str) -> str:
-        return f"p2pkv-{self._id}-{name}"
-
-
-def _ip(*arguments: str) -> None:
-    _run("ip", *arguments)
-
-
-def _run(*command: str) -> None:
+def _run(pid: int, *commands: str) -> None:
+    """Run them in the network of a process."""
+    script = "; ".join(commands)
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=_COMMAND_TIMEOUT_S, check=False
+        ["nsenter", f"--target={pid}", "--net", "sh", "-ec", script],
+        capture_output=True,
+        text=True,
+        timeout=_COMMAND_TIMEOUT_S,
+        check=False,
     )
     if done.returncode:
-        raise ConfigError(f"{' '.join(command)}: {done.stderr.strip() or done.returncode}")
+        raise ConfigError(f"{script}: {done.stderr.strip() or done.returncode}")
 
 
-__all__ = ["MACHINES_MAX", "Namespaces", "why_not"]
+__all__ = ["MACHINES_MAX", "Link", "Namespaces", "why_not"]

@@ -90,6 +90,16 @@ class Observer:
         with self._changed:
             return {b: v.record.primary for b, v in self._view.buckets.items()}
 
+    def generations(self) -> dict[BucketId, int]:
+        """Of each bucket; another one whenever it has started again empty."""
+        with self._changed:
+            return {b: v.record.generation for b, v in self._view.buckets.items()}
+
+    def assigned(self) -> set[str]:
+        """The nodes that are to hold any bucket."""
+        with self._changed:
+            return {node for v in self._view.buckets.values() for node in v.record.assigned}
+
     def bucket_count(self) -> int:
         with self._changed:
             return self._view.meta.bucket_count if self._view.meta else 0

@@ -1,9 +1,10 @@
-"""How soon a bucket is served again after its primary was killed: asks until it is."""
+"""How soon a bucket is served again after its primary was hurt: asks until it is."""
 
 from __future__ import annotations
 
 import math
 import threading
+import time
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -15,14 +16,15 @@ from p2pkv.types import BucketId
 PREFIX = "p/"
 VALUE_BYTES = 256
 GIVE_UP_S = 60.0
+RETRY_S = 0.02
 
 
-def keys_of_buckets(bucket_count: int) -> dict[BucketId, str]:
-    """One key in each bucket."""
+def keys_of_buckets(bucket_count: int, series: int = 0) -> dict[BucketId, str]:
+    """One key in each bucket; other keys in each series."""
     found: dict[BucketId, str] = {}
     number = 0
     while len(found) < bucket_count:
-        key = f"{PREFIX}{number}"
+        key = f"{PREFIX}{series}/{number}"
         found.setdefault(ring.bucket_of(key.encode(), bucket_count), key)
         number += 1
     return found
@@ -50,10 +52,12 @@ class Probe:
         for thread in self._threads:
             thread.start()
 
-    def join(self, timeout_s: float = GIVE_UP_S + 30) -> None:
-        """Wait until each bucket has answered, or was given up."""
+    def join(self, timeout_s: float = GIVE_UP_S + 30) -> bool:
+        """Wait until each bucket has answered, or was given up; whether all have answered."""
+        deadline = time.monotonic() + timeout_s
         for thread in self._threads:
-            thread.join(timeout_s)
+            thread.join(max(0.0, deadline - time.monotonic()))
+        return len(self.first_ack_s) + len(self.first_read_s) == len(self._threads)
 
     def _write(self, key: str) -> None:
         number = 0
@@ -75,6 +79,7 @@ class Probe:
                 with self._lock:
                     times_s.append(round((record.returned - self._since_ns) / 1e9, 4))
                 return
+            time.sleep(RETRY_S)
         with self._lock:
             self.unanswered += 1
 

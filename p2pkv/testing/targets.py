@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import shlex
 import subprocess
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
 
@@ -17,8 +19,8 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing import namespaces
 from p2pkv.testing.cluster import Cluster, unsettled
 from p2pkv.testing.etcd import survives_kills
-from p2pkv.testing.faultplan import Cut, Fault, FaultKind
-from p2pkv.testing.namespaces import Namespaces
+from p2pkv.testing.faultplan import CLIENTS, ETCD, OF_LINKS, FaultKind
+from p2pkv.testing.namespaces import Link, Namespaces
 
 COMMAND_TIMEOUT_S = 60.0
 
@@ -60,13 +62,6 @@ class Target(Protocol):
     def etcd_up(self, kind: FaultKind) -> None:
         """Start or wake it again."""
 
-    def cut(self, fault: Fault) -> str:
-        """Begin a partition; what was cut, in words."""
-        ...
-
-    def heal(self) -> None:
-        """End all partitions."""
-
     def ended(self) -> dict[str, str]:
         """The nodes that do not run although they should, and the end of what each printed."""
         ...
@@ -75,7 +70,8 @@ class Target(Protocol):
 class OwnCluster:
     """Nodes and etcd as processes of this host. A context manager.
 
-    ``partitions``: each node in a network namespace of its own. ``config``: fields of NodeConfig.
+    ``partitions``: each node on a host of its own, see ``namespaces``.
+    ``config``: fields of NodeConfig.
     ``fast``: the short deadlines of the tests instead of the store's defaults.
     """
 
@@ -105,7 +101,9 @@ class OwnCluster:
             self._etcd = stack.enter_context(EtcdCluster(self._etcd_members, host=host))
             self._cluster = stack.enter_context(Cluster(0, etcd=self._etcd, **self._config))
             for name in self._names:
-                self._add(name)
+                if self._network:
+                    self._network.add(name)
+                self.join(name)
             self._cluster.wait(self._whole, "the nodes have their shares of the buckets")
             self._stack = stack.pop_all()
         return self
@@ -114,13 +112,14 @@ class OwnCluster:
                  trace: TracebackType | None) -> None:  # fmt: skip
         self._stack.__exit__(kind, error, trace)
 
-    def _add(self, name: str) -> None:
+    def join(self, name: str) -> None:
+        """Start a new node; with namespaces, on the host of this name."""
         changes: dict[str, Any] = {"host": f"machine-{name}"}
         if not self._fast:
             changes["etcd"] = {"endpoints": self._etcd.endpoints}
         prefix: Sequence[str] = ()
         if self._network:
-            changes |= {"bind": self._network.add(name), "insecure": True}
+            changes |= {"bind": self._network.address(name), "insecure": True}
             prefix = self._network.prefix(name)
         self._cluster.add_node(name, wait=False, prefix=prefix, **changes)
 
@@ -141,14 +140,19 @@ class OwnCluster:
         return self._cluster.name
 
     def refuses(self, kind: FaultKind) -> str:
-        if kind is FaultKind.PARTITION and self._network is None:
+        if kind in OF_LINKS and self._network is None:
             return namespaces.why_not() or "the cluster was started without namespaces"
+        if kind in OF_LINKS and len(self._names) < 2:
+            return "it takes two nodes"
+        spare = len(self._names) > self._config["replication_factor"]
+        if kind in (FaultKind.SPLIT, FaultKind.ONE_WAY) and not spare:
+            return "it takes more nodes than copies"
         if kind is FaultKind.ETCD_KILL and not survives_kills():
             return "this version of etcd may lose its data when it is killed"
         return ""
 
     def kill(self, node: str) -> None:
-        self._cluster[node].kill()
+        self._cluster[node].end()
 
     def start_node(self, node: str) -> None:
         self._cluster[node].start()
@@ -170,45 +174,45 @@ class OwnCluster:
             else:
                 member.resume()
 
-    def cut(self, fault: Fault) -> str:
-        assert self._network is not None
-        node, other = fault.pick(self._names), fault.pick_other(self._names)
-        for sender, receiver in _directions(fault.cut, node, other, self._names):
-            self._network.cut(self._address(sender), self._address(receiver))
-        return f"{fault.cut.value}: {node}" + (
-            f", {other}" if fault.cut in (Cut.NODE_FROM_NODE, Cut.NODE_TO_NODE) else ""
-        )
-
-    def heal(self) -> None:
-        if self._network:
-            self._network.heal()
+    def terminate(self, node: str, grace_s: float) -> None:
+        """SIGTERM, and SIGKILL if it has not ended in time, as service managers do."""
+        with suppress(TimeoutError):
+            self._cluster[node].terminate(grace_s)
+        self.kill(node)
 
     def ended(self) -> dict[str, str]:
-        return {node.name: node.log() for node in self._cluster if not node.running}
+        nodes = [self._cluster[name] for name in self._names]
+        return {node.name: node.log() for node in nodes if not node.running}
+
+    def keep_logs(self, directory: Path) -> None:
+        """Write there what each node has printed."""
+        for node in self._cluster:
+            (directory / f"{node.name}.log").write_text(node.log(sys.maxsize))
+
+    # -- with hosts
+
+    @property
+    def network(self) -> Namespaces:
+        assert self._network is not None, "the cluster was started without namespaces"
+        return self._network
+
+    def drop(self, links: Iterable[Link]) -> None:
+        """Drop the packets of these links, whose ends are nodes, CLIENTS or ETCD."""
+        self.network.drop((self._address(a), self._address(b)) for a, b in links)
+
+    def reset(self, links: Iterable[Link]) -> None:
+        """Refuse them."""
+        self.network.reset((self._address(a), self._address(b)) for a, b in links)
 
     def _address(self, name: str) -> str:
-        assert self._network is not None
-        own = {"etcd": self._network.etcd_address, "clients": self._network.client_address}
-        return own.get(name) or self._network.address(name)
-
-
-def _directions(cut: Cut, node: str, other: str, nodes: Sequence[str]) -> list[tuple[str, str]]:
-    """The pairs of sender and receiver whose packets are dropped."""
-    if cut is Cut.NODE_TO_NODE:
-        return [(node, other)]
-    far = {
-        Cut.NODE_FROM_ALL: [*nodes, "etcd", "clients"],
-        Cut.NODE_FROM_ETCD: ["etcd"],
-        Cut.NODE_FROM_NODE: [other],
-        Cut.NODE_FROM_NODES: list(nodes),
-    }[cut]
-    return [pair for name in far if name != node for pair in ((node, name), (name, node))]
+        own = {ETCD: self.network.etcd_address, CLIENTS: self.network.client_address}
+        return own.get(name) or self.network.address(name)
 
 
 def _defaults() -> dict[str, Any]:
     """The timings that NodeConfig has by itself, against those of tests."""
     default = NodeConfig()
-    names = ("heartbeat_s", "peer_contact_s", "fence_after_s", "reset_after_s")
+    names = ("heartbeat_s", "peer_contact_s", "fence_after_s", "reset_after_s", "swim")
     return {name: getattr(default, name) for name in names}
 
 
@@ -263,6 +267,7 @@ class OperatedCluster:
         commands = self._commands
         needed: tuple[str, ...] | None = {
             FaultKind.KILL: (commands.kill, commands.start),
+            FaultKind.KILL_MOST: (commands.kill, commands.start),
             FaultKind.STOP: (commands.stop, commands.resume),
             FaultKind.ETCD_KILL: (commands.etcd_kill, commands.etcd_start),
             FaultKind.ETCD_STOP: (commands.etcd_stop, commands.etcd_resume),
@@ -274,7 +279,7 @@ class OperatedCluster:
             ),
         }.get(kind)
         if needed is None:
-            return "partitions are made only in a cluster of the harness's own"
+            return "links fail only in a cluster of the harness's own"
         return "" if all(needed) else f"no commands were given for {kind.value}"
 
     def kill(self, node: str) -> None:
@@ -294,12 +299,6 @@ class OperatedCluster:
 
     def etcd_up(self, kind: FaultKind) -> None:
         self._run("etcd_start" if kind is FaultKind.ETCD_KILL else "etcd_resume")
-
-    def cut(self, fault: Fault) -> str:
-        raise ConfigError(self.refuses(fault.kind))
-
-    def heal(self) -> None:
-        """Nothing was cut."""
 
     def ended(self) -> dict[str, str]:
         """Nothing is known of processes on other hosts; the probes show who does not answer."""

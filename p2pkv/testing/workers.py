@@ -19,13 +19,13 @@ END_TIMEOUT_S = JOIN_S + 30
 class WorkerProcess:
     """One process of the workload and the last that it said of itself."""
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, prefix: Sequence[str] = ()) -> None:
         self.name = job.name
         self.operations = 0
         self.errors = 0
         self.failures: list[str] = []
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "p2pkv.testing.workload"],
+            [*prefix, sys.executable, "-m", "p2pkv.testing.workload"],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -85,14 +85,15 @@ class WorkerProcess:
 
 
 class Workers:
-    """Several of them. A context manager that leaves none behind."""
+    """Several of them, each run behind ``prefix``. A context manager that leaves none behind."""
 
-    def __init__(self, jobs: Sequence[Job]) -> None:
+    def __init__(self, jobs: Sequence[Job], prefix: Sequence[str] = ()) -> None:
+        self._prefix = prefix
         self._jobs = jobs
         self._processes: list[WorkerProcess] = []
 
     def __enter__(self) -> Workers:
-        self._processes = [WorkerProcess(job) for job in self._jobs]
+        self._processes = [WorkerProcess(job, self._prefix) for job in self._jobs]
         return self
 
     def __exit__(self, *reason: object) -> None:

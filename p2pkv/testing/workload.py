@@ -12,7 +12,6 @@ inference engine does; each thread keeps a bounded number of them and deletes th
 
 from __future__ import annotations
 
-import inspect
 import json
 import random
 import sys
@@ -58,11 +57,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     value_bytes_max: int = 64 << 10
     operations_per_s: float = 100.0
     """The pace of each thread, at most."""
-
-
-def has_read_any(kind: type[Any] = Client) -> bool:
-    """Whether reads can be told to take any replica."""
-    return "read" in inspect.signature(kind.get).parameters
+    keys: tuple[str, ...] = ()
+    """If any: the first thread writes these registers, the others read them, and that is all."""
 
 
 class Worker:
@@ -83,14 +79,20 @@ class Worker:
         self._own: deque[str] = deque()
         self._stopped = stopped
         self._number = 0
-        self._any: dict[str, Any] = {"read": "any"} if has_read_any() else {}
+        self._index = index
 
-    def _run(self) -> None:
-        acts: list[tuple[Callable[[], object], int]] = [
+    def _acts(self) -> list[tuple[Callable[[], object], int]]:
+        """What it does, and how often."""
+        if self._job.keys:
+            return [(self._get if self._index else self._put, 1)]
+        return [
             (self._get, 30), (self._put, 20), (self._put_if_absent, 8), (self._delete, 6),
             (self._batch_get, 4), (self._batch_put, 4), (self._write_block, 10),
             (self._read_block, 20), (self._read_blocks, 6),
         ]  # fmt: skip
+
+    def _run(self) -> None:
+        acts = self._acts()
         weights = [weight for _, weight in acts]
         pause = 1 / self._job.operations_per_s
         due = time.monotonic()
@@ -106,7 +108,7 @@ class Worker:
     # -- registers
 
     def _register(self) -> str:
-        return self._some_registers(1)[0]
+        return self._random.choice(self._job.keys or self._some_registers(1))
 
     def _some_registers(self, count: int) -> list[str]:
         job = self._job
@@ -160,11 +162,11 @@ class Worker:
 
     def _read_block(self) -> None:
         for key in self._some_blocks(1):
-            self._kv.get(key, **self._any)
+            self._kv.get(key)
 
     def _read_blocks(self) -> None:
         if keys := self._some_blocks(16):
-            self._kv.batch_get(keys, **self._any)
+            self._kv.batch_get(keys)
 
 
 def make_client(config: ClientConfig, asynchronous: bool) -> Any:

@@ -11,7 +11,6 @@ from support import figure
 
 from p2pkv.client import Client
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing import namespaces
 from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.namespaces import Namespaces
 from p2pkv.testing.observer import lacking
@@ -57,9 +56,8 @@ def objects_of(kv: Client) -> list[float]:
     return [told.figures["objects"] for told in kv.stats().values()]
 
 
+@pytest.mark.isolated
 def test_copies_are_the_same_again_after_a_partition_and_want_of_room() -> None:
-    if why := namespaces.why_not():
-        pytest.skip(why)
     with (
         Namespaces() as network,
         EtcdCluster(1, host=network.etcd_address) as etcd,

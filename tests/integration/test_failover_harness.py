@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,11 +14,9 @@ import pytest
 from support import new_seed
 
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing import namespaces
 from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.failover import Plan, Report, run
 from p2pkv.testing.faultplan import parse
-from p2pkv.testing.namespaces import Namespaces
 from p2pkv.testing.targets import OwnCluster
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "failover.py"
@@ -43,9 +40,11 @@ def hurt(faults: str, *, seconds: float = 4.0, replicas: int = 1, partitions: bo
     return report
 
 
-def test_without_faults_nothing_is_found() -> None:
-    report = hurt("", seconds=2.0)
-    assert report.passed, report.reasons
+def test_without_faults_nothing_is_found_but_too_little_load() -> None:
+    report = hurt("", seconds=2.0, operations_per_s_min=100_000)
+    assert not report.passed
+    (reason,) = report.reasons
+    assert "operations a second prove nothing" in reason
     assert report.operations > 500
     assert report.errors == {}
 
@@ -55,6 +54,7 @@ def test_a_kill_loses_acknowledged_writes_of_the_only_copy_and_this_is_found() -
     assert not report.passed
     assert report.faults == {"kill": 1}
     assert report.acked_lost > 0
+    assert report.buckets_emptied > 0
     assert report.failed_write_once_reads > 0
     assert report.not_linearizable > 0
     assert report.stale_reads == report.damaged_values == report.undecided == 0
@@ -88,7 +88,7 @@ def test_with_two_copies_a_kill_while_etcd_is_stopped_loses_nothing() -> None:
     assert report.faults == {"kill_without_etcd": 1}
 
 
-@pytest.mark.skipif(bool(namespaces.why_not()), reason=namespaces.why_not())
+@pytest.mark.isolated
 def test_a_partition_makes_nothing_stale() -> None:
     report = hurt("partition=2", partitions=True)
     assert report.faults == {"partition": 2}
@@ -96,14 +96,8 @@ def test_a_partition_makes_nothing_stale() -> None:
     assert report.stale_reads == report.acked_lost == report.not_linearizable == 0
 
 
-def test_a_run_with_too_little_load_has_failed() -> None:
-    report = hurt("", seconds=1.0, operations_per_s_min=100_000)
-    assert not report.passed
-    assert "operations a second prove nothing" in report.reasons[0]
-
-
 def test_a_node_that_ends_by_itself_is_reported() -> None:
-    with OwnCluster(3, fast=True) as target:
+    with OwnCluster(2, fast=True) as target:
         assert target.ended() == {}
         target.kill("n1")
         assert list(target.ended()) == ["n1"]
@@ -142,44 +136,3 @@ def test_an_operator_s_cluster_is_hurt_by_its_own_commands(theirs: Cluster, tmp_
     assert report["acked_lost"] == report["not_linearizable"] == 0, report
     assert done.returncode == (0 if report["passed"] else 1)
     assert list((tmp_path / "history").glob("*.history.jsonl"))
-
-
-# -- machines that cannot hear each other
-
-
-CONNECT = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 1.0)"
-LISTEN = """
-import socket, sys
-server = socket.create_server((sys.argv[1], 0))
-print(server.getsockname()[1], flush=True)
-sys.stdin.read()
-"""
-
-
-@pytest.mark.skipif(bool(namespaces.why_not()), reason=namespaces.why_not())
-def test_cut_machines_do_not_reach_each_other_and_others_do() -> None:
-    with Namespaces() as network:
-        a, b = network.add("a"), network.add("b")
-        listen = [*network.prefix("b"), sys.executable, "-c", LISTEN, b]
-        with subprocess.Popen(listen, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as listener:
-            assert listener.stdout is not None
-            port = listener.stdout.readline().decode().strip()
-
-            def reaches(prefix: tuple[str, ...]) -> bool:
-                command = [*prefix, sys.executable, "-c", CONNECT, b, port]
-                return not subprocess.run(command, capture_output=True, check=False).returncode
-
-            assert reaches(network.prefix("a"))
-            assert reaches(())
-            network.cut(a, b)
-            assert not reaches(network.prefix("a"))
-            assert reaches(())
-            network.heal()
-            network.cut(b, a)
-            assert not reaches(network.prefix("a"))
-            network.heal()
-            assert reaches(network.prefix("a"))
-            listener.communicate()
-    left = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
-    assert network.prefix("a")[3] not in left
-    assert os.listdir("/sys/class/net").count(f"p2pkv{network.prefix('a')[3].split('-')[1]}") == 0

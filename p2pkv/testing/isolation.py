@@ -1,0 +1,71 @@
+"""Runs a command apart from the machine: with a network, processes and scratch files of its own.
+
+    python -m p2pkv.testing.isolation COMMAND...
+
+Nothing has to be cleaned up afterwards, so nothing is left after SIGKILL either: the kernel ends
+all processes of a PID namespace with the first, and frees the other namespaces with their last.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from p2pkv.errors import ConfigError
+from p2pkv.orphans import dying_with_parent
+
+SCRATCH = "/dev/shm/tmp"
+"""The temporary directory of an isolated process."""
+_PACKAGES = {
+    "ip": "iproute2",
+    "tc": "iproute2",
+    "nft": "nftables",
+    "unshare": "util-linux",
+    "nsenter": "util-linux",
+    "mount": "mount",
+}
+_MARK = "p2pkv-isolated"
+_SETUP = f"""
+ip link set lo up alias {_MARK}
+mount -t tmpfs shm /dev/shm
+mkdir {SCRATCH}
+TMPDIR={SCRATCH} "$@" || exit
+"""
+_PREFIX = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-ec", _SETUP, "sh")
+
+
+@functools.cache
+def why_not() -> str:
+    """Why namespaces cannot be had here; empty if they can."""
+    if os.geteuid() != 0:
+        return "network namespaces need root"
+    for program, package in _PACKAGES.items():
+        if shutil.which(program) is None:
+            return f"the program {program} is not on PATH: install {package}"
+    trial = "ip link add type veth; nft add table ip trial; echo 1 >/proc/sys/net/ipv4/ip_forward"
+    done = subprocess.run(
+        [*_PREFIX, "sh", "-ec", trial], capture_output=True, text=True, check=False
+    )
+    return f"namespaces cannot be set up: {done.stderr.strip()}" if done.returncode else ""
+
+
+def inside() -> bool:
+    """Whether this process is isolated, so that its network is not the machine's."""
+    if shutil.which("ip") is None:
+        return False
+    return _MARK in subprocess.check_output(["ip", "link", "show", "lo"], text=True)
+
+
+def run(command: Sequence[str]) -> int:
+    """Run it isolated, no longer than this thread lives; its exit code. Raises ConfigError."""
+    if why := why_not():
+        raise ConfigError(why)
+    return subprocess.call([*_PREFIX, *command], preexec_fn=dying_with_parent())
+
+
+if __name__ == "__main__":
+    sys.exit(why_not() or run(sys.argv[1:]))

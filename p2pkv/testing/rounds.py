@@ -1,0 +1,156 @@
+"""One fault from its beginning to the repair: its victim, its clock, and what is measured."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+
+from p2pkv import clock
+from p2pkv.testing.faultplan import Fault, FaultKind
+from p2pkv.testing.observer import Observer
+from p2pkv.testing.probe import Probe, keys_of_buckets
+from p2pkv.testing.recording import RecordedClient
+from p2pkv.testing.targets import Target
+from p2pkv.testing.workload import Job
+from p2pkv.types import Member
+
+PROBED_BUCKETS_MAX = 12
+
+
+class Injected(msgspec.Struct, kw_only=True):
+    """A fault that happened, and what followed. Times in seconds; ``at_ns`` monotonic."""
+
+    kind: FaultKind
+    at_ns: int
+    victim: str
+    duration_s: float
+    buckets: list[int] = []
+    """Those of which the victim was primary, if they were probed."""
+    first_ack_s: list[float] = []
+    first_read_s: list[float] = []
+    unanswered: int = 0
+    """Probes that got no answer at all."""
+    repair_s: float | None = None
+    """From the fault until all buckets had their copies again; None: not before the deadline."""
+    emptied: int = 0
+    """Buckets that started again without their objects."""
+    broken: list[str] = []
+    """What the cluster should have done while the fault lasted, and did not."""
+
+
+class Scene(NamedTuple):
+    """What all rounds of a run share."""
+
+    target: Target
+    observer: Observer
+    client: RecordedClient
+    """Of the probes."""
+    job: Job
+    """What further processes of clients are made from."""
+    dead: set[Member]
+    """Killed, though their sessions may not have run out."""
+    repair_timeout_s: float
+    say: Callable[[str], None]
+
+    def lacking(self) -> dict[int, str]:
+        """The buckets that are not whole, with what etcd says of each."""
+        return self.observer.lacking(self.dead)
+
+    def whole(self, timeout_s: float | None = None) -> bool:
+        """Wait until every bucket has its copies, on live members."""
+        return self.observer.wait(lambda: not self.lacking(), timeout_s or self.repair_timeout_s)
+
+    def registered(self, *nodes: str) -> bool:
+        """Wait until these nodes are registered, and alive."""
+
+        def living() -> set[str]:
+            return {n for n, member in self.observer.members().items() if member not in self.dead}
+
+        return self.observer.wait(lambda: living().issuperset(nodes), self.repair_timeout_s)
+
+
+class Round:
+    """The steps that faults are made of. ``begin`` comes first, ``end`` last."""
+
+    def __init__(self, scene: Scene, fault: Fault, number: int) -> None:
+        self.scene = scene
+        self.fault = fault
+        self.number = number
+        primaries = scene.observer.primaries()
+        counts = Counter(str(member.node) for member in primaries.values())
+        self.victim = fault.pick_primary({name: counts[name] for name in scene.target.nodes()})
+        self._buckets = [b for b, member in primaries.items() if member.node == self.victim]
+        self.keys = self.keys_of_victim(series=number)
+        """Those that are probed."""
+        self._members = scene.observer.members()
+        self._generations = scene.observer.generations()
+        self._probe: Probe | None = None
+        self._broken: list[str] = []
+        self._repair_s: float | None = None
+        self._whom = ""
+        self._at_ns = 0
+
+    def keys_of_victim(self, series: int) -> list[str]:
+        """One each in some of its buckets."""
+        keys = keys_of_buckets(self.scene.observer.bucket_count(), series)
+        step = max(1, len(self._buckets) // PROBED_BUCKETS_MAX)
+        return [keys[b] for b in self._buckets[::step][:PROBED_BUCKETS_MAX]]
+
+    def begin(self, whom: str = "") -> None:
+        """Times count from now. ``whom`` it hits, in words, if not the victim alone."""
+        self._whom = whom or self.victim
+        self.scene.say(f"{self.fault.kind.value} for {self.fault.duration_s:.1f} s: {self._whom}")
+        self._at_ns = clock.monotonic()
+
+    def elapsed_s(self) -> float:
+        return round((clock.monotonic() - self._at_ns) / 1e9, 4)
+
+    def last(self, part: float = 1.0) -> None:
+        """Wait until this part of the fault's time is over."""
+        time.sleep(max(0.0, part * self.fault.duration_s - self.elapsed_s()))
+
+    def repaired(self, timeout_s: float | None = None) -> bool:
+        """Wait until the cluster is whole; the first time that it is counts as the repair."""
+        whole = self.scene.whole(timeout_s)
+        if whole and self._repair_s is None:
+            self._repair_s = self.elapsed_s()
+        return whole
+
+    def kill(self, node: str) -> None:
+        self.scene.target.kill(node)
+        self.scene.dead.add(self._members[node])
+
+    def probe(self) -> Probe:
+        """Begin to ask for the victim's buckets."""
+        self._probe = Probe(self.scene.client, self.keys, self._at_ns, f"probe-{self.number}")
+        return self._probe
+
+    def expect(self, holds: bool, otherwise: str) -> None:
+        """Fail the run unless it holds."""
+        if not holds:
+            self._broken.append(otherwise)
+
+    def end(self) -> Injected:
+        """The fault is over; wait until its traces are, too."""
+        done = Injected(
+            kind=self.fault.kind,
+            at_ns=self._at_ns,
+            victim=self._whom,
+            duration_s=self.elapsed_s(),
+            repair_s=self._repair_s if self.repaired() else None,
+            broken=self._broken,
+        )
+        if probe := self._probe:
+            probe.join()
+            done.buckets = [int(b) for b in self._buckets]
+            done.first_ack_s, done.first_read_s = probe.first_ack_s, probe.first_read_s
+            done.unanswered = probe.unanswered
+        done.emptied = len(self.scene.observer.generations().items() - self._generations.items())
+        return done
+
+
+__all__ = ["Injected", "Round", "Scene"]
