@@ -1,16 +1,54 @@
-"""What the markers do."""
+"""What the markers do, and in which order the files run."""
 
 from __future__ import annotations
 
+import inspect
 import sys
+from collections import Counter
+from collections.abc import Generator
 
 import pytest
 
 from p2pkv.testing import isolation
 
+WAITING = {"asyncio", "socket", "subprocess", "threading", "time", "zmq", "Cluster", "EtcdCluster"}
+"""A file that imports one of these has to do with more than computing."""
+
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "isolated: runs in namespaces of its own; needs root")
+    config.addinivalue_line("markers", "quick: only computes, and not for long; set by itself")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+    for item in filter(is_quick, items):
+        item.add_marker("quick")
+    yield  # -k and -m choose
+    longest_files_first(items)
+    items[:] = map(in_its_place, items)
+
+
+def is_quick(item: pytest.Function) -> bool:
+    marked = any(map(item.get_closest_marker, ("slow", "engines", "isolated")))
+    return not (
+        marked or inspect.iscoroutinefunction(item.obj) or WAITING & vars(item.module).keys()
+    )
+
+
+def longest_files_first(items: list[pytest.Item]) -> None:
+    """So that no worker begins a long file when the others are about to end."""
+    slow = Counter(item.path for item in items if item.get_closest_marker("slow"))
+    quick = {item.path for item in items if item.get_closest_marker("quick")}
+    items.sort(key=lambda item: (-slow[item.path], item.path in quick))
+
+
+def in_its_place(item: pytest.Item) -> pytest.Item:
+    if not item.get_closest_marker("isolated") or isolation.inside():
+        return item
+    outer = Isolated.from_parent(item.parent, name=item.name)
+    outer.own_markers.extend(item.iter_markers("timeout"))
+    return outer
 
 
 class Isolated(pytest.Item):
@@ -25,11 +63,3 @@ class Isolated(pytest.Item):
 
     def reportinfo(self) -> tuple[str, int, str]:
         return str(self.path), 0, self.name
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for n, item in enumerate(items):
-        if item.get_closest_marker("isolated") and not isolation.inside():
-            items[n] = Isolated.from_parent(item.parent, name=item.name)
-            items[n].own_markers = list(item.iter_markers("timeout"))

@@ -29,7 +29,7 @@ def lacking(view: View, dead: Collection[Member] = ()) -> dict[int, str]:
     if view.meta is None:
         return {0: "the cluster does not exist"}
     alive = {Member(n, r.boot) for n, r in view.nodes.items()}.difference(dead)
-    wanted = max(1, min(view.meta.replication_factor, len(alive)))
+    wanted = max(1, min(view.replication_factor, len(alive)))
     found = {}
     for bucket in range(view.meta.bucket_count):
         versioned = view.buckets.get(BucketId(bucket))
@@ -106,7 +106,7 @@ class Observer:
 
     def replication_factor(self) -> int:
         with self._changed:
-            return self._view.meta.replication_factor if self._view.meta else 1
+            return self._view.replication_factor
 
     def wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until ``condition`` holds; it is looked at whenever the records change."""
