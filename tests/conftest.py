@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import inspect
 import sys
 from collections import Counter
@@ -29,11 +30,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
     items[:] = map(in_its_place, items)
 
 
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each full collection would walk through thousands of tests
+
+
 def is_quick(item: pytest.Function) -> bool:
     marked = any(map(item.get_closest_marker, ("slow", "engines", "isolated")))
-    return not (
-        marked or inspect.iscoroutinefunction(item.obj) or WAITING & vars(item.module).keys()
-    )
+    waits = inspect.iscoroutinefunction(item.obj) or WAITING & vars(item.module).keys()
+    return not marked and not waits
 
 
 def longest_files_first(items: list[pytest.Item]) -> None:
