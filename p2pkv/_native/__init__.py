@@ -18,6 +18,7 @@ from another thread use ``shutdown`` on its socket, not ``close``. Deadlines are
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 from array import array
 from collections.abc import Callable, Sequence
@@ -53,16 +54,16 @@ else:
         _missing = f"it was built from other sources (version {_lib.P2PKV_ABI}, wanted {ABI})"
 
 available: Final = _missing is None
+WAY_OUT: Final = (
+    "Install a C compiler and Python's headers (apt-get install gcc python3-dev), then in p2pkv's "
+    "source: pip install --force-reinstall --no-deps --no-cache-dir ."
+)
 
 
 def require() -> None:
     """Raises ConfigError, with how to build it, where the extension is missing."""
     if not available:
-        raise ConfigError(
-            f"p2pkv's native extension is not available: {_missing}. Install a C compiler and "
-            "Python's headers, then reinstall: pip install --force-reinstall --no-deps "
-            "--no-binary p2pkv p2pkv (in a source tree: pip install -e .)"
-        )
+        raise ConfigError(f"p2pkv's native extension is not available: {_missing}. {WAY_OUT}")
 
 
 class _Missing:
@@ -75,6 +76,9 @@ class _Missing:
 
 if not available:
     _ffi = _lib = _Missing()
+    logging.getLogger("p2pkv").warning(
+        "p2pkv is many times slower without its native extension (%s). %s", _missing, WAY_OUT
+    )
 core: Final[tuple[Any, Any]] = (_ffi, _lib)
 """For the modules of this package."""
 

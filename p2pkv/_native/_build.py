@@ -1,7 +1,6 @@
 """Builds ``p2pkv._native._core``; called by the package's build through ``cffi_modules``.
 
-``P2PKV_NATIVE_DEBUG=1`` makes warnings and a failed build errors. Without it a machine that has no
-compiler gets the package without the extension.
+``P2PKV_NATIVE_DEBUG=1`` makes warnings errors.
 """
 
 from __future__ import annotations
@@ -66,7 +65,6 @@ ffibuilder.set_source(
     include_dirs=[_relative(".")],
     extra_compile_args=FLAGS + (STRICT if DEBUG else []),
     extra_link_args=["-pthread"],
-    optional=not DEBUG,
 )
 
 if __name__ == "__main__":
