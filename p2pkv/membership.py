@@ -13,8 +13,9 @@ Self-fence (``may_serve``)
 
 Reset (``lost``)
     A member's buckets may be started again, empty, by a node that for all of ``reset_after_s`` has
-    seen the member without session, and has had proof that a majority of the registered members
-    knew of a contact of its own with etcd within ``peer_contact_s`` (so there was no longer gap).
+    seen the member without session, and has had proof that half of the registered members, itself
+    included, knew of a contact of its own with etcd within ``peer_contact_s`` (so there was no
+    longer gap). Half is enough, since it meets every majority: so one of two nodes decides alone.
 
 What counts as a contact
     The moment at which a request was *sent* whose answer showed this member's session to be alive.
@@ -34,9 +35,9 @@ Who counts as registered
     ones. A node keeps to the last set that it was in itself, and tells its revision, also in the
     digests of ``swim`` (``told``): a word that is late names an older revision, which asks more of
     P. While X serves by a majority's word it tells the revision of the set in which that was one,
-    should a newer set have come to it since. P counts for a majority only nodes that have been
-    registered at the last revision that X told it and ever since, and needs more than half of all
-    that were registered at that revision or later. So P's majority meets every majority of every
+    should a newer set have come to it since. P counts for its half only nodes that have been
+    registered at the last revision that X told it and ever since, and needs at least half of all
+    that were registered at that revision or later. So P's half meets every majority of every
     set that X may hold. (Owners without session need not be added: they are in the set of that
     revision. A member whose revision P never heard is never lost for P.)
 
@@ -46,10 +47,10 @@ Why not both
     (``fence_after_s``). Suppose that X was vouched for without a break until t. Each vouching
     lasts 10 s from the moment e that it speaks for. So one of them, with t - 10 s <= e, was
     accepted by X before the one before it (or X's last contact) ran out, thus at a time x < t. Some
-    Y is in its majority and in P's. X took Y's word from a heartbeat that answers one sent by X at
+    Y is in its majority and P's half. X took Y's word from an answer to a heartbeat sent by X at
     e: Y sent it after e and before x, so between t - 10 s and t. But P had proof that throughout
-    the last 20 s Y held a contact of P younger than ``peer_contact_s`` (if Y is P: that another
-    member held it, from P), and heartbeats hide nothing that their sender knows. So Y did not
+    the last 20 s Y held a contact of P younger than ``peer_contact_s`` (if Y is P: it has kept
+    count of its own gaps), and heartbeats hide nothing that their sender knows. So Y did not
     vouch: a contradiction. Hence X is fenced before t and stays so until it has a contact, which
     shows it the new owner. That a process is paused and wakes only makes its x later.
 
@@ -216,6 +217,8 @@ class Contacts:
         self._base_revision = Revision(0)
 
         self._own_contact_ns = _NEVER
+        self._in_contact_since_ns = _NEVER
+        """Since then our own contact was recent at each moment."""
         self._vouched_ns = _NEVER
         self._vouched_revision = Revision(0)
         """Of the set whose majority vouched."""
@@ -294,7 +297,7 @@ class Contacts:
         None: there is nothing to ask. ``own_etcd_contact_ns`` is this node's last contact as
         defined above, negative for none.
         """
-        self._own_contact_ns = max(self._own_contact_ns, own_etcd_contact_ns)
+        self._note_own_contact(own_etcd_contact_ns, now)
         self._note_departures(now)
         asks = self._asks(now)
         heartbeat = self._heartbeat(now, asks) if asks else None
@@ -306,10 +309,18 @@ class Contacts:
 
         None: it did not ask, or the next of this node's own heartbeats answers it too.
         """
-        self._own_contact_ns = max(self._own_contact_ns, own_etcd_contact_ns)
+        self._note_own_contact(own_etcd_contact_ns, now)
         if not heartbeat.asks or self._asks(now):
             return None
         return self._heartbeat(now, asks=False)
+
+    def _note_own_contact(self, contact_ns: int, now: int) -> None:
+        if not self._is_in_contact(now):
+            self._in_contact_since_ns = now
+        self._own_contact_ns = max(self._own_contact_ns, contact_ns)
+
+    def _is_in_contact(self, now: int) -> bool:
+        return now <= self._own_contact_ns + int(_MARGIN * self._recent_ns)
 
     def _asks(self, now: int) -> bool:
         return now <= self._asking_until_ns or (self._vouching and self._is_cut_off(now))
@@ -441,22 +452,22 @@ class Contacts:
             return False
         if peer is None or peer.boot != owner.boot or peer.revision < self._history_from:
             return False
-        return self._majority_informed(peer.revision, now)
+        return self._half_informed(peer.revision, now)
 
-    def _majority_informed(self, revision: Revision, now: int) -> bool:
-        """Whether more than half of all that were registered at ``revision`` or later have been so
+    def _half_informed(self, revision: Revision, now: int) -> bool:
+        """Whether at least half of all that were registered at ``revision`` or later have been so
         ever since, and have known of our contact with etcd for as long as it takes."""
         all_since = sum(t.left is None or t.left > revision for t in self._tenures.values())
         informed = sum(
             tenure.left is None and tenure.joined <= revision and self._is_informed(node, now)
             for node, tenure in self._tenures.items()
         )
-        return 2 * informed > all_since
+        return 2 * informed >= all_since
 
     def _is_informed(self, node: NodeId, now: int) -> bool:
-        peer = self._peers.get(node)
-        if peer is None:
-            return node == self.me.node
+        if node == self.me.node:
+            return self._is_in_contact(now) and self._lasted(self._in_contact_since_ns, now)
+        peer = self._peers[node]
         return now <= peer.informed_until_ns and self._lasted(peer.informed_since_ns, now)
 
     def _lasted(self, since_ns: int, now: int) -> bool:

@@ -496,6 +496,19 @@ def test_a_gap_in_our_contact_starts_the_time_again() -> None:
     assert nodes["a"].lost(s(132) + 2, {C}) == {C}
 
 
+def test_one_of_two_decides_alone_after_twenty_seconds_of_unbroken_contact() -> None:
+    """During a gap it may have vouched for the other."""
+    a, b = contacts(A, B), contacts(B, A)
+    a.told(B, b.told_revision(s(90)))
+    a.register([A], Revision(2))
+    lost_at = []
+    for now in range(91, 135):
+        a.beat(s(now), s(105 if 105 <= now < 112 else now))
+        if a.lost(s(now), {B}):
+            lost_at.append(now)
+    assert lost_at == [132, 133, 134]
+
+
 def test_a_gap_in_the_revisions_forbids_to_declare_lost_what_was_lost_before() -> None:
     def read_anew(nodes: dict[str, Contacts]) -> None:
         nodes["a"].register([A, B], Revision(9), gap=True)

@@ -423,7 +423,7 @@ def run_seed(seed: int, **options: Any) -> Counter[str]:
     for _ in range(rng.randint(2, 9)):
         kind = rng.choice(list(KINDS))
         faults.append((rng.uniform(5, DURATION_S - 3), kind, KINDS[kind](rng)))
-    sim = Sim(rng.randint(3, 5), faults, seed, ttl_s=rng.choice([5, 5, 40]), **options)
+    sim = Sim(rng.randint(2, 5), faults, seed, ttl_s=rng.choice([5, 5, 40]), **options)
     sim.run(DURATION_S * TICKS_PER_S)
     return sim.counts
 
@@ -518,13 +518,13 @@ class InformedJustNow(Contacts):
 class CountsNewcomers(Contacts):
     """Takes the majority of those that are registered now."""
 
-    def _majority_informed(self, revision: Revision, now: int) -> bool:
+    def _half_informed(self, revision: Revision, now: int) -> bool:
         informed = [self._is_informed(node, now) for node in self._registered]
         return 2 * sum(informed) > len(informed)
 
 
 class NeedsNoMajority(Contacts):
-    def _majority_informed(self, revision: Revision, now: int) -> bool:
+    def _half_informed(self, revision: Revision, now: int) -> bool:
         return True
 
 
@@ -707,8 +707,9 @@ def test_a_fenced_node_whose_buckets_were_not_reset_serves_again_after_contact()
     assert serving(sim)["n0"] == {0}
 
 
-def test_the_buckets_of_a_dead_node_are_started_again() -> None:
-    sim = run(3, [(10, "crash", "n0")], 45)
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_buckets_of_a_dead_node_are_started_again(count: int) -> None:
+    sim = run(count, [(10, "crash", "n0")], 45)
     assert sim.counts["resets"] == 1
     assert sum(0 in buckets for buckets in serving(sim).values()) == 1
 
