@@ -38,7 +38,8 @@ def listen(address: str, port: int = 0) -> socket.socket:
             (address, port), family=family, backlog=1024, dualstack_ipv6=both
         )
     except OSError as e:
-        raise ConfigError(f"cannot listen on {address} port {port}: {e}") from None
+        why = (e.strerror or str(e)).partition(" (while")[0]
+        raise ConfigError(f"cannot listen on {address} port {port}: {why}") from None
     listener.setblocking(False)
     return listener
 

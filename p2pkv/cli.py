@@ -14,7 +14,20 @@ from typing import Annotated, Any
 import typer
 
 from p2pkv._version import __version__
-from p2pkv.commands import bench, data, doctor, drain, mooncake, node, replicas, scrub, status, up
+from p2pkv.commands import (
+    bench,
+    data,
+    doctor,
+    drain,
+    forget,
+    mooncake,
+    node,
+    replicas,
+    ring,
+    scrub,
+    status,
+    up,
+)
 from p2pkv.commands.output import EXIT_CODES, INTERRUPTED, command
 
 _EPILOG = "Exit codes: " + "; ".join(f"{code} {text}" for code, text in EXIT_CODES.items()) + "."
@@ -55,7 +68,7 @@ def _add(group: typer.Typer, name: str, function: Callable[..., None]) -> None:
     group.command(name, help=_help(function), context_settings=_SETTINGS)(command(function))
 
 
-for _name, _function in {
+_COMMANDS: dict[str, Callable[..., None]] = {
     "up": up.up,
     "down": up.down,
     "node": node.node,
@@ -69,13 +82,14 @@ for _name, _function in {
     "doctor": doctor.doctor,
     "drain": drain.drain,
     "replicas": replicas.replicas,
-    "forget": status.forget,
+    "forget": forget.forget,
     "scrub": scrub.scrub,
     "mooncake-shim": mooncake.mooncake_shim,
-}.items():
+}
+for _name, _function in _COMMANDS.items():
     _add(app, _name, _function)
-_add(status.ring, "show", status.show)
-app.add_typer(status.ring, name="ring")
+_add(ring.group, "show", ring.show)
+app.add_typer(ring.group, name="ring")
 
 
 def main() -> None:

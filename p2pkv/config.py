@@ -35,10 +35,24 @@ Duration = Annotated[float, Limit(ge=0, lt=1e6)]
 Few = Annotated[int, Limit(ge=0, le=64)]
 Bytes = Annotated[int, Limit(ge=0)]
 Policy = Annotated[str, Limit(pattern="^(always|remote|demand|never)$")]
+Copies = Annotated[int, Limit(ge=1, le=types.COPIES_MAX)]
 Port = Annotated[int, Limit(ge=0, le=65535)]
 
+DEFAULT_CLUSTER = "default"
+FILE_VARIABLE = "P2PKV_CONFIG"
+ETCD_SCHEMES = ("http", "https")
+PORTS = ("control_port", "data_port", "read_port", "gossip_port", "replication_port")
+TRIAL_MEMORY = "256MiB"
+"""Of a node that is for trying things."""
+BY_DEFAULT = "the default"
 RUNS_HERE = "the cluster that `p2pkv up` runs here"
 """Where the address of etcd is from if nobody gave one."""
+
+
+def default_copies(nodes: int) -> int:
+    """The replication_factor of a cluster that is created with so many nodes at once: by
+    ``p2pkv up``, or by its first node."""
+    return min(nodes, 2)
 
 
 class _Composed(msgspec.StructMeta):
@@ -114,7 +128,7 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """
 
     preset: Annotated[str, Limit(pattern="^(local|lan|wan)$")] = "lan"
-    """For nodes on one host, in one data centre, or far apart."""
+    """``local``, ``lan`` or ``wan``; the same on all nodes."""
     probe_interval_s: Duration = 0
     """Between two probes of one member each. local 0.1, lan 1, wan 5."""
     probe_timeout_s: Duration = 0
@@ -136,7 +150,7 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """A suspect has ``suspicion_mult * max(1, log10(N)) * probe_interval_s`` to refute, once two
     others suspect it too. local 2, lan 4, wan 6."""
     suspicion_max_mult: Few = 0
-    """And so many times as long as nobody else does. 6."""
+    """A suspect has so many times as long while only one accuses it. 6."""
     awareness_max: Few = 0
     """A node that has reason to doubt itself waits up to this many times longer, plus one. 8."""
     dead_keep_s: Duration = 0
@@ -176,7 +190,7 @@ _SWIM: dict[str, tuple[Any, Any, Any]] = {
 class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One node. Sizes in bytes, times in seconds."""
 
-    cluster: Name = "default"
+    cluster: Name = DEFAULT_CLUSTER
     """Clusters of different names share one etcd and know nothing of each other."""
     node_id: Name = msgspec.field(default_factory=lambda: socket.gethostname()[:64])
     """Must be kept across restarts, and be different for each node."""
@@ -188,7 +202,15 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     bind: str = "127.0.0.1"
     """Address to listen on (IPv4 or IPv6). Anything but loopback needs ``insecure``."""
     control_port: Port = 0
-    """0: any free port; the real one is published."""
+    """For sessions and seeds; 0, here and below: any free port."""
+    data_port: Port = 0
+    """For values from and to clients and other nodes."""
+    read_port: Port = 0
+    """For gets that ``read_threads`` answer."""
+    gossip_port: Port = 0
+    """Between nodes: who is alive."""
+    replication_port: Port = 0
+    """Between nodes: heartbeats and read leases."""
     advertise: str = ""
     """Address that others connect to, if it is not ``bind`` (required with a wildcard bind)."""
     insecure: bool = False
@@ -206,10 +228,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     bucket_count: Annotated[int, Limit(ge=1, le=65536)] = 1024
     """A power of two. A node with another count than the cluster's is refused."""
 
-    replication_factor: Annotated[int, Limit(ge=1, le=8)] = 1
-    """Copies of each bucket, on different hosts where there are enough. In force is what the
-    cluster was created with."""
-    min_in_sync: Annotated[int, Limit(ge=1, le=8)] = 1
+    replication_factor: Copies = default_copies(nodes=1)
+    """Copies of each bucket, on different hosts where there are enough. Counts when the cluster is
+    created; ``p2pkv replicas`` changes it later."""
+    min_in_sync: Copies = 1
     """With fewer copies in sync, writes are refused. In force is what the cluster was created
     with. 1: writes go on as long as any copy lives."""
 
@@ -218,7 +240,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Shared memory for values. The node takes it ahead of use, and holds less where the host has
     less."""
     metadata_limit_bytes: Bytes = 0
-    """Bound for keys and index. 0: 1/8 of memory_limit_bytes, at least 16 MiB."""
+    """Bound for keys; 0: 1/8 of memory_limit_bytes, at least 16 MiB."""
     hard_pin_quota: Annotated[float, Limit(ge=0, le=1)] = 0.25
     """Share of memory_limit_bytes that hard-pinned objects may take."""
     huge_pages: bool = False
@@ -228,12 +250,12 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     prefault: bool = False
     """Take all memory at the start instead of ahead of use."""
     ucx: Annotated[str, Limit(pattern="^(auto|on|off)$")] = "auto"
-    """Whether other hosts may reach the memory by UCX, which pins all of it. ``auto``: where there
+    """Whether other hosts may reach the memory by UCX, which pins it: ``auto``, ``on``, ``off``.
+    ``auto``: where there
     is an RDMA device that UCX can use. ``on``: by any transport, so also by TCP, which is for tests
     only: a client that dies may end the node. The node does not start without."""
     ucx_quarantine_s: Positive = 30.0
-    """Memory that a client on another host may still write to is used for nothing else for so
-    long after the client has let go of it or is dead."""
+    """How long memory rests that a lost client may still write to by UCX."""
 
     published_index: bool = True
     """Let clients on this host find and read values in shared memory without asking the node."""
@@ -242,7 +264,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     1 MiB, at most 1 GiB. Objects that find no room in it are asked for."""
 
     read_threads: Annotated[int, Limit(ge=0, le=64)] = 1
-    """Threads that answer clients on other hosts from the published index. 0: the node's event loop
+    """Threads that answer clients on other hosts from that index. 0: the node's event loop
     answers everything."""
 
     # -- sessions
@@ -256,15 +278,12 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Clients, and threads of clients, at the same time."""
 
     view_quota_bytes: Bytes = 0
-    """What one client process may hold as views of this node's memory (``zero_copy``), which cannot
-    be used for anything else meanwhile. 0: 1/4 of memory_limit_bytes."""
+    """What one client process may hold as ``zero_copy`` views; 0: 1/4 of memory_limit_bytes."""
 
     # -- checksums
     checksums: Policy = "demand"
-    """Which values are compared with their checksums as they arrive, by a put or with a bucket that
-    moves. ``always``: all. ``remote``: not those that a client wrote through shared memory.
-    ``demand``, ``never``: none. With ``never``, ``p2pkv scrub`` gives no checksums to objects that
-    have none."""
+    """Which values are verified: ``always``; ``remote``, not through shared memory; on ``demand``,
+    by ``p2pkv scrub``; ``never``. The default spares each transfer a second pass over its bytes."""
 
     # -- moving buckets
     moves_max: Annotated[int, Limit(ge=1, le=64)] = 2
@@ -276,25 +295,26 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- copies
     beacon_s: Positive = 0.125
-    """Between two beacons of a primary to those who hold its copies."""
+    """Between a primary's heartbeats to its backups."""
     lease_s: Positive = 0.5
-    """How long a copy's grant lets a primary answer reads, and a little less than what its
-    successor waits; at least 3 * beacon_s."""
+    """How long a primary's read lease lasts, and about how long a failover takes. At
+    least 3 * beacon_s."""
     slow_s: Positive = 2.0
-    """A copy that acknowledges nothing for so long is taken out of the set that must."""
+    """A copy that acknowledges nothing for so long is no longer in sync."""
     rebuild_delay_s: Positive = 10.0
     """So long after a node was lost its copies are made anew elsewhere, if it is not back."""
     compare_every_s: Annotated[float, Limit(ge=0, lt=1e6)] = 1.0
-    """Each time one of this node's buckets is compared with its copies, and mended where they
-    differ; up to three more that are in doubt. 0: none ever."""
+    """Between two rounds of anti-entropy; 0: none. Each compares one bucket with its copies, and
+    up to three more that are in doubt."""
 
-    # -- trouble with etcd (design, section 6.4)
+    # -- trouble with etcd (membership/fencing.py)
     fence_after_s: Positive = 10.0
     """Without etcd for so long, a node serves only while it is sure not to be replaced."""
     peer_contact_s: Positive = 5.0
     """How recent a heartbeat, and a peer's contact to etcd, must be to count."""
     reset_after_s: Positive = 20.0
-    """Must exceed fence_after_s: the owner fences itself before anybody starts its buckets anew."""
+    """Until a lost node's buckets start again empty. Must exceed fence_after_s, so that the node
+    has stopped serving by then."""
     heartbeat_s: Positive = 0.5
     """Between two heartbeats to every other node, while this node needs their word on etcd."""
     etcd_loss: Annotated[str, Limit(pattern="^(serve|fence)$")] = "serve"
@@ -302,7 +322,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     def __post_init__(self) -> None:
         if not re.fullmatch(types.NAME, self.node_id):  # given ones are checked by their type
-            allowed = "1 to 64 of a-z A-Z 0-9 . _ -; it is this host's name, so set node_id"
+            allowed = f"{types.NAME_IN_WORDS}; it is this host's name, so set node_id"
             raise _error("node_id", self.node_id, allowed)
         if self.bucket_count & (self.bucket_count - 1):
             raise _error("bucket_count", self.bucket_count, "a power of two")
@@ -313,6 +333,15 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         if self.min_in_sync > self.replication_factor:
             allowed = f"at most replication_factor = {self.replication_factor}"
             raise _error("min_in_sync", self.min_in_sync, allowed)
+        check_addresses("etcd.endpoints", self.etcd.endpoints, ETCD_SCHEMES)
+        self._check_listening()
+
+    def _check_listening(self) -> None:
+        taken: dict[int, str] = {}
+        for name in PORTS:
+            port = getattr(self, name)
+            if port and taken.setdefault(port, name) != name:
+                raise _error(name, port, f"another port than {taken[port]}")
         address = _address("bind", self.bind)
         if self.advertise and _address("advertise", self.advertise).is_unspecified:
             raise _error("advertise", self.advertise, "an address that others can connect to")
@@ -339,7 +368,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One client. Give ``etcd`` or ``seeds``."""
 
-    cluster: Name = "default"
+    cluster: Name = DEFAULT_CLUSTER
     etcd: EtcdConfig | None = None
     """Where the nodes are found."""
     seeds: tuple[str, ...] = ()
@@ -348,7 +377,8 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     """Deadline of a call that does not give its own."""
     limits: Limits = Limits()
     path: Annotated[str, Limit(pattern="^(auto|tcp|zmq|ucx)$")] = "auto"
-    """How bytes travel. ``auto``: through shared memory on the node's host, else by UCX where both
+    """How bytes travel: ``auto``, ``tcp``, ``zmq`` or ``ucx``.
+    ``auto``: through shared memory on the node's host, else by UCX where both
     sides have RDMA, else over a data connection, else over ZeroMQ. ``tcp``: neither shared memory
     nor UCX. ``zmq``: no data connection either. ``ucx``: by UCX on whatever transport it finds;
     without RDMA for tests only: a node that dies may end the client."""
@@ -372,6 +402,10 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     def __post_init__(self) -> None:
         if (self.etcd is None) == (not self.seeds):
             raise _error("seeds", self.seeds, "either seeds or etcd_endpoints, not both or none")
+        if self.etcd is None:
+            check_addresses("seeds", self.seeds, ("tcp",))
+        else:
+            check_addresses("etcd.endpoints", self.etcd.endpoints, ETCD_SCHEMES)
 
 
 class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -417,6 +451,18 @@ def _address(field: str, value: str) -> ipaddress.IPv4Address | ipaddress.IPv6Ad
         raise _error(field, value, "an IPv4 or IPv6 address") from None
 
 
+def check_addresses(field: str, urls: Sequence[str], schemes: Sequence[str]) -> None:
+    """There is one at least, and each is ``scheme://host:port``. Raises ConfigError."""
+    form = " or ".join(f"{scheme}://host:port" for scheme in schemes)
+    if not urls:
+        raise refusal(field, (), f"must have at least one URL, {form}")
+    if any("@" in url for url in urls):  # shown as one: a comma may have split a password
+        raise _error(field, ",".join(urls), f"{form}; a login goes in etcd.user and etcd.password")
+    for url in urls:
+        if texts.scheme_of_address(url) not in schemes:
+            raise _error(field, url, form)
+
+
 S = TypeVar("S", bound=msgspec.Struct)
 
 
@@ -428,15 +474,17 @@ def load(
     flags: Mapping[str, Any],
     file: str | Path | None = None,
     environ: Mapping[str, str] | None = None,
+    defaults: Mapping[str, Any] | None = None,
 ) -> S:
     """Compose a configuration from flags, the environment and a TOML file (strongest first).
 
     ``flags`` may have dotted names (``etcd.endpoints``); None means "not given". The environment
     has ``P2PKV_`` names with ``__`` for the dot (``P2PKV_ETCD__ENDPOINTS=http://a:1,http://b:1``);
-    ``P2PKV_CONFIG`` is the file, unless ``file`` is. Raises ConfigError.
+    ``P2PKV_CONFIG`` is the file, unless ``file`` is. ``defaults`` stand in for those of the fields.
+    Raises ConfigError.
     """
     given = {name: value for name, value in flags.items() if value is not None}
-    return _compose(kind, given, {}, file, os.environ if environ is None else environ)
+    return _compose(kind, given, defaults or {}, file, os.environ if environ is None else environ)
 
 
 def _compose(
@@ -447,9 +495,10 @@ def _compose(
         settings.from_tree(kind, given),
         settings.from_environment(kind, environ, known),
     ]
-    file = environ.get("P2PKV_CONFIG") if file is None else file
     if file is not None:
         sources.append(settings.from_file(kind, file, known))
+    elif environ.get(FILE_VARIABLE):
+        sources.append(settings.from_file(kind, environ[FILE_VARIABLE], known, FILE_VARIABLE))
     sources.append(settings.from_tree(kind, preset))
     fields = settings.fields(kind)
     if "seeds" in fields:
@@ -482,9 +531,9 @@ def _one_way(sources: Sequence[Source]) -> list[Source]:
 
 
 def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> Given:
-    cluster = merged["cluster"].value if "cluster" in merged else "default"
+    cluster = merged["cluster"].value if "cluster" in merged else DEFAULT_CLUSTER
     found = local_state.endpoints(cluster, environ) if isinstance(cluster, str) else ()
-    return Given(found, RUNS_HERE) if found else Given(EtcdConfig().endpoints, "the default")
+    return Given(found, RUNS_HERE) if found else Given(EtcdConfig().endpoints, BY_DEFAULT)
 
 
 @cache
@@ -506,6 +555,11 @@ def replace(config: S, **changes: Any) -> S:
     return settings.convert(kind, settings.given(config) | settings.from_tree(kind, changes))
 
 
+def default(kind: type[msgspec.Struct], name: str) -> Any:
+    """What a field has where nobody sets it."""
+    return next(field.default for field in msgspec.structs.fields(kind) if field.name == name)
+
+
 def parse_size(text: str, field: str = "size") -> int:
     """Bytes from ``4096``, ``64MiB``, ``512Mi``, ``1.5g``; units are powers of 1,024.
 
@@ -519,7 +573,7 @@ def parse_size(text: str, field: str = "size") -> int:
 
 def local(**changes: Any) -> NodeConfig:
     """A node for trying things out on one machine."""
-    return _preset("local", changes, {"memory_limit_bytes": 256 * MiB})
+    return _preset("local", changes, {"memory_limit_bytes": TRIAL_MEMORY})
 
 
 def lan(**changes: Any) -> NodeConfig:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import ssl
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
@@ -12,8 +14,10 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from p2pkv.config import EtcdConfig
+from p2pkv.config import ETCD_SCHEMES, EtcdConfig, check_addresses
 from p2pkv.errors import ConfigError
+
+log = logging.getLogger("p2pkv.etcd")
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """Limit for one answer of etcd's."""
@@ -103,21 +107,12 @@ class Channels:
 
 
 def _targets(config: EtcdConfig) -> list[str]:
-    if not config.endpoints:
-        raise ConfigError("etcd.endpoints = (): must have at least one URL")
+    check_addresses("etcd.endpoints", config.endpoints, ETCD_SCHEMES)
     return [_target(url, config) for url in config.endpoints]
 
 
 def _target(url: str, config: EtcdConfig) -> str:
-    try:
-        parts = urlsplit(url)
-        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port
-    except ValueError:
-        valid = None
-    if not valid or parts.path.strip("/") or parts.query or parts.username:
-        raise ConfigError(
-            f"etcd.endpoints = {url!r}: must be http://host:port or https://host:port"
-        )
+    parts = urlsplit(url)
     if (parts.scheme == "https") != _tls(config):
         raise ConfigError(
             f"etcd.endpoints = {url!r}: must be https:// for all endpoints or for none, "
@@ -135,6 +130,13 @@ def _check_fields(config: EtcdConfig) -> None:
         raise ConfigError("etcd.cert_file and etcd.key_file: must be given together")
     if config.password and not config.user:
         raise ConfigError("etcd.user = '': must be given with etcd.password")
+    if config.cert_file and not _tls(config):
+        _warn_unused(config.cert_file)
+
+
+@cache
+def _warn_unused(cert_file: str) -> None:
+    log.warning("etcd.cert_file = %r has no effect: write https:// in etcd.endpoints", cert_file)
 
 
 Files = tuple[bytes | None, bytes | None, bytes | None]

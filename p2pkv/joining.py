@@ -28,6 +28,11 @@ def warnings(config: NodeConfig, view: View) -> Iterator[str]:
             f"{settings.told(config, 'min_in_sync')} has no effect: in force is "
             f"{view.meta.min_in_sync}, which was fixed when the cluster was created"
         )
+    if is_loopback(config.bind) and not is_loopback(config.advertised):
+        yield (
+            f"{settings.told(config, 'advertise')}, but this node listens on {config.bind} only: "
+            "set bind, too"
+        )
     if is_loopback(config.advertised) and (other := _on_another_host(config, view)):
         yield (
             f"this node advertises the loopback address {config.advertised}, but {other} seems "

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 
-from p2pkv import clock
+from p2pkv import clock, settings
 from p2pkv._native.index import Writer
 from p2pkv.accepting import shortage
 from p2pkv.arena import Arena
 from p2pkv.config import NodeConfig
 from p2pkv.data_server import DataServer
+from p2pkv.errors import ConfigError
 from p2pkv.forked import leave_ports
 from p2pkv.frontend import Frontend
 from p2pkv.gossip import Gossip
@@ -56,12 +58,25 @@ class Listeners:
     def _bind(self, reads: bool) -> None:
         config = self._config
         if reads and config.read_threads:
-            self.reads = ReadServer(config.bind, config.read_threads)
-        port = self.server.bind(config.bind, config.control_port)
-        self.control_endpoint = self._endpoint(port)
-        self.gossip_endpoint = self._endpoint(self.gossip.bind(config.bind))
-        self.talks_endpoint = self._endpoint(self.talks.bind(config.bind))
-        self.data_endpoint = self._endpoint(self.data.bind(config.bind))
+            with self._port("read_port") as port:
+                self.reads = ReadServer(config.bind, config.read_threads, port)
+        self.control_endpoint = self._listen(self.server.bind, "control_port")
+        self.gossip_endpoint = self._listen(self.gossip.bind, "gossip_port")
+        self.talks_endpoint = self._listen(self.talks.bind, "replication_port")
+        self.data_endpoint = self._listen(self.data.bind, "data_port")
+
+    def _listen(self, bind: Callable[[str, int], int], field: str) -> str:
+        with self._port(field) as port:
+            return self._endpoint(bind(self._config.bind, port))
+
+    @contextmanager
+    def _port(self, field: str) -> Iterator[int]:
+        """The port that a field asks for; an error names the settings that led to it."""
+        try:
+            yield getattr(self._config, field)
+        except ConfigError as e:
+            port, bind = (settings.told(self._config, name) for name in (field, "bind"))
+            raise ConfigError(f"{e}: correct {port} or {bind}", field) from None
 
     def _endpoint(self, port: int) -> str:
         self.ports.add(port)

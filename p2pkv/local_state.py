@@ -3,10 +3,12 @@
 Under ``$XDG_STATE_HOME/p2pkv/<cluster>`` (default ``~/.local/state``): ``lock``, held by the
 process that runs the cluster for as long as it lives; ``state.json``; and a log of each process.
 Whether the cluster runs is told by the lock alone: a file left by a crash misleads nobody.
+``nodes.json`` has the nodes that a command saw last, of any cluster, for when etcd is away.
 """
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import re
@@ -19,7 +21,7 @@ import msgspec
 
 from p2pkv.errors import ConfigError
 from p2pkv.processes import start_time
-from p2pkv.types import NAME
+from p2pkv.types import NAME, NAME_IN_WORDS
 
 LOOKING_S = 0.5
 """Who looks whether a cluster runs holds its lock for a moment: so long the lock is tried for."""
@@ -50,20 +52,32 @@ class State(msgspec.Struct, frozen=True):
 
 def directory(cluster: str) -> Path:
     """Where the cluster's files are. Raises ConfigError for a bad name."""
-    if not re.fullmatch(NAME, cluster):
-        raise ConfigError(f"cluster = {cluster!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -", "cluster")
+    if not re.fullmatch(NAME, cluster) or cluster in (".", ".."):
+        raise ConfigError(f"cluster = {cluster!r}: must be {NAME_IN_WORDS}", "cluster")
     found = _root(os.environ)
     if found is None:
         raise ConfigError("this user has no home for the cluster's state: set XDG_STATE_HOME")
     return found / cluster
 
 
+def create(cluster: str, name: str, mode: str) -> IO[bytes]:
+    """One of the cluster's files, opened for writing. Raises ConfigError."""
+    path = directory(cluster) / name
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        return path.open(mode)
+    except OSError as e:
+        raise ConfigError(
+            f"cannot write {path}: {e.strerror}; set XDG_STATE_HOME to a folder of this user's"
+        ) from None
+
+
 def _root(environ: Mapping[str, str]) -> Path | None:
     home = environ.get("XDG_STATE_HOME")
     if home:
         return Path(home) / "p2pkv"
-    home = environ.get("HOME")
-    return Path(home) / ".local" / "state" / "p2pkv" if home else None
+    home = environ.get("HOME") or os.path.expanduser("~")
+    return Path(home) / ".local" / "state" / "p2pkv" if home != "~" else None
 
 
 class Lock:
@@ -75,9 +89,7 @@ class Lock:
     @classmethod
     def take(cls, cluster: str) -> Lock | None:
         """None if another process has it."""
-        path = directory(cluster) / "lock"
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        file = path.open("ab")
+        file = create(cluster, "lock", "ab")
         deadline = time.monotonic() + LOOKING_S
         while not _locked(file, fcntl.LOCK_EX):
             if time.monotonic() > deadline:
@@ -160,3 +172,23 @@ def left_behind(cluster: str) -> list[Process]:
     """Processes that live although the one that ran them was killed."""
     state = read(cluster)
     return [p for p in state.processes if p.alive] if state else []
+
+
+class _Seen(msgspec.Struct):
+    etcd: tuple[str, ...]
+    nodes: list[str]
+
+
+def note_nodes(cluster: str, etcd: tuple[str, ...], nodes: list[str]) -> None:
+    """Keep these control endpoints, if this user has a place for them."""
+    with contextlib.suppress(ConfigError, OSError), create(cluster, "nodes.json", "wb") as file:
+        file.write(msgspec.json.encode(_Seen(etcd, nodes)))
+
+
+def noted_nodes(cluster: str, etcd: tuple[str, ...]) -> list[str]:
+    """What was noted last of the cluster in this etcd."""
+    try:
+        seen = msgspec.json.decode((directory(cluster) / "nodes.json").read_bytes(), type=_Seen)
+    except (ConfigError, OSError, msgspec.DecodeError):
+        return []
+    return seen.nodes if seen.etcd == etcd else []

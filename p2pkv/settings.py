@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import difflib
 import logging
+import numbers
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
@@ -17,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hint
 
 import msgspec
 
-from p2pkv import texts
+from p2pkv import texts, types
 from p2pkv.errors import ConfigError
 
 log = logging.getLogger("p2pkv.config")
@@ -25,16 +27,17 @@ log = logging.getLogger("p2pkv.config")
 PREFIX = "P2PKV_"
 NO_FIELDS = frozenset(
     {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
+    | {"UCX_PREFIX", "WITHOUT_NATIVE", "MUTATED", "SCHEDULES"}
 )
 """Variables with our prefix that stand for no field: of commands, scripts and tests."""
-OF_SCRIPTS = ("TEST_", "RDMA_")
+OF_SCRIPTS = ("TEST_", "RDMA_", "BENCH_")
 """What the names of more of them begin with."""
 _OF_A_SERVICE = re.compile(
     r"_SERVICE_HOST$|_SERVICE_PORT(_\w+)?$|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?$"
 )
 _ADDRESS_OF_A_SERVICE = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
 _SECRETS = frozenset({"password"})
-_CREDENTIALS = re.compile(r"//[^/@\s']*@")
+_CREDENTIALS = re.compile(r"""^([(\[]?['"](?:\w+://)?).*@""")
 _ORIGINS = "origins"
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -96,7 +99,7 @@ def from_tree(
     ``others``: fields of other configurations, which are passed over. Raises ConfigError.
     """
     try:
-        tree = msgspec.to_builtins(tree)
+        tree = msgspec.to_builtins(tree, enc_hook=_plain)
     except TypeError as e:
         raise ConfigError(f"not a configuration: {e}") from None
     found: Source = {}
@@ -106,6 +109,15 @@ def from_tree(
         elif name not in others:
             raise _unknown(name, {*fields(kind), *others}, origin)
     return found
+
+
+def _plain(value: Any) -> Any:
+    """Paths, and numbers such as numpy's."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, numbers.Real):
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    raise TypeError(f"no field takes a {type(value).__name__}")
 
 
 def _leaves(kind: Any, tree: Any, place: str, origin: str) -> Iterator[tuple[str, Any]]:
@@ -160,7 +172,7 @@ def _report(variable: str, known: frozenset[str]) -> None:
     name = variable[len(PREFIX) :]
     if variable.startswith(PREFIX) and (name in NO_FIELDS or name.startswith(OF_SCRIPTS)):
         return
-    near = nearest(name, known)
+    near = nearest(name, known | {"config"})
     hint = f": did you mean {variable_of(near)}?" if near else ""
     log.warning("the variable %s names no field, and is not looked at%s", variable, hint)
 
@@ -170,9 +182,15 @@ def variable_of(name: str) -> str:
     return PREFIX + name.replace(".", "__").upper()
 
 
-def from_file(kind: type[msgspec.Struct], path: Any, others: Collection[str]) -> Source:
+def from_file(
+    kind: type[msgspec.Struct], path: Any, others: Collection[str], named_by: str = ""
+) -> Source:
     """The fields in a TOML file. Raises ConfigError."""
-    return from_tree(kind, texts.read_toml(path), str(path), others)
+    try:
+        tree = texts.read_toml(path)
+    except ConfigError as e:
+        raise ConfigError(f"{e}{_from(named_by)}") from None
+    return from_tree(kind, tree, str(path), others)
 
 
 def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
@@ -229,7 +247,16 @@ def _explained(error: msgspec.ValidationError, source: Source) -> ConfigError:
     text, _, place = str(error).partition(" - at `$.")
     name = place.rstrip("`").split("[")[0]
     value, origin = source.get(name, Given(None))
-    return refusal(name, value, f"{text[0].lower()}{text[1:]}", origin)
+    return refusal(name, value, _in_words(text), origin)
+
+
+def _in_words(complaint: str) -> str:
+    """msgspec's, without regular expressions."""
+    if types.NAME in complaint:
+        return f"must be {types.NAME_IN_WORDS}"
+    if choices := re.search(r"\^\(([\w|]+)\)\$", complaint):
+        return f"must be one of {choices[1]}"
+    return complaint[0].lower() + complaint[1:]
 
 
 def refusal(name: str, value: Any, allowed: str, origin: str = "") -> ConfigError:
@@ -247,7 +274,9 @@ def shown(name: str, value: Any) -> str:
         return "'***'"
     if isinstance(value, Mapping):
         return "{...}"
-    return _CREDENTIALS.sub("//***@", repr(value))
+    if isinstance(value, list | tuple) and any(isinstance(v, Mapping | list) for v in value):
+        return "[...]"
+    return _CREDENTIALS.sub(r"\1***@", repr(value))
 
 
 def _secret(name: str) -> bool:
@@ -276,9 +305,25 @@ def given(config: msgspec.Struct) -> Source:
     return {name: Given(g.value, known[name]) for name, g in source.items() if name in known}
 
 
+def as_environment(config: msgspec.Struct, environ: Mapping[str, str]) -> dict[str, str]:
+    """``environ`` for another process, which is to make the same configuration."""
+    kept = {PREFIX + name for name in NO_FIELDS - {"CONFIG"}}
+    made = {k: v for k, v in environ.items() if k in kept or not k.startswith(PREFIX)}
+    return made | variables(given(config))
+
+
+def variables(source: Source) -> dict[str, str]:
+    """The environment that says the same."""
+    return {
+        variable_of(name): ",".join(value) if isinstance(value, list | tuple) else str(value)
+        for name, (value, _) in source.items()
+    }
+
+
 __all__ = [
     "Given",
     "Source",
+    "as_environment",
     "convert",
     "fields",
     "from_environment",
@@ -291,4 +336,5 @@ __all__ = [
     "shown",
     "told",
     "variable_of",
+    "variables",
 ]

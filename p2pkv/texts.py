@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import os
 import re
 import tomllib
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from p2pkv.errors import ConfigError
 
@@ -51,6 +53,16 @@ def items(text: str) -> list[str]:
     return [part.strip() for part in text.split(",") if part.strip()]
 
 
+def scheme_of_address(text: str) -> str | None:
+    """The scheme of ``scheme://host:port``; None if it has another form."""
+    try:
+        parts = urlsplit(text)
+        whole = parts.hostname and parts.port and not parts.path.strip("/") and not parts.query
+    except ValueError:
+        return None
+    return parts.scheme if whole and not re.search(r"[\s;*]", text) else None
+
+
 def read_toml(path: str | Path) -> dict[str, Any]:
     """The tables of a TOML file, whatever encoding and line ends it was saved with.
 
@@ -58,7 +70,7 @@ def read_toml(path: str | Path) -> dict[str, Any]:
     """
     place = f"configuration file {str(path)!r}"
     try:
-        content = Path(path).read_bytes()
+        content = Path(os.path.expanduser(path)).read_bytes()
     except (OSError, ValueError) as e:  # ValueError: a NUL in the path
         raise ConfigError(f"{place}: {getattr(e, 'strerror', None) or e}") from None
     try:
@@ -90,4 +102,4 @@ def _lines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-__all__ = ["decode", "duration", "flag", "items", "read_toml", "size"]
+__all__ = ["decode", "duration", "flag", "items", "read_toml", "scheme_of_address", "size"]

@@ -9,6 +9,7 @@ from msgspec import Meta as Limit
 
 COPIES_MAX = 8
 """Of one bucket."""
+NAME_IN_WORDS = "1 to 64 of a-z A-Z 0-9 . _ -"
 NAME = r"[A-Za-z0-9._-]{1,64}"
 """What the names of clusters and nodes look like."""
 

@@ -1,38 +1,16 @@
 #!/usr/bin/env bash
 # Runs one p2pkv node in the foreground, for a service manager: finds p2pkv, names the host, and
 # becomes `p2pkv node "$@"`. Everything else is said by options, by P2PKV_* variables or by a file
-# (see docs/configuration.md).
+# (see docs/configuration.md). docs/operations.md has a unit file for systemd.
 #
 #   P2PKV_HOME    a virtual environment that has p2pkv; default: the one that is active, else
 #                 .venv beside this checkout, else `p2pkv` on PATH, else `python3 -m p2pkv.cli`
-#   P2PKV_CONFIG  a TOML file, passed on as --config
+#   P2PKV_CONFIG  a TOML file, see docs/configuration.md
 #   P2PKV_HOST    the host's label for placement; default: the host's name, so that copies of a
 #                 bucket never share a machine
 #   P2PKV_NODE_ID the node's name, kept across restarts; default: the host's name, under Slurm with
 #                 several tasks on a host with the task's number on it
 #   P2PKV_ADVERTISE "auto" stands for this host's first address
-#
-# systemd, /etc/systemd/system/p2pkv.service (SIGTERM hands the buckets over first, so the time to
-# stop must exceed drain_timeout_s):
-#
-#   [Unit]
-#   Description=p2pkv node
-#   After=network-online.target
-#   Wants=network-online.target
-#
-#   [Service]
-#   Environment=P2PKV_HOME=/opt/p2pkv P2PKV_CONFIG=/etc/p2pkv.toml
-#   ExecStart=/opt/p2pkv/launch_node.sh
-#   KillMode=mixed
-#   TimeoutStopSec=150
-#   Restart=on-failure
-#   RestartSec=2
-#   LimitNOFILE=65536
-#   LimitMEMLOCK=infinity
-#   DynamicUser=yes
-#
-#   [Install]
-#   WantedBy=multi-user.target
 #
 # Slurm, one node on each host of the job, given 150 s to drain before the job's end:
 #
@@ -66,15 +44,16 @@ find_p2pkv() {
     fi
 }
 
+# Variables are stronger than the file, so none is set that would only repeat the default.
 name_host() {
-    export P2PKV_HOST=${P2PKV_HOST:-$host}
-    if [ -z "${P2PKV_NODE_ID:-}" ]; then
-        P2PKV_NODE_ID=${host:0:58}
-        if [ "${SLURM_NTASKS_PER_NODE:-1}" != 1 ]; then
-            P2PKV_NODE_ID+=.${SLURM_LOCALID:-0}
-        fi
+    local id=${host:0:58}
+    if [ "${SLURM_NTASKS_PER_NODE:-1}" != 1 ]; then
+        id+=.${SLURM_LOCALID:-0}
     fi
-    export P2PKV_NODE_ID
+    [ -n "${P2PKV_HOST:-}" ] || unset P2PKV_HOST
+    [ -n "${P2PKV_NODE_ID:-}" ] || unset P2PKV_NODE_ID
+    [ "$host" = "$(uname -n)" ] || export P2PKV_HOST=${P2PKV_HOST:-$host}
+    [ "$id" = "$(uname -n)" ] || export P2PKV_NODE_ID=${P2PKV_NODE_ID:-$id}
     if [ "${P2PKV_ADVERTISE:-}" = auto ]; then
         P2PKV_ADVERTISE=$(hostname -I | cut -d' ' -f1)
         export P2PKV_ADVERTISE
@@ -83,8 +62,4 @@ name_host() {
 
 find_p2pkv
 name_host
-config=()
-if [ -n "${P2PKV_CONFIG:-}" ]; then
-    config=(--config "$P2PKV_CONFIG")
-fi
-exec "${p2pkv[@]}" node ${config[@]+"${config[@]}"} "$@"
+exec "${p2pkv[@]}" node "$@"

@@ -12,10 +12,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 import pytest
 from typer.testing import CliRunner
 
@@ -26,7 +28,7 @@ from p2pkv.commands import checks, measure, survey
 from p2pkv.commands.connection import client_config
 from p2pkv.commands.output import exit_code
 from p2pkv.commands.parameters import field_options
-from p2pkv.config import NodeConfig
+from p2pkv.config import PORTS, NodeConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.orphans import remove_ownerless
 from p2pkv.processes import start_time
@@ -149,14 +151,20 @@ def test_help_does_not_import_what_is_slow() -> None:
         (["up", "--nodes", "many"], ["nodes", "'many'", "1 to 64"]),
         (["up", "--memory", "lots"], ["memory", "'lots'", "64MiB"]),
         (["up", "--memory", "4096"], ["memory_limit_bytes", "4096", ">= 1048576"]),
-        (["up", "--memory", "900t"], ["memory", "'900t'", "must be at most"]),
+        (["up", "--memory", "900t"], ["memory", str(900 << 40), "must be at most"]),
         (["up", "--bucket-count", "100"], ["bucket_count", "100", "a power of two"]),
         (["up", "--cluster", "a/b"], ["cluster", "'a/b'", "1 to 64 of"]),
+        (["up", "--cluster", ""], ["cluster", "''", "1 to 64 of"]),
+        (["down", "--cluster", ""], ["cluster", "''", "1 to 64 of"]),
+        (["up", "--replicas", "4"], ["replication_factor = 4", "at most --nodes"]),
+        (["replicas", "0"], ["N", "'0'", "from 1 to 8"]),
+        (["get", "k", "--seeds", "a:1"], ["seeds", "'a:1'", "tcp://host:port"]),
+        (["node", "--data-port=7", "--read-port=7"], ["read_port = 7", "than data_port"]),
         (["node", "--bucket-count", "1000"], ["bucket_count", "1000", "a power of two"]),
         (["node", "--memory-limit-bytes", "1k"], ["memory_limit_bytes", "1024", ">= 1048576"]),
         (["node", "--bind", "0.0.0.0"], ["advertise", "an address"]),
         (["node", "--bind", "here"], ["bind", "'here'", "IPv4 or IPv6"]),
-        (["node", "--node-id", "a b"], ["node_id", "'a b'", "matching"]),
+        (["node", "--node-id", "a b"], ["node_id", "'a b'", "1 to 64 of"]),
         (["node", "--etcd-loss", "pray"], ["etcd_loss", "'pray'", "serve|fence"]),
         (["node", "--weight=-1"], ["weight", "'-1'", ">= 0"]),
         (["node", "--etcd-session-ttl-s", "1"], ["session_ttl_s", "'1'", ">= 2"]),
@@ -186,6 +194,25 @@ def test_a_wrong_option_is_refused_with_field_value_and_what_is_allowed(
     assert result.exit_code == 2, result.output
     for part in parts:
         assert part in result.stderr
+
+
+@pytest.mark.parametrize(
+    "url", ["http://u:hunter2@a:1", "u:hunter2@a:1", "http://u:hunter2/,@'@a:1"]
+)
+@pytest.mark.parametrize("option", ["node --etcd-endpoints", "up --etcd", "status --seeds"])
+def test_a_password_in_an_address_is_not_printed(option: str, url: str) -> None:
+    result = invoke(*option.split(), url)
+    assert result.exit_code == 2
+    assert "***@a:1" in result.stderr
+    assert "hunter2" not in result.output
+
+
+def test_a_state_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+    (tmp_path / "p2pkv").touch()
+    result = invoke("up", "--detach", "--memory=1MiB")
+    assert result.exit_code == 2
+    assert str(tmp_path) in result.stderr
+    assert "set XDG_STATE_HOME" in result.stderr
 
 
 def test_an_option_that_does_not_exist_is_refused() -> None:
@@ -312,6 +339,7 @@ def a_view() -> View:
     view = View(meta=Meta(bucket_count=8, hash_scheme="h", fingerprint="f"))
     for name, boot in (("a", 2), ("b", 1)):
         view.nodes[NodeId(name)] = NodeRecord(boot=BootId(boot), control=(f"tcp://{name}:1",))
+        view.boots[NodeId(name)] = BootId(boot)
     places = [("a@2", "a"), ("a@2", "b"), ("b@1", "b"), ("a@1", "a"), ("gone@1", "a")]
     for bucket, place in enumerate(places):
         view.buckets[BucketId(bucket)] = record(*place)
@@ -323,6 +351,13 @@ def test_buckets_are_counted_by_what_is_wrong_with_them() -> None:
     assert counted == survey.Buckets(
         total=8, without_owner=3, moving=1, lost_owner=2, short_of_copies=2
     )
+
+
+def test_status_says_what_to_do_about_buckets_without_a_copy() -> None:
+    waiting, one_copy = survey.advice(a_view())
+    assert waiting.startswith("2 buckets have no copy")
+    assert waiting.endswith("run `p2pkv forget gone`")
+    assert "`p2pkv replicas 2`" in one_copy
 
 
 def test_shares_tell_what_arrives_and_leaves() -> None:
@@ -455,8 +490,35 @@ def test_an_etcd_that_dies_is_reported_and_nodes_go_on() -> None:
     pids = pids_of(ready)
     os.kill(pids["etcd"], signal.SIGKILL)
     wait_until(lambda: command.said("etcd has ended"))
-    assert not gone(pids["n1"])
+    result = invoke("status", "--json")
+    said = json.loads(result.stdout)
+    assert (result.exit_code, said["error"]) == (4, "AuthorityUnavailable")
+    assert [(n["member"], n["serving"]) for n in said["nodes"]] == [("n1@1", True)]
     assert command.end(signal.SIGINT) == 1
+
+
+def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None:
+    """On an address of their own, where the ports are free."""
+    address = f"127.7.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
+    ports = "".join(f"{name} = {17400 + n}\n" for n, name in enumerate(PORTS))
+    file = tmp_path / "p2pkv.toml"
+    file.write_text(f'cluster = "filed"\nbucket_count = 8\nbind = "{address}"\n{ports}')
+    environ = {"P2PKV_CONFIG": str(file), "P2PKV_MEMORY_LIMIT_BYTES": "24Mi", "P2PKV_NODE_ID": "x"}
+    command = Command("up", "--json", "--nodes=2", environ=environ)
+    pids = pids_of(command.line())
+    said = json.loads(invoke("status", "--json", "--config", str(file)).stdout)
+    assert said["buckets"]["total"] == 8
+    assert [n["memory_limit_bytes"] for n in said["nodes"]] == [24 << 20] * 2
+    for name, first in (("n1", 17400), ("n2", 17405)):
+        sockets = psutil.Process(pids[name]).net_connections()
+        listening = {s.laddr.port for s in sockets if s.status == psutil.CONN_LISTEN}
+        assert listening == set(range(first, first + 5))
+    assert command.said("node_id = 'x' (from P2PKV_NODE_ID) is not taken")
+    third = Command("node", environ=environ)
+    assert third.end() == 2
+    assert third.said(f"already in use: correct read_port = 17402 (from {file})")
+    assert invoke("down", "--config", str(file)).exit_code == 0
+    assert command.end() == 0
 
 
 def test_a_killed_up_takes_its_children_along_and_the_next_removes_what_they_left(
@@ -627,6 +689,49 @@ def test_a_node_that_does_not_fit_the_cluster_says_so(etcd: EtcdCluster) -> None
         assert first.end(signal.SIGINT) == 0
 
 
+def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
+    keys = [f"key-{number}" for number in range(64)]
+    done = threading.Event()
+    with Cluster(3, etcd=etcd) as cluster, cluster.client() as kv, ThreadPoolExecutor() as pool:
+
+        def load() -> None:
+            while not done.wait(0.01):
+                value = os.urandom(8)
+                kv.batch_put([(f"busy-{key}", value) for key in keys])
+                assert kv.batch_get([f"busy-{key}" for key in keys]) == [value] * len(keys)
+
+        where = ["--cluster", cluster.name, "--etcd-endpoints", *etcd.endpoints]
+        kv.batch_put([(key, b"kept") for key in keys])
+        others = [(f"other-{key}", b"") for key in keys]
+        loading = pool.submit(load)
+        try:
+            for copies in (3, 2):
+                assert invoke("replicas", str(copies), "--limit=60", *where).exit_code == 0
+                wait_until(lambda copies=copies: set(kv.batch_put(others)) == {copies})
+        finally:
+            done.set()
+        loading.result()
+        assert "start more nodes" in invoke("replicas", "4", *where).stderr
+        assert json.loads(invoke("replicas", "--json", *where).stdout)["replication_factor"] == 2
+        cluster.nodes["n1"].kill()
+        assert kv.batch_get(keys, timeout=20) == [b"kept"] * len(keys)
+
+
+def test_a_drain_that_fails_and_the_buckets_that_it_loses_are_told(etcd: EtcdCluster) -> None:
+    options = ("--bucket-count=8", "--drain-timeout-s=0.2")
+    first, second = node(etcd, "loses", "a", *options), node(etcd, "loses", "b", *options)
+    where = ["--cluster", "loses", "--etcd-endpoints", *etcd.endpoints]
+    wait_until(lambda: owned(etcd, "loses") == {"a": 4, "b": 4})
+    second.process.send_signal(signal.SIGSTOP)
+    assert first.end(signal.SIGTERM) == 1
+    second.process.send_signal(signal.SIGCONT)
+    assert invoke("forget", "a", "--yes", *where).exit_code == 0
+    wait_until(lambda: second.said("buckets start again empty: their values were lost with a@1"))
+    wait_until(lambda: "4 buckets have started again empty" in invoke("status", *where).stdout)
+    assert second.end(signal.SIGINT) == 0
+    assert invoke("status", *where).exit_code == 4
+
+
 def launch(home: str, *arguments: str, **environ: str) -> subprocess.Popen[str]:
     script = Path(__file__).parent.parent / "scripts" / "launch_node.sh"
     return subprocess.Popen(
@@ -676,7 +781,8 @@ def run(cluster: dict[str, Any], *arguments: str, **options: Any) -> Any:
 def test_status_shows_every_node(cluster: dict[str, Any]) -> None:
     said = json.loads(run(cluster, "status", "--json").stdout)
     assert said["buckets"] == {
-        "total": 16, "without_owner": 0, "moving": 0, "lost_owner": 0, "short_of_copies": 0
+        "total": 16, "without_owner": 0, "moving": 0, "lost_owner": 0, "short_of_copies": 0,
+        "reset": 0,
     }  # fmt: skip
     assert [n["member"] for n in said["nodes"]] == ["n1@1", "n2@1"]
     for shown in said["nodes"]:
@@ -687,12 +793,16 @@ def test_status_shows_every_node(cluster: dict[str, Any]) -> None:
     table = run(cluster, "status").stdout
     assert "n1@1" in table
     assert "16 in place" in table
+    help_text = invoke("status", "--help").output
+    for key in (*said, *said["buckets"], *said["nodes"][0]):
+        assert f'"{key}"' in help_text
 
 
 def test_status_of_a_cluster_that_is_not_there(cluster: dict[str, Any]) -> None:
     result = invoke("status", "--cluster", "none", "--etcd-endpoints", *cluster["etcd_endpoints"])
     assert result.exit_code == 3
     assert "no cluster 'none'" in result.stderr
+    assert "shared" in result.stderr
 
 
 def test_ring_show_tells_each_bucket(cluster: dict[str, Any]) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import numpy as np
 import pytest
 
 from p2pkv import local_state, settings
@@ -136,9 +137,9 @@ def test_a_copy_knows_where_its_values_are_from() -> None:
 
 
 def test_a_file_that_the_environment_names_must_be_there() -> None:
-    for name in ("", "/nowhere/p2pkv.toml"):
-        with pytest.raises(ConfigError, match=f"configuration file '{name}'"):
-            load(NodeConfig, {}, None, {"P2PKV_CONFIG": name})
+    with pytest.raises(ConfigError, match=r"file '/nowhere.toml': .*\(from P2PKV_CONFIG\)"):
+        load(NodeConfig, {}, None, {"P2PKV_CONFIG": "/nowhere.toml"})
+    assert load(NodeConfig, {}, None, {"P2PKV_CONFIG": ""}) == load(NodeConfig, {}, None, {})
 
 
 @pytest.mark.parametrize(
@@ -175,12 +176,16 @@ def test_the_cluster_that_runs_here_is_the_usual_one(
 
 def test_secrets_are_in_no_message_and_no_representation() -> None:
     etcd = {"password": "hunter2", "endpoints": ["http://me:hunter2@a:1"]}
-    config = build(NodeConfig, {"etcd": etcd})
-    assert "hunter2" not in repr(config)
+    assert "hunter2" not in repr(EtcdConfig(**etcd))
     for wrong in ({"user": 5}, {"endpoint": 1}, {"password": ["hunter2"]}, {"endpoints": [5]}):
         with pytest.raises(ConfigError) as caught:
             build(NodeConfig, {"etcd": {**etcd, **wrong}})
         assert "hunter2" not in str(caught.value)
+
+
+def test_paths_and_numbers_of_numpy_are_values() -> None:
+    config = NodeConfig(bucket_count=np.int64(8), etcd=EtcdConfig(ca_file=Path("ca.pem")))
+    assert (config.bucket_count, config.etcd.ca_file) == (8, "ca.pem")
 
 
 def test_the_client_reads_the_same_environment() -> None:
@@ -241,7 +246,7 @@ def test_lists_of_endpoints(field: str, value: Any, expected: tuple[str, ...]) -
     assert load(NodeConfig, {field: value}, None, {}).etcd.endpoints == expected
 
 
-@pytest.mark.parametrize("text", ["http://a:1,http://b:2", "http://a:1"])
+@pytest.mark.parametrize("text", ["tcp://a:1,tcp://[::1]:2", "tcp://a:1"])
 def test_lists_of_seeds(text: str) -> None:
     assert load(ClientConfig, {"seeds": text}, None, {}).seeds == tuple(text.split(","))
 
@@ -283,9 +288,9 @@ def test_switches(text: str, value: bool) -> None:
 @pytest.mark.parametrize(
     ("field", "value", "allowed"),
     [
-        ("cluster", "a b", "matching regex '^[A-Za-z0-9._-]{1,64}$'"),
-        ("cluster", "", "matching regex"),
-        ("node_id", "n" * 65, "matching regex"),
+        ("cluster", "a b", "1 to 64 of a-z"),
+        ("cluster", "", "1 to 64 of a-z"),
+        ("node_id", "n" * 65, "1 to 64 of a-z"),
         ("control_port", -1, "`int` >= 0"),
         ("control_port", 65536, "`int` <= 65535"),
         ("weight", -0.5, "`float` >= 0"),
@@ -306,7 +311,7 @@ def test_switches(text: str, value: bool) -> None:
         ("sessions_max", 0, "`int` >= 1"),
         ("moves_max", 65, "`int` <= 64"),
         ("move_bytes_per_s", 0, "`int` >= 1"),
-        ("etcd_loss", "ignore", "matching regex '^(serve|fence)$'"),
+        ("etcd_loss", "ignore", "one of serve|fence"),
         ("reset_after_s", 10.0, "must be more than 10.0 s"),
         ("etcd.session_ttl_s", 1, "`int` >= 2"),
         ("etcd.session_ttl_s", 3601, "`int` <= 3600"),

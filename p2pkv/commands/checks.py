@@ -14,12 +14,13 @@ import msgspec
 
 from p2pkv.commands import survey
 from p2pkv.commands.output import Failure, size
-from p2pkv.commands.survey import Buckets, Said
+from p2pkv.commands.survey import Said
 from p2pkv.config import ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
+from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
+from p2pkv.records import View
 
 ETCD_RECOMMENDED = (3, 6, 14)
-ETCD_LOSES_DATA = ((3, 5, 0), (3, 5, 2))
 FILES_NEEDED = 8192
 LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer", "rich")
 SHM = "/dev/shm"
@@ -84,8 +85,7 @@ def _native() -> Check:
 
     if _native.available:
         return Check("native part", "ok", "built")
-    remedy = "bulk is slower without it: apt-get install gcc python3-dev, then install p2pkv again"
-    return Check("native part", "note", "missing", remedy)
+    return Check("native part", "note", "missing", _native.WAY_OUT)
 
 
 def _ucx() -> Check:
@@ -183,7 +183,8 @@ async def _etcd(config: EtcdConfig, endpoint: str) -> Check:
 
     name = f"etcd {endpoint}"
     try:
-        async with EtcdClient(msgspec.structs.replace(config, endpoints=(endpoint,))) as client:
+        only = msgspec.structs.replace(config, endpoints=(endpoint,))
+        async with EtcdClient(only, patient=False) as client:
             await client.status()
             started = time.perf_counter()
             version = (await client.status()).version
@@ -196,11 +197,10 @@ async def _etcd(config: EtcdConfig, endpoint: str) -> Check:
 
 def etcd_advice(version: str) -> str:
     """What to do about an etcd of this version; empty if nothing."""
-    try:
-        numbers = tuple(int(part) for part in version.split("-")[0].split("."))
-    except ValueError:
+    numbers = version_in(version)
+    if not numbers:
         return "the version is not known here; 3.6.14 or later is recommended"
-    if ETCD_LOSES_DATA[0] <= numbers <= ETCD_LOSES_DATA[1]:
+    if numbers in VERSIONS_THAT_CORRUPT:
         return "3.5.0 to 3.5.2 can corrupt their data when killed: use 3.6.14 or later"
     if numbers < ETCD_RECOMMENDED:
         return (
@@ -223,7 +223,7 @@ def _nodes(config: ClientConfig) -> Iterator[Check]:
     for who, place in places.items():
         yield _node(str(who), place, said[place])
     if view is not None:
-        yield _ring(survey.count_buckets(view))
+        yield _ring(view)
 
 
 def _node(who: str, place: str, said: Said) -> Check:
@@ -237,15 +237,12 @@ def _node(who: str, place: str, said: Said) -> Check:
     return Check(name, "ok", found)
 
 
-def _ring(buckets: Buckets) -> Check:
+def _ring(view: View) -> Check:
+    buckets = survey.count_buckets(view)
     found = (
         f"{buckets.total} buckets, {buckets.moving} moving, {buckets.without_owner} without "
         f"owner, {buckets.lost_owner} whose owner is gone"
     )
     if not buckets.without_owner + buckets.lost_owner:
         return Check("ring", "ok", found)
-    remedy = (
-        "nodes that are gone are replaced by themselves after reset_after_s; `p2pkv forget NODE` "
-        "says that one never comes back"
-    )
-    return Check("ring", "failed", found, remedy)
+    return Check("ring", "failed", found, "; ".join(survey.advice(view)))

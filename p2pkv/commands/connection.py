@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from typing import Any
 
+from p2pkv import local_state
 from p2pkv.config import ClientConfig, load, replace
 
 
@@ -26,4 +28,9 @@ def client_config(given: Mapping[str, Any]) -> ClientConfig:
     return replace(config, **{"etcd.total_timeout_s": config.timeout_s})
 
 
-__all__ = ["client_config"]
+def local_endpoints(cluster: str) -> list[str]:
+    """The etcd of the cluster that ``p2pkv up`` runs on this machine; empty if it runs none."""
+    return list(local_state.endpoints(cluster, os.environ))
+
+
+__all__ = ["client_config", "local_endpoints"]

@@ -71,7 +71,10 @@ def put(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Store a value: from the argument, a file, or stdin."""
+    """Store a value: from the argument, a file, or stdin.
+
+    With --json: {"key", "key_hex", "bytes", "copies"}.
+    """
     ttl_s = None if ttl is None else number("ttl", ttl, 0.001, TTL_MAX_S)
     data = _value(value, file, config.limits.value_bytes_max)
     name = _key(key, is_hex)
@@ -103,7 +106,11 @@ def _value(value: str | None, file: str | None, limit: int) -> bytes:
 
 def _limited(data: bytes, source: str, limit: int) -> bytes:
     if len(data) > limit:
-        raise Failure(f"{source}: over value_bytes_max = {limit} bytes", USAGE)
+        raise Failure(
+            f"{source}: over value_bytes_max = {limit} bytes; raise limits.value_bytes_max "
+            "here and on the nodes",
+            USAGE,
+        )
     return data
 
 
@@ -118,7 +125,10 @@ def get(
     is_hex: Hex = False,
     as_json: Json = False,
 ) -> None:
-    """Write a value, as it is, to stdout or a file. Exit code 3 if the key is not there."""
+    """Write a value, as it is, to stdout or a file. Exit code 3 if the key is not there.
+
+    With --json: {"key", "key_hex", "found", "bytes", "value_base64"}.
+    """
     name = _key(key, is_hex)
     with open_client(config) as kv, progress("reading"):
         value = kv.get(name)
@@ -128,6 +138,8 @@ def get(
         _print_value(name, value, inline=output is None)
     elif value is not None and output is None:
         sys.stdout.buffer.write(value)
+        if sys.stdout.isatty() and not value.endswith(b"\n"):
+            sys.stdout.buffer.write(b"\n")
         sys.stdout.buffer.flush()
     if value is None:
         if not as_json:
@@ -151,7 +163,10 @@ def _print_value(key: bytes, value: bytes | None, inline: bool) -> None:
 
 @with_connection
 def exists(config: ClientConfig, *, keys: Keys, is_hex: Hex = False, as_json: Json = False) -> None:
-    """Say which keys are there. Exit code 3 unless all are."""
+    """Say which keys are there. Exit code 3 unless all are.
+
+    With --json: {"keys": [{"key", "key_hex", "exists"}]}.
+    """
     names = [_key(key, is_hex) for key in keys]
     with open_client(config) as kv, progress("asking"):
         found = kv.batch_exists(names)
@@ -170,7 +185,10 @@ def delete(
     is_hex: Hex = False,
     as_json: Json = False,
 ) -> None:
-    """Delete keys, or all keys with a prefix. Exit code 3 unless each key was there."""
+    """Delete keys, or all keys with a prefix. Exit code 3 unless each key was there.
+
+    With --json: {"keys": [{"key", "key_hex", "deleted"}]}; with --prefix {"deleted"}.
+    """
     if bool(keys) == (prefix is not None):
         raise Failure("KEY... and --prefix: give one of them", USAGE)
     with open_client(config) as kv, progress("deleting"):

@@ -39,7 +39,8 @@ def drain(
 
     view = survey.read_view(config)
     if NodeId(node) not in view.nodes:
-        raise Failure(f"node {node!r} is not up in cluster {config.cluster!r}", MISS)
+        up = ", ".join(sorted(view.nodes)) or "none"
+        raise Failure(f"node {node!r} is not up in cluster {config.cluster!r}; up: {up}", MISS)
     with open_client(config) as client:
         client.drain(node, draining=not undo)
     deadline = time.monotonic() + limit_s

@@ -7,13 +7,13 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pkv import local_state
-from p2pkv.commands.output import UNREACHABLE, Failure
-from p2pkv.config import EtcdConfig
+from p2pkv import local_state, settings
+from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
+from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, NodeConfig, replace
 from p2pkv.orphans import dying_with_parent
 from p2pkv.processes import start_time
 
@@ -24,21 +24,21 @@ if TYPE_CHECKING:
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
 _LOG_TAIL_BYTES = 2000
+_LOGIN = ("etcd.user", "etcd.password", "etcd.ca_file", "etcd.cert_file", "etcd.key_file")
 
 
 class NodeProcess:
     """One ``p2pkv node`` as a child."""
 
-    def __init__(self, node_id: str, log: Path, options: Mapping[str, str]) -> None:
-        self.node_id = node_id
+    def __init__(self, config: NodeConfig, log: Path) -> None:
+        self.node_id = config.node_id
         self.log = log
         self.reported = False
-        arguments = [f"{name}={value}" for name, value in options.items()]
-        # What is set for the cluster at large may not reach into its nodes' options.
-        environ = {k: v for k, v in os.environ.items() if not k.startswith("P2PKV_")}
+        # By the environment, since everybody may read a password on a command line.
+        environ = settings.as_environment(config, os.environ)
         with log.open("wb") as file:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "p2pkv.cli", "node", f"--node-id={node_id}", *arguments],
+                [sys.executable, "-m", "p2pkv.cli", "node", f"--node-id={self.node_id}"],
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,
@@ -69,24 +69,14 @@ class NodeProcess:
 class LocalCluster:
     """The processes of one cluster. ``start`` it, ``watch`` it, ``stop`` it.
 
-    ``endpoints`` empty: an etcd of its own is started. ``memory_bytes`` is for each node.
+    All nodes have ``config``, but for their ids and ports.
     """
 
-    def __init__(
-        self,
-        cluster: str,
-        nodes: int,
-        memory_bytes: int,
-        bucket_count: int,
-        endpoints: tuple[str, ...] = (),
-        replicas: int = 1,
-    ) -> None:
-        self.cluster = cluster
+    def __init__(self, config: NodeConfig, nodes: int, own_etcd: bool) -> None:
+        self.config = config
+        self.cluster = config.cluster
         self.count = nodes
-        self.memory_bytes = memory_bytes
-        self.bucket_count = bucket_count
-        self.replicas = replicas
-        self.endpoints = endpoints
+        self.endpoints = () if own_etcd else config.etcd.endpoints
         self.nodes: list[NodeProcess] = []
         self._etcd: EtcdCluster | None = None
         self._etcd_reported = False
@@ -105,35 +95,49 @@ class LocalCluster:
             self._etcd = EtcdCluster(1, dies_with_parent=True)
             self._save(False)
             self.endpoints = self._etcd.start().endpoints
+            no_login = dict.fromkeys(_LOGIN, "")
+            self.config = replace(self.config, **no_login, **{"etcd.endpoints": self.endpoints})
         self._save(False)
-        options = {
-            "--cluster": self.cluster,
-            "--etcd-endpoints": ",".join(self.endpoints),
-            "--memory-limit-bytes": str(self.memory_bytes),
-            "--bucket-count": str(self.bucket_count),
-            "--replication-factor": str(self.replicas),
-            "--swim-preset": "local",
-        }
         directory = local_state.directory(self.cluster)
-        for number in range(1, self.count + 1):
-            node_id = f"n{number}"
-            self.nodes.append(NodeProcess(node_id, directory / f"{node_id}.log", options))
+        for config in map(self._config_of, range(self.count)):
+            self.nodes.append(NodeProcess(config, directory / f"{config.node_id}.log"))
             self._save(False)
 
-    def wait_ready(self, on_step: Callable[[str], None], stopped: Callable[[], bool]) -> bool:
+    def _config_of(self, index: int) -> NodeConfig:
+        """Ports that are fixed are those of the first node; the next node's follow them."""
+        fixed = {name: port for name in PORTS if (port := getattr(self.config, name))}
+        span = max(fixed.values(), default=0) - min(fixed.values(), default=0) + 1
+        ports = {name: port + index * span for name, port in fixed.items()}
+        return replace(self.config, node_id=f"n{index + 1}", **ports)
+
+    def unused_settings(self) -> Iterator[str]:
+        """A sentence for each thing that is set, and that these nodes do not take."""
+        origins = settings.origins(self.config)
+        if origins.get("node_id"):
+            yield f"{settings.told(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
+        # Nodes on trial would become members of whatever cluster of this name is there.
+        if not self.endpoints and origins["etcd.endpoints"] not in (BY_DEFAULT, RUNS_HERE):
+            yield (
+                f"{settings.told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
+                "clients that have this setting will look there, and miss this cluster"
+            )
+
+    def wait_ready(self, stopped: Callable[[], bool]) -> bool:
         """Until every bucket is where it belongs. False if ``stopped`` first. Raises Failure."""
         deadline = time.monotonic() + READY_TIMEOUT_S
         while not stopped():
             for sentence in self.deaths():
-                raise Failure(sentence)
+                refused = any(node.process.returncode == USAGE for node in self.nodes)
+                raise Failure(sentence, USAGE if refused else FAILED)
             view = self._view()
             waiting = self.missing(view)
             if not waiting:
+                nodes = [record.control[0] for record in view.nodes.values() if record.control]
+                local_state.note_nodes(self.cluster, self.endpoints, nodes)
                 self._save(True)
                 return True
             if time.monotonic() > deadline:
                 raise Failure(f"not ready after {READY_TIMEOUT_S:.0f} s: {waiting}", UNREACHABLE)
-            on_step(waiting)
             time.sleep(0.1)
         return False
 
@@ -142,7 +146,7 @@ class LocalCluster:
 
         from p2pkv.authority import discover
 
-        return asyncio.run(discover(EtcdConfig(endpoints=self.endpoints), self.cluster))
+        return asyncio.run(discover(self.config.etcd, self.cluster))
 
     def missing(self, view: View) -> str:
         """What still has to happen until the ring is complete; empty if nothing."""

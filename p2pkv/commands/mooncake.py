@@ -6,12 +6,12 @@ import os
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
 import typer
 
+from p2pkv import settings
 from p2pkv.commands.output import USAGE, Failure
-from p2pkv.commands.parameters import variable, with_connection
-from p2pkv.config import ClientConfig
+from p2pkv.commands.parameters import with_connection
+from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig
 
 SHIM = Path(__file__).parent.parent / "adapters" / "shim"
 """A directory with a package ``mooncake``."""
@@ -35,6 +35,8 @@ def mooncake_shim(
     p2pkv must be installed for the Python that runs the program. The exit code is the program's.
     """
     environ = {**os.environ, **environment(config)}
+    if config.etcd is not None:  # else seeds of the environment would put the option aside
+        environ.pop(settings.variable_of("seeds"), None)
     environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SHIM), os.environ.get("PYTHONPATH"))))
     try:
         os.execvpe(program[0], program, environ)
@@ -42,14 +44,7 @@ def mooncake_shim(
         raise Failure(f"{program[0]}: {e.strerror}", USAGE) from None
 
 
-def environment(config: msgspec.Struct, path: tuple[str, ...] = ()) -> dict[str, str]:
-    """The variables by which a process of p2pkv has the same configuration."""
-    values: dict[str, str] = {}
-    for name in config.__struct_fields__:
-        value = getattr(config, name)
-        if isinstance(value, msgspec.Struct):
-            values |= environment(value, (*path, name))
-        elif value is not None:
-            shown = ",".join(value) if isinstance(value, tuple) else str(value)
-            values[variable(".".join((*path, name)))] = shown
-    return values
+def environment(config: ClientConfig) -> dict[str, str]:
+    """The variables for what was set. What was only found, the program looks for by itself."""
+    given = settings.given(config).items()
+    return settings.variables({n: g for n, g in given if g.origin not in (RUNS_HERE, BY_DEFAULT)})

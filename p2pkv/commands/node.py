@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from p2pkv.commands.output import OK, USAGE, Failure, print_json
+from p2pkv.commands.output import FAILED, OK, USAGE, Failure, print_json
 from p2pkv.commands.parameters import Json, dotted, field_options, option, with_parameters
 from p2pkv.config import NodeConfig, load
 
@@ -32,23 +32,24 @@ def node(config: NodeConfig, *, log_level: LogLevel = "info", as_json: Json = Fa
     Each field comes from its option, else from its environment variable, else from --config,
     else from its default. Sizes: 4096, 64MiB, 1g.
 
-    SIGTERM hands all buckets over to the other nodes (at most --drain-timeout-s), then stops.
+    SIGTERM hands all buckets over to the other nodes, then stops; with code 1 if they have not
+    taken them after --drain-timeout-s.
     SIGINT, or a second SIGTERM, stops at once; what the node held is then lost.
     With --json a line {"event": "ready", "member", "endpoint", "pid"} says when it serves, and
     {"event": "stopped", "drained"} that it has ended.
     """
     import asyncio
 
-    from p2pkv.commands.serving import serve
+    from p2pkv.commands.serving import End, serve
     from p2pkv.hosted import new_event_loop
 
     start_logging(log_level)
     faulthandler.enable(file=STDERR)  # should native code crash, it says where
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        drained = runner.run(serve(config, as_json))
+        end = runner.run(serve(config, as_json))
     if as_json:
-        print_json({"event": "stopped", "drained": drained})
-    raise typer.Exit(OK)
+        print_json({"event": "stopped", "drained": end is End.DRAINED})
+    raise typer.Exit(FAILED if end is End.GAVE_UP else OK)
 
 
 def start_logging(level: str) -> None:

@@ -59,7 +59,9 @@ def exit_code(error: BaseException) -> int:
     if isinstance(error, Failure):
         return error.code
     if isinstance(error, errors.BatchError):
-        return INDETERMINATE if error.indeterminate else FAILED
+        if error.indeterminate:
+            return INDETERMINATE
+        return UNREACHABLE if set(map(exit_code, error.failures)) == {UNREACHABLE} else FAILED
     return next((code for kind, code in _CODES if isinstance(error, kind)), FAILED)
 
 
@@ -73,17 +75,35 @@ def command(function: Callable[..., None]) -> Callable[..., None]:
     def run(*args: Any, **given: Any) -> None:
         try:
             function(*args, **given)
-        except (errors.P2PKVError, Failure) as e:
-            code = exit_code(e)
-            say(f"p2pkv: {e}")
+        except Exception as error:
+            cause = _cause(error)
+            if cause is None:
+                raise
+            code = exit_code(cause)
+            say(f"p2pkv: {cause}")
             if given.get("as_json"):
-                kind = type(e).__name__
-                print_json({"error": kind, "message": str(e), "exit_code": code})
+                print_json(error_json(cause))
             raise typer.Exit(code) from None
 
     signature = inspect.signature(function, eval_str=True)
     run.__signature__ = signature  # type: ignore[attr-defined]
     return run
+
+
+def _cause(error: Exception) -> Exception | None:
+    """What an operator can act on. None for a bug of ours, whose traceback is wanted."""
+    if isinstance(error, ExceptionGroup):
+        causes = [_cause(inner) for inner in error.exceptions]
+        return None if None in causes else causes[0]
+    if isinstance(error, errors.P2PKVError | Failure):
+        return error
+    if isinstance(error, OSError) and not isinstance(error, BrokenPipeError):
+        return Failure(str(error))
+    return None
+
+
+def error_json(error: Exception) -> dict[str, Any]:
+    return {"error": type(error).__name__, "message": str(error), "exit_code": exit_code(error)}
 
 
 def print_json(value: Any) -> None:

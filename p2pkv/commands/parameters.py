@@ -14,14 +14,20 @@ from typing import Annotated, Any
 
 import typer
 
+from p2pkv.config import DEFAULT_CLUSTER, ClientConfig, EtcdConfig, default
 from p2pkv.errors import ConfigError
+from p2pkv.settings import variable_of
 
 Json = Annotated[bool, typer.Option("--json", help="Machine-readable output on stdout.")]
 Limit = Annotated[float, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")]
+_FILE_HELP = "TOML file with fields of nodes and clients. (environment: P2PKV_CONFIG)"
+File = Annotated[str | None, typer.Option("--config", metavar="FILE", help=_FILE_HELP)]
 LocalName = Annotated[
     str | None,
     typer.Option(
-        "--cluster", metavar="NAME", help="The cluster's name. (P2PKV_CLUSTER; default: default)"
+        "--cluster",
+        metavar="NAME",
+        help=f"The cluster's name. (P2PKV_CLUSTER; default: {DEFAULT_CLUSTER})",
     ),
 ]
 
@@ -93,7 +99,7 @@ CONNECTION = [
     _connection(
         "etcd_endpoints", str | None, "--etcd-endpoints", "URL,...",
         "The etcd in which the nodes are found. Default: that of the cluster which `p2pkv up` "
-        "runs here, else http://127.0.0.1:2379.", "P2PKV_ETCD__ENDPOINTS",
+        f"runs here, else {EtcdConfig().endpoints[0]}.", "P2PKV_ETCD__ENDPOINTS",
     ),
     _connection(
         "seeds", str | None, "--seeds", "TCP,...",
@@ -101,19 +107,20 @@ CONNECTION = [
     ),
     _connection(
         "cluster", str | None, "--cluster", "NAME",
-        "The cluster's name. Default: default.", "P2PKV_CLUSTER",
+        f"The cluster's name. Default: {DEFAULT_CLUSTER}.", "P2PKV_CLUSTER",
     ),
     _connection(
         "timeout", str | None, "--timeout", "SECONDS",
-        "Deadline of each operation. Default: 5.", "P2PKV_TIMEOUT_S",
+        f"Deadline of each operation. Default: {default(ClientConfig, 'timeout_s'):g}.",
+        "P2PKV_TIMEOUT_S",
     ),
     _connection(
-        "path", str | None, "--path", "auto|tcp|zmq",
-        "How bytes travel: by the best way there is, without shared memory, or by ZeroMQ alone. "
-        "Default: auto.", "P2PKV_PATH",
+        "path", str | None, "--path", "auto|tcp|zmq|ucx",
+        "How bytes travel: by the best way there is, without shared memory, by ZeroMQ alone, "
+        f"or by UCX. Default: {default(ClientConfig, 'path')}.", "P2PKV_PATH",
     ),
     _connection(
-        "config", str | None, "--config", "FILE", "TOML file with the fields of ClientConfig.",
+        "config", str | None, "--config", "FILE", _FILE_HELP,
     ),
 ]  # fmt: skip
 
@@ -151,11 +158,6 @@ def field_options(kind: Any) -> list[inspect.Parameter]:
     return [_field_option(name, default) for name, default in fields(kind)]
 
 
-def variable(name: str) -> str:
-    """The environment variable of a field."""
-    return "P2PKV_" + name.replace(".", "__").upper()
-
-
 def flag(name: str) -> str:
     """The option of a field."""
     return "--" + name.replace(".", "-").replace("_", "-")
@@ -165,7 +167,7 @@ def _field_option(name: str, default: Any) -> inspect.Parameter:
     argument = name.replace(".", "__")
     parent, _, _ = name.rpartition(".")
     more = {
-        "help": f"({variable(name)}; default: {shown(default)})",
+        "help": f"({variable_of(name)}; default: {shown(default)})",
         "rich_help_panel": f"Fields of {parent}" if parent else "Fields of NodeConfig",
     }
     if isinstance(default, bool):

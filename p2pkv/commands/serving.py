@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import logging
 import os
 import signal
+import time
 
 from p2pkv.commands.output import print_json
 from p2pkv.config import NodeConfig
@@ -14,9 +16,18 @@ from p2pkv.node import Node
 
 log = logging.getLogger("p2pkv.node")
 
+TIMER_SLACK_S = 0.01
+"""The event loop's timers may be a little early."""
 
-async def serve(config: NodeConfig, as_json: bool) -> bool:
-    """Run the node until a signal or a failure; returns whether its buckets were handed over."""
+
+class End(enum.Enum):
+    DRAINED = "all buckets were handed over"
+    STOPPED = "it was told to stop at once, or was the last node"
+    GAVE_UP = "others did not take its buckets within drain_timeout_s"
+
+
+async def serve(config: NodeConfig, as_json: bool) -> End:
+    """Run the node until a signal or a failure."""
     node = Node(config)
     orders = _Orders()
     starting = asyncio.create_task(node.start())
@@ -24,19 +35,19 @@ async def serve(config: NodeConfig, as_json: bool) -> bool:
     if not starting.done():
         await node.stop()
         await starting
-        return False
+        return End.STOPPED
     await starting
     _announce(node, as_json)
     running = asyncio.create_task(node.wait())
     await _first(running, orders.leave)
-    drained = False
+    end = End.STOPPED
     if not running.done() and not orders.stop.is_set():
-        drained = await _drain(node, orders.stop)
+        end = await _drain(node, orders.stop)
     await node.stop()
     await running
     orders.close()
     log.info("stopped")
-    return drained
+    return end
 
 
 class _Orders:
@@ -81,17 +92,18 @@ def _announce(node: Node, as_json: bool) -> None:
         print_json({**event, "pid": os.getpid()})
 
 
-async def _drain(node: Node, stop: asyncio.Event) -> bool:
+async def _drain(node: Node, stop: asyncio.Event) -> End:
     log.info("handing the buckets over; a second signal stops at once")
+    deadline = time.monotonic() + node.config.drain_timeout_s
     draining = asyncio.create_task(node.drain())
     await _first(draining, stop)
     if not draining.done():
         draining.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await draining
-        return False
-    drained = draining.result()
-    if not drained:
-        held = int(node.stats().figures["buckets_owned"])
-        log.warning("%d buckets were not handed over; what they held is lost", held)
-    return drained
+        return End.STOPPED
+    if draining.result():
+        return End.DRAINED
+    held = int(node.stats().figures["buckets_owned"])
+    log.warning("%d buckets were not handed over; what they held is lost", held)
+    return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED

@@ -1,19 +1,16 @@
-"""``p2pkv status``, ``p2pkv ring show``, ``p2pkv forget``: the cluster as etcd and nodes see it."""
+"""``p2pkv status``: the cluster as etcd and nodes see it."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import typer
 
+from p2pkv import local_state
 from p2pkv.commands.output import (
-    FAILED,
-    MISS,
     UNREACHABLE,
-    USAGE,
-    Failure,
+    error_json,
     print_json,
     print_table,
     progress,
@@ -22,14 +19,13 @@ from p2pkv.commands.output import (
 )
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
-from p2pkv.types import NodeId
+from p2pkv.errors import AuthorityUnavailable
 
 if TYPE_CHECKING:
     from p2pkv.commands.survey import Said
     from p2pkv.records import View
 
-ring = typer.Typer(no_args_is_help=True, help="Which node owns which buckets.")
-
+NEARLY_FULL = 0.9
 _FIGURES = (
     "buckets_owned",
     "buckets_backed_up",
@@ -39,6 +35,8 @@ _FIGURES = (
     "memory_used_bytes",
     "memory_limit_bytes",
     "memory_missing_bytes",
+    "metadata_bytes",
+    "metadata_limit_bytes",
     "hits_total",
     "misses_total",
     "etcd_contact_age_s",
@@ -50,30 +48,71 @@ _FIGURES = (
 def status(config: ClientConfig, *, as_json: Json = False) -> None:
     """Show the nodes, what they hold, and whether every bucket has an owner.
 
-    With --json: {"cluster", "planner", "nodes": [...], "gone", "buckets": {"total",
-    "without_owner", "moving", "lost_owner"}}; with --seeds, without etcd, "buckets" and "planner"
-    are null. "seen_as" of a node counts what the others take it for: "alive", "suspect", "dead",
-    "left"; "gone" has the members that are not asked and that others still know, in the same way.
+    Code 4 if no node answers, or etcd does not: the nodes that were seen last are asked then.
+
+    With --json: {"cluster", "planner", "replication_factor", "nodes": [...], "gone", "advice",
+    "buckets": {"total", "without_owner", "moving", "lost_owner", "short_of_copies", "reset"}}.
+    What only etcd knows is null without it. A node has "member", "endpoint", "reachable", "reason",
+    "serving", "draining", "host", "zone", "version", FIGURES, and "seen_as": how many others take
+    it for "alive", "suspect", "dead", "left". "gone" has the same of members that were not asked.
     """
     from p2pkv.commands import survey
 
     with progress("asking etcd and the nodes"):
-        view = survey.read_view(config) if config.etcd is not None else None
-        places = survey.control_endpoints(view) if view else {e: e for e in config.seeds}
+        view, places, trouble = _find_nodes(config)
         said = survey.ask_nodes(config, list(places.values()))
-    nodes = [_node(str(who), place, said[place], view) for who, place in places.items()]
+    nodes = [_node(who, place, said[place], view) for who, place in places.items()]
     gone = _opinions(said.values())
     for node in nodes:
         node["seen_as"] = gone.pop(node["member"], {})
-    buckets = survey.count_buckets(view) if view else None
-    planner = str(view.planner) if view and view.planner else None
+    report = {
+        "cluster": config.cluster,
+        "planner": str(view.planner) if view and view.planner else None,
+        "replication_factor": view.replication_factor if view else None,
+        "nodes": nodes,
+        "gone": gone,
+        "buckets": survey.count_buckets(view) if view else None,
+        "advice": [*(survey.advice(view) if view else ()), *_advice(nodes)],
+    }
     if as_json:
-        print_json({"cluster": config.cluster, "planner": planner, "nodes": nodes,
-                    "gone": gone, "buckets": buckets})  # fmt: skip
+        print_json(report | (error_json(trouble) if trouble else {}))
     else:
-        _print_status(config.cluster, nodes, gone, buckets)
-    if nodes and not any(node["reachable"] for node in nodes):
+        _print_status(report)
+    if trouble:
+        say(f"p2pkv: {trouble}")
+    if trouble or not any(node["reachable"] for node in nodes):
         raise typer.Exit(UNREACHABLE)
+
+
+status.__doc__ = (status.__doc__ or "").replace("FIGURES", ", ".join(f'"{f}"' for f in _FIGURES))
+
+
+def _find_nodes(config: ClientConfig) -> tuple[View | None, dict[str, str], Exception | None]:
+    """What etcd says, where to ask whom, and why etcd says nothing."""
+    from p2pkv.commands import survey
+
+    if config.etcd is None:
+        return None, {seed: seed for seed in config.seeds}, None
+    try:
+        view = survey.read_view(config)
+    except AuthorityUnavailable as trouble:
+        noted = local_state.noted_nodes(config.cluster, config.etcd.endpoints)
+        if not noted:
+            raise AuthorityUnavailable(f"{trouble}; --seeds asks nodes without etcd") from None
+        return None, {place: place for place in noted}, trouble
+    places = {str(member): place for member, place in survey.control_endpoints(view).items()}
+    local_state.note_nodes(config.cluster, config.etcd.endpoints, list(places.values()))
+    return view, places, None
+
+
+def _advice(nodes: list[dict[str, Any]]) -> Iterator[str]:
+    for node in nodes:
+        used, limit = node["metadata_bytes"], node["metadata_limit_bytes"]
+        if limit and used >= NEARLY_FULL * limit:
+            yield (
+                f"{node['member']} evicts for the number of its keys, which take {size(used)} of "
+                f"{size(limit)}: raise metadata_limit_bytes"
+            )
 
 
 def _opinions(said: Iterable[Said]) -> dict[str | None, dict[str, int]]:
@@ -125,20 +164,22 @@ _COLUMNS = ("member", "endpoint", "state", "seen as", "buckets>", "objects>", "m
             "misses>", "etcd contact>")  # fmt: skip
 
 
-def _print_status(
-    cluster: str, nodes: list[dict[str, Any]], gone: dict[str | None, dict[str, int]], buckets: Any
-) -> None:
-    print_table(f"cluster {cluster}", _COLUMNS, [_row(node) for node in nodes])
-    for member, seen_as in gone.items():
-        print(f"{member} is not registered, and seen as {_in_words(seen_as)}")
-    if buckets is None:
-        return
-    troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner)
-    print(
-        f"{buckets.total} buckets: {buckets.total - sum(troubles)} in place, "
-        f"{buckets.moving} moving, {buckets.without_owner} without owner, "
-        f"{buckets.lost_owner} whose owner is gone, {buckets.short_of_copies} short of copies"
-    )
+def _print_status(report: dict[str, Any]) -> None:
+    print_table(f"cluster {report['cluster']}", _COLUMNS, map(_row, report["nodes"]))
+    buckets = report["buckets"]
+    for member, seen_as in report["gone"].items():
+        absent = "was not asked" if buckets is None else "is not registered"
+        print(f"{member} {absent}, and seen as {_in_words(seen_as)}")
+    if buckets is not None:
+        troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner)
+        print(
+            f"{buckets.total} buckets: {buckets.total - sum(troubles)} in place, "
+            f"{buckets.moving} moving, {buckets.without_owner} without owner, "
+            f"{buckets.lost_owner} whose owner is gone, {buckets.short_of_copies} under-replicated "
+            f"(replication_factor = {report['replication_factor']})"
+        )
+    for sentence in report["advice"]:
+        print(sentence)
 
 
 def _row(node: dict[str, Any]) -> tuple[object, ...]:
@@ -160,120 +201,3 @@ def _row(node: dict[str, Any]) -> tuple[object, ...]:
         int(node["misses_total"]),
         f"{node['etcd_contact_age_s']:.1f} s ago",
     )
-
-
-@with_connection
-def show(
-    config: ClientConfig,
-    *,
-    buckets: Annotated[
-        bool, typer.Option("--buckets", help="Also the record of every bucket.")
-    ] = False,
-    as_json: Json = False,
-) -> None:
-    """Show how many buckets each node owns, is meant to own, and has on the move.
-
-    With --json: {"cluster", "bucket_count", "hash_scheme", "revision", "nodes": [{"node",
-    "registered", "owned", "assigned", "arriving", "leaving"}]}, and with --buckets "buckets":
-    [{"bucket", "epoch", "generation", "primary", "assigned", "moving"}].
-    """
-    from p2pkv.commands import survey
-
-    with progress("asking etcd"):
-        view = survey.read_view(config)
-    assert view.meta is not None
-    nodes = [
-        {
-            "node": node,
-            "registered": node in view.nodes,
-            "owned": share.owned,
-            "assigned": share.assigned,
-            "arriving": share.arriving,
-            "leaving": share.leaving,
-        }
-        for node, share in survey.shares(view).items()
-    ]
-    records = _records(view) if buckets else []
-    if as_json:
-        shown = {
-            "cluster": config.cluster,
-            "bucket_count": view.meta.bucket_count,
-            "hash_scheme": view.meta.hash_scheme,
-            "revision": view.revision,
-            "nodes": nodes,
-        }
-        print_json({**shown, "buckets": records} if buckets else shown)
-        return
-    title = f"cluster {config.cluster}: {view.meta.bucket_count} buckets"
-    columns = ("node", "registered", "owned>", "assigned>", "arriving>", "leaving>")
-    rows = [("yes" if v is True else "no" if v is False else v for v in n.values()) for n in nodes]
-    print_table(title, columns, [tuple(row) for row in rows])
-    if buckets:
-        names = ("bucket>", "epoch>", "generation>", "primary", "assigned", "moving")
-        print_table("", names, [_record_row(r) for r in records])
-
-
-def _records(view: View) -> list[dict[str, Any]]:
-    from p2pkv.commands.survey import moving
-
-    return [
-        {
-            "bucket": bucket,
-            "epoch": versioned.record.epoch,
-            "generation": versioned.record.generation,
-            "primary": str(versioned.record.primary),
-            "assigned": list(versioned.record.assigned),
-            "moving": moving(versioned.record),
-        }
-        for bucket, versioned in sorted(view.buckets.items())
-    ]
-
-
-def _record_row(record: dict[str, Any]) -> tuple[object, ...]:
-    *first, assigned, is_moving = record.values()
-    return (*first, ", ".join(assigned), "yes" if is_moving else "")
-
-
-_FORGET = """\
-Forgetting node {node!r} of cluster {cluster!r} is your word that no process which ran as it comes
-back with what it held. Its {owned} buckets may then start again, empty, at once, instead of after
-the time it takes to be sure. What only this node held is lost; a process that does come back as
-{node!r} stops by itself."""
-
-
-@with_connection
-def forget(
-    config: ClientConfig,
-    *,
-    node: Annotated[str, typer.Argument(metavar="NODE", help="The node's id.")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
-    as_json: Json = False,
-) -> None:
-    """Declare that a dead node never comes back, so that its buckets start again at once.
-
-    With --json: {"node", "boot", "buckets"}. Asks first, unless --yes is given.
-    """
-    from p2pkv.commands import survey
-
-    view = survey.read_view(config)
-    if node not in view.boots:
-        raise Failure(f"node {node!r} was never registered in cluster {config.cluster!r}", MISS)
-    share = survey.shares(view).get(node)  # type: ignore[call-overload]
-    owned = share.owned if share else 0
-    if not yes:
-        say(_FORGET.format(node=node, cluster=config.cluster, owned=owned))
-        if node in view.nodes:
-            say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
-        _confirm(f"Forget {node!r}?")
-    boot = survey.change(config, lambda authority: authority.forget(NodeId(node)))
-    if as_json:
-        print_json({"node": node, "boot": boot, "buckets": owned})
-    else:
-        print(f"{node!r} is forgotten; its next life is {node}@{boot + 1} or later")
-
-
-def _confirm(question: str) -> None:
-    if not sys.stdin.isatty():
-        raise Failure("stdin is no terminal to ask on: say --yes", USAGE)
-    if not typer.confirm(question, err=True):
-        raise Failure("nothing was changed", FAILED)

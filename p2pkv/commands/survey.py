@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 import msgspec
 
-from p2pkv import clock
-from p2pkv.authority import EtcdAuthority, discover
+from p2pkv import clock, settings
+from p2pkv.authority import EtcdAuthority, clusters, discover
 from p2pkv.blocking_driver import SocketDriver
 from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import ClientConfig
-from p2pkv.planner import registered
+from p2pkv.discovery import no_such_cluster
+from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.planner import copies, registered
 from p2pkv.records import BucketRecord, View
 from p2pkv.routing import Answer, Exchange, Operation, Reply, Request, Router
 from p2pkv.types import BucketId, Member, NodeId
@@ -27,10 +29,14 @@ def read_view(config: ClientConfig) -> View:
     """The cluster's records. Raises AuthorityUnavailable, and Failure without etcd or cluster."""
     if config.etcd is None:
         raise Failure("this needs etcd: give --etcd-endpoints instead of --seeds", USAGE)
-    view = asyncio.run(discover(config.etcd, config.cluster))
+    origin = settings.origins(config).get("etcd.endpoints", "")
+    try:
+        view = asyncio.run(discover(config.etcd, config.cluster))
+    except (AuthorityUnavailable, ConfigError) as e:
+        raise type(e)(f"{e}; etcd's address is from {origin}" if origin else str(e)) from None
     if view.meta is None:
-        places = ", ".join(config.etcd.endpoints)
-        raise Failure(f"there is no cluster {config.cluster!r} in the etcd at {places}", MISS)
+        names = asyncio.run(clusters(config.etcd))
+        raise Failure(no_such_cluster(config.cluster, config.etcd, origin, names).why, MISS)
     return view
 
 
@@ -107,6 +113,8 @@ class Buckets(msgspec.Struct):
     """Owned by a node that is not registered any more."""
     short_of_copies: int = 0
     """Served, with fewer copies than the cluster is to keep."""
+    reset: int = 0
+    """Have started again empty since the cluster was created."""
 
 
 def count_buckets(view: View) -> Buckets:
@@ -125,7 +133,29 @@ def count_buckets(view: View) -> Buckets:
             buckets.moving += 1
         if versioned is not None and len(alive.intersection(versioned.record.in_sync)) < factor:
             buckets.short_of_copies += 1
+        if versioned is not None and versioned.record.generation > 1:
+            buckets.reset += 1
     return buckets
+
+
+def advice(view: View) -> Iterator[str]:
+    """What an operator should know of the cluster's records, and do about it."""
+    alive = registered(view)
+    if not alive:
+        yield "no node is registered: start some with `p2pkv node`"
+    orphans = [held for v in view.buckets.values() if alive.isdisjoint(held := copies(v.record))]
+    awaited = {m.node for held in orphans for m in held if view.boots.get(m.node, 0) <= m.boot}
+    if alive and awaited:
+        commands = " and ".join(f"`p2pkv forget {node}`" for node in sorted(awaited))
+        yield (
+            f"{len(orphans)} buckets have no copy on a running node. They start again empty after "
+            "reset_after_s if half of the nodes are left. Else, or sooner: start the missing nodes "
+            f"again or, if they are dead, run {commands}"
+        )
+    if reset := count_buckets(view).reset:
+        yield f"{reset} buckets have started again empty since the cluster was created"
+    if view.replication_factor == 1 < len(alive):
+        yield "there is one copy of each value: `p2pkv replicas 2` lets it outlive its node"
 
 
 def moving(record: BucketRecord) -> bool:
