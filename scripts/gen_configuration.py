@@ -4,68 +4,50 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import sys
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from p2pkv import config
-from p2pkv.commands.parameters import flag, shown, variable
+from p2pkv.commands.parameters import shown
+from p2pkv.settings import struct_in
 
 PAGE = Path(__file__).parent.parent / "docs" / "configuration.md"
 
 INTRODUCTION = """\
 # Configuration
 
-Made by `scripts/gen_configuration.py` from `p2pkv/config.py`; do not edit.
+Made by `scripts/gen_configuration.py` from [config.py](../p2pkv/config.py), which has the details.
 
-A value is taken from, strongest first: a keyword argument or an option of `p2pkv node`, an
-environment variable, a TOML file (`--config`), the default. The option, the variable and the place
-in the file all follow from the field's name:
+Nodes, clients, commands and engines take each value from the first of these that has it:
 
-| field | option | environment | TOML |
-|---|---|---|---|
-| `memory_limit_bytes` | `--memory-limit-bytes 64GiB` | `P2PKV_MEMORY_LIMIT_BYTES=64GiB` | \
-`memory_limit_bytes = "64GiB"` |
-| `etcd.endpoints` | `--etcd-endpoints http://a:2379,http://b:2379` | \
-`P2PKV_ETCD__ENDPOINTS=http://a:2379,http://b:2379` | `[etcd]` and \
-`endpoints = ["http://a:2379", "http://b:2379"]` |
+| source | example |
+|---|---|
+| argument or option | `--etcd-session-ttl-s 8` |
+| environment | `P2PKV_ETCD__SESSION_TTL_S=8` |
+| TOML file, named by `--config` or `P2PKV_CONFIG` | `etcd.session_ttl_s = 8` |
+| the cluster that `p2pkv up` runs | only `etcd.endpoints` |
+| default | below |
 
-Units are the end of a name: `_s` seconds, `_bytes` bytes. Sizes may be written `4096`, `64MiB`,
-`1.5g`; units are powers of 1,024. A wrong value is refused with the field, the value and what is
-allowed, before anything is started.
+Sizes are written `4096`, `512Mi` or `1.5GiB`, always in powers of 1,024; times `5` or `200ms`. A
+wrong value is refused, with its source and what is allowed. An unknown field is refused; an unknown
+variable draws a warning, unless Kubernetes set it for a Service. Clients prefer `seeds` where one
+source also names etcd.
 """
 
-SECTIONS: list[tuple[str, str, str, type[msgspec.Struct]]] = [
-    ("A node", "`NodeConfig`: `p2pkv node`, `p2pkv.Node`.", "", config.NodeConfig),
-    (
-        "etcd",
-        "`EtcdConfig`: the field `etcd` of a node and of a client. Certificates are for "
-        "`https://` endpoints.",
-        "etcd",
-        config.EtcdConfig,
-    ),
-    (
-        "Limits",
-        "`Limits`: the field `limits` of a node and of a client. Both sides check them before "
-        "anything is allocated.",
-        "limits",
-        config.Limits,
-    ),
-    (
-        "Who is alive",
-        "`SwimConfig`: the field `swim` of a node. The nodes of a cluster should agree on it.",
-        "swim",
-        config.SwimConfig,
-    ),
-    (
-        "A client",
-        "`ClientConfig`: the client commands of `p2pkv`. `p2pkv.Client` and `p2pkv.AsyncClient` "
-        "take the same as arguments, see their docstrings.",
-        "",
-        config.ClientConfig,
-    ),
+FIRST = ("cluster", "etcd.endpoints", "node_id", "memory_limit_bytes", "replication_factor",
+         "min_in_sync", "bucket_count", "bind", "advertise", "insecure", "zone",
+         "checksums")  # fmt: skip
+"""Told in full. Of the other fields the page has the first sentence."""
+SECTIONS = [
+    ("Nodes", "", config.NodeConfig),
+    ("Clients", "", config.ClientConfig),
+    ("etcd, for both", "etcd.", config.EtcdConfig),
+    ("Limits, for both", "limits.", config.Limits),
+    ("Failure detection", "swim.", config.SwimConfig),
 ]
 
 ANY_HOST = "this host's name"
@@ -84,22 +66,6 @@ def remarks(kind: type[msgspec.Struct]) -> dict[str, str]:
     return found
 
 
-def allowed(hint: Any) -> str:
-    """What a field's type lets through, in words."""
-    if get_origin(hint) is not Annotated:
-        words = {bool: "true or false", int: "a whole number", str: "text", float: "a number"}
-        return words.get(hint, "a list of text" if get_origin(hint) is tuple else "")
-    base, *metas = get_args(hint)
-    parts = []
-    for meta in metas:
-        if meta.pattern:
-            parts.append(f"text: `{meta.pattern}`".replace("|", "\\|"))
-        low, high = (meta.ge, meta.gt), (meta.le, meta.lt)
-        parts += [f"{s} {v:,}" for s, v in zip(("≥", ">"), low, strict=True) if v is not None]
-        parts += [f"{s} {v:,}" for s, v in zip(("≤", "<"), high, strict=True) if v is not None]
-    return ", ".join(parts) or allowed(base)
-
-
 def default(field: msgspec.structs.FieldInfo) -> str:
     if field.name in DEFAULTS:
         return DEFAULTS[field.name]
@@ -112,37 +78,32 @@ def default(field: msgspec.structs.FieldInfo) -> str:
     return text
 
 
-def rows(prefix: str, kind: type[msgspec.Struct]) -> list[str]:
-    hints = get_type_hints(kind, include_extras=True)
-    meaning = remarks(kind)
-    lines = ["| field | default | allowed | |", "|---|---|---|---|"]
+def rows(prefix: str, kind: type[msgspec.Struct]) -> Iterator[tuple[str, str, str]]:
+    """Name, default and meaning of each field."""
+    meanings = remarks(kind)
     for field in msgspec.structs.fields(kind):
-        if field.name in ("etcd", "limits", "swim"):
-            lines.append(f"| `{field.name}.…` | | see below | |")
-            continue
-        name = f"{prefix}.{field.name}" if prefix else field.name
-        cells = (
-            f"`{name}`",
-            default(field),
-            allowed(hints[field.name]),
-            meaning.get(field.name, ""),
-        )
-        lines.append(f"| {' | '.join(cells)} |".replace("|  |", "| |"))
-    return lines
+        if struct_in(field.type) is None:
+            by_preset = kind is config.SwimConfig and not field.default
+            value = "preset's" if by_preset else default(field)
+            yield prefix + field.name, value, meanings.get(field.name, "")
+
+
+def table(title: str, lines: Iterable[tuple[str, str, str]]) -> str:
+    body = "".join(f"| `{name}` | {value} | {meaning} |\n" for name, value, meaning in lines)
+    return f"## {title}\n\n| field | default | meaning |\n|---|---|---|\n{body}"
 
 
 def page() -> str:
-    parts = [INTRODUCTION]
-    for title, text, prefix, kind in SECTIONS:
-        parts.append(f"## {title}\n\n{text}\n\n" + "\n".join(rows(prefix, kind)) + "\n")
-    example = "etcd.session_ttl_s"
-    parts.append(
-        "## Names\n\n"
-        f"Of a field in a table, such as `{example}`, the option is `{flag(example)}` and the "
-        f"variable `{variable(example)}`. A variable that names no field is not looked at; an "
-        "unknown field in a file, or an unknown option, is refused.\n"
-    )
-    return "\n".join(parts)
+    first, parts = {}, []
+    for title, prefix, kind in SECTIONS:
+        rest = []
+        for name, value, meaning in rows(prefix, kind):
+            if name in FIRST and name not in first:
+                first[name] = (name, value, meaning)
+            else:
+                rest.append((name, value, re.split(r"(?<!e\.g)\.(?: |$)", meaning)[0]))
+        parts.append(table(title, rest))
+    return "\n".join([INTRODUCTION, table("What to set first", map(first.get, FIRST)), *parts])
 
 
 def main() -> None:

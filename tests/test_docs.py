@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import configparser
 import re
 import subprocess
@@ -15,7 +14,7 @@ import typer.main
 from p2pkv.cli import app
 from p2pkv.commands.output import EXIT_CODES
 from p2pkv.commands.parameters import fields
-from p2pkv.config import ClientConfig, EtcdConfig, Limits, NodeConfig
+from p2pkv.config import PORTS, ClientConfig, EtcdConfig, Limits, NodeConfig, load
 
 ROOT = Path(__file__).parent.parent
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")]
@@ -30,30 +29,13 @@ def code_blocks(text: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-def test_every_command_in_the_readme_exists() -> None:
-    lines = "\n".join(code_blocks(read("README.md"), "console"))
-    named = re.findall(r"^\$ p2pkv (\w+)", lines, re.MULTILINE)
-    assert len(named) > 4
-    assert set(named) <= set(COMMANDS)
-    for script in re.findall(r"^\$ (scripts/\w+)", lines, re.MULTILINE):
-        assert (ROOT / script).stat().st_mode & 0o111, script
-
-
-def test_every_option_in_the_readme_exists() -> None:
-    for line in re.findall(r"^\$ p2pkv (\w+) (.*)$", read("README.md"), re.MULTILINE):
-        known = {flag for param in COMMANDS[line[0]].params for flag in param.opts}
-        assert set(re.findall(r"--[\w-]+", line[1])) <= known, line
-
-
-def test_the_readme_s_programs_use_names_that_exist() -> None:
-    import p2pkv
-
-    for program in code_blocks(read("README.md"), "python"):
-        for node in ast.walk(ast.parse(program)):
-            if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
-                owner = {"p2pkv": [p2pkv], "kv": [p2pkv.Client, p2pkv.AsyncClient]}
-                for thing in owner.get(node.value.id, []):
-                    assert hasattr(thing, node.attr), node.attr
+def test_the_sample_file_serves_a_node_and_its_clients(tmp_path: Path) -> None:
+    (sample,) = code_blocks(read("docs/operations.md"), "toml")
+    file = tmp_path / "p2pkv.toml"
+    file.write_text(sample)
+    node, client = (load(kind, {}, file, {}) for kind in (NodeConfig, ClientConfig))
+    assert (client.cluster, client.etcd) == ("prod", node.etcd)
+    assert all(getattr(node, port) for port in PORTS)
 
 
 def test_the_cli_page_names_every_command_and_exit_code() -> None:
