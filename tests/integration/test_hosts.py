@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -93,6 +94,19 @@ def test_the_harness_says_that_hosts_need_root() -> None:
     )
     assert done.returncode == 2
     assert "hosts = 3: network namespaces need root" in done.stderr
+
+
+@needs_root
+@pytest.mark.slow
+def test_a_node_that_is_cut_off_gives_way_and_nothing_is_lost() -> None:
+    options = "--hosts=5 --rounds=3 --longest=6 --seconds=1 --rate=200 --rate-min=20 --json"
+    done = subprocess.run(
+        [sys.executable, SCRIPT, *options.split()], stdout=subprocess.PIPE, check=False
+    )
+    report = json.loads(done.stdout)
+    assert done.returncode == 0, report
+    assert report["faults"] == {"isolate": 1, "isolate_kill": 1, "reset_kill": 1}
+    assert all(event["first_ack_s"] for event in report["events"])
 
 
 def descendants(pid: int) -> list[int]:
