@@ -169,6 +169,7 @@ class EtcdClient:
     ) -> None:
         self._config = config
         self._patient = patient
+        self._told_absence = False
         self._clock = clock
         self._rng = rng or random.Random()
         self._endpoints = Channels(config)
@@ -482,8 +483,8 @@ class EtcdClient:
         refused = refusal(tried, len(self._targets))
         if refused is not None and not (self._enduring and enduring):
             raise self._error(tried[refused], self._config.endpoints[refused])
-        if not self._patient and is_absent(tried, len(self._targets)):
-            raise AuthorityUnavailable(f"cannot reach etcd at {self._report(tried)}")
+        if not self._enduring and is_absent(tried, len(self._targets)):
+            self._tell_absence(f"cannot reach etcd at {self._report(tried)}")
         await self._renew_channels(index, tried)
         self._last_trouble = self._report(tried)
         failing_s = self._outage.failed(call, self._last_trouble, refused is not None)
@@ -493,6 +494,14 @@ class EtcdClient:
         most_s = PAUSE_MAX_S if silent else REFUSED_PAUSE_MAX_S
         pause_s = min(max(PAUSE_MIN_S, failing_s / 2), most_s) * self._rng.uniform(0.5, 1.0)
         await asyncio.sleep(max(0.0, min(pause_s, left_s)))
+
+    def _tell_absence(self, why: str) -> None:
+        """At once, also where we wait: etcd may be starting along with a node."""
+        if not self._patient:
+            raise AuthorityUnavailable(why)
+        if not self._told_absence:
+            self._told_absence = True
+            log.warning("%s; trying for %g s", why, self._config.total_timeout_s)
 
     async def _renew_channels(self, index: int, tried: dict[int, Trouble]) -> None:
         """It may be for want of the certificates that are there by now."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -36,6 +37,8 @@ _CERTIFICATES = (
 )
 _START_AGAIN = "set etcd.user and etcd.password and start again, or change the user in etcd"
 _NO_ETCD = "is it etcd? Correct etcd.endpoints"
+_CODE_AND_ADDRESS = re.compile(r"^[A-Z_]+: ipv[46]:\S+: ")
+_CLOSED_AT_ONCE = re.compile(r"failed to connect.*(socket closed|reset by peer)", re.IGNORECASE)
 _NO_NAME = "correct the host's name in etcd.endpoints"
 _KNOWN = (
     ("user name is empty", Against.USER, f"it wants a user: {_START_AGAIN}"),
@@ -72,11 +75,13 @@ _CODES = {
 
 def explain(code: str, details: str) -> Trouble:
     """The trouble behind a status of gRPC's."""
-    said = details.rpartition("last error: ")[2] or code
+    said = _CODE_AND_ADDRESS.sub("", details.rpartition("last error: ")[2]) or code
     text = said.lower()
     for words, against, remedy in _KNOWN:
         if words in text:
             return Trouble(said, against, remedy)
+    if _CLOSED_AT_ONCE.search(details):
+        return Trouble(said, Against.ADDRESS, f"does it want https://, or {_NO_ETCD}")
     remedy = _NO_ETCD if code == "UNIMPLEMENTED" else ""
     return Trouble(f"{code} {said}", _CODES.get(code, Against.NOTHING), remedy)
 

@@ -32,7 +32,7 @@ from p2pkv.config import PORTS, NodeConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.orphans import remove_ownerless
 from p2pkv.processes import start_time
-from p2pkv.records import BucketRecord, Meta, NodeRecord, Versioned, View
+from p2pkv.records import BucketRecord, LinkReport, Meta, NodeRecord, Versioned, View
 from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
@@ -358,6 +358,12 @@ def test_status_says_what_to_do_about_buckets_without_a_copy() -> None:
     assert waiting.startswith("2 buckets have no copy")
     assert waiting.endswith("run `p2pkv forget gone`")
     assert "`p2pkv replicas 2`" in one_copy
+
+
+def test_status_names_the_links_that_are_broken() -> None:
+    view = a_view()
+    view.links[NodeId("b")] = LinkReport(boot=1, unheard=((Member.parse("a@2"), 1),))
+    assert next(survey.advice(view)).startswith("a and b do not reach each other")
 
 
 def test_shares_tell_what_arrives_and_leaves() -> None:
@@ -689,6 +695,7 @@ def test_a_node_that_does_not_fit_the_cluster_says_so(etcd: EtcdCluster) -> None
         assert first.end(signal.SIGINT) == 0
 
 
+@pytest.mark.slow
 def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
     keys = [f"key-{number}" for number in range(64)]
     done = threading.Event()
@@ -713,7 +720,7 @@ def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
         loading.result()
         assert "start more nodes" in invoke("replicas", "4", *where).stderr
         assert json.loads(invoke("replicas", "--json", *where).stdout)["replication_factor"] == 2
-        cluster.nodes["n1"].kill()
+        cluster["n1"].kill()
         assert kv.batch_get(keys, timeout=20) == [b"kept"] * len(keys)
 
 

@@ -12,6 +12,7 @@ from p2pkv.commands.data import open_client
 from p2pkv.commands.output import FAILED, MISS, Failure, print_json, say
 from p2pkv.commands.parameters import Json, Limit, with_connection
 from p2pkv.config import ClientConfig
+from p2pkv.errors import DeadlineExceeded, Indeterminate, Unreachable
 from p2pkv.records import View
 from p2pkv.types import NodeId
 
@@ -41,8 +42,12 @@ def drain(
     if NodeId(node) not in view.nodes:
         up = ", ".join(sorted(view.nodes)) or "none"
         raise Failure(f"node {node!r} is not up in cluster {config.cluster!r}; up: {up}", MISS)
-    with open_client(config) as client:
-        client.drain(node, draining=not undo)
+    try:
+        with open_client(config) as client:
+            client.drain(node, draining=not undo)
+    except (Unreachable, DeadlineExceeded, Indeterminate) as e:
+        say(f"{e}; telling it through etcd")
+        survey.change(config, lambda authority: authority.drain(NodeId(node), not undo))
     deadline = time.monotonic() + limit_s
     primary, copies = held(view, node)
     while follow and not undo:

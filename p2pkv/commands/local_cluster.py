@@ -125,6 +125,7 @@ class LocalCluster:
     def wait_ready(self, stopped: Callable[[], bool]) -> bool:
         """Until every bucket is where it belongs. False if ``stopped`` first. Raises Failure."""
         deadline = time.monotonic() + READY_TIMEOUT_S
+        states: set[str] = set()
         while not stopped():
             for sentence in self.deaths():
                 refused = any(node.process.returncode == USAGE for node in self.nodes)
@@ -136,9 +137,12 @@ class LocalCluster:
                 local_state.note_nodes(self.cluster, self.endpoints, nodes)
                 self._save(True)
                 return True
+            if waiting not in states:  # a busy machine is slow, not stuck
+                states.add(waiting)
+                deadline = time.monotonic() + READY_TIMEOUT_S
             if time.monotonic() > deadline:
-                raise Failure(f"not ready after {READY_TIMEOUT_S:.0f} s: {waiting}", UNREACHABLE)
-            time.sleep(0.1)
+                raise Failure(f"no progress in {READY_TIMEOUT_S:.0f} s: {waiting}", UNREACHABLE)
+            time.sleep(0.2)
         return False
 
     def _view(self) -> View:

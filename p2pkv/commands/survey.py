@@ -16,6 +16,7 @@ from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import ClientConfig
 from p2pkv.discovery import no_such_cluster
 from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.links import Links
 from p2pkv.planner import copies, registered
 from p2pkv.records import BucketRecord, View
 from p2pkv.routing import Answer, Exchange, Operation, Reply, Request, Router
@@ -143,6 +144,9 @@ def advice(view: View) -> Iterator[str]:
     alive = registered(view)
     if not alive:
         yield "no node is registered: start some with `p2pkv node`"
+    if broken := Links(view).broken:
+        pairs = ", ".join(f"{a} and {b}" for a, b in broken)
+        yield f"{pairs} do not reach each other: check their addresses, firewalls and links"
     orphans = [held for v in view.buckets.values() if alive.isdisjoint(held := copies(v.record))]
     awaited = {m.node for held in orphans for m in held if view.boots.get(m.node, 0) <= m.boot}
     if alive and awaited:

@@ -29,6 +29,7 @@ from p2pkv.config import (
 )
 
 CHECK_INTERVAL_S = 0.2
+DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S
 SHM = "/dev/shm"
 _BUCKET_COUNT = str(default(NodeConfig, "bucket_count"))
 
@@ -245,9 +246,9 @@ def _detach(local: LocalCluster, file: str | None, as_json: bool) -> None:
         return found is not None and found.pid == process.pid and found.ready
 
     with progress("starting etcd and the nodes"):
-        if not _wait(ready, READY_TIMEOUT_S + 30):
+        if not _wait(ready, DETACH_TIMEOUT_S):
             process.terminate()
-            raise Failure(f"not ready after {READY_TIMEOUT_S + 30:.0f} s; see {log}")
+            raise Failure(f"not ready after {DETACH_TIMEOUT_S:.0f} s; see {log}")
     _announce(local, as_json)
     if not as_json:
         print(f"It runs in the background (process {process.pid}); `p2pkv down{_option(name)}` "
