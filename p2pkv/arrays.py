@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from p2pkv import dlpack
 from p2pkv.buffers import address_of
@@ -23,6 +26,8 @@ HOST = -1
 """In the place of a device's number."""
 
 FRAMEWORKS = ("numpy", "torch", "cupy")
+
+T = TypeVar("T")
 
 
 class TensorMemory(NamedTuple):
@@ -55,7 +60,7 @@ def numpy() -> Any:
     try:
         import numpy
     except ImportError:
-        raise ConfigError("tensors need numpy: pip install 'p2pkv[tensors]'") from None
+        raise ConfigError("tensors need numpy: pip install numpy") from None
     return numpy
 
 
@@ -120,6 +125,8 @@ def _of_numpy(tensor: Any) -> TensorMemory:
             f"dtype {array.dtype}: has the other byte order; give tensor.astype('"
             f"{array.dtype.newbyteorder('=').str}')"
         )
+    if array.dtype.kind in "mM":
+        raise InvalidArgument(f"dtype {array.dtype}: has a unit; give tensor.view('int64')")
     dtype = _known_dtype(array.dtype.name)
     address, readonly = array.__array_interface__["data"]
     layout = Layout(array.shape, array.strides, array.itemsize)
@@ -143,6 +150,8 @@ def _of_interface(tensor: Any, interface: dict[str, Any], device: bool) -> Tenso
 
     number = cuda.driver().device_of(address) if layout.nbytes else 0
     stream = interface.get("stream") or cuda.LEGACY_STREAM
+    if stream == cuda.PER_THREAD_STREAM:  # another one on each thread; all wait for the legacy one
+        stream = cuda.LEGACY_STREAM
     return TensorMemory(dtype, layout, address, tensor, readonly, number, stream)
 
 
@@ -245,9 +254,9 @@ def fresh_bytes(size: int) -> memoryview:
 
 def framework_of(tensor: Any) -> str:
     """Which of FRAMEWORKS makes arrays like this one."""
-    name = type(tensor).__module__.partition(".")[0]
-    if name in FRAMEWORKS:
-        return name
+    for kind in type(tensor).__mro__:
+        if (name := kind.__module__.partition(".")[0]) in FRAMEWORKS:
+            return name
     return "cupy" if hasattr(tensor, "__cuda_array_interface__") else "numpy"
 
 
@@ -308,6 +317,33 @@ def device_array(framework: str, header: TensorHeader, device: int) -> Any:
     with cupy.cuda.Device(device):
         memory = cupy.cuda.alloc(max(1, header.layout.nbytes))
         return cupy.ndarray(shape, header.dtype, memory, strides)
+
+
+class Caller:
+    """What frameworks keep for each thread, as the calling thread has it now.
+
+    That is the current stream of a GPU, and torch's inference mode, outside of which a tensor that
+    was made in it cannot be written to.
+    """
+
+    def __init__(self, frameworks: Collection[str], device: int) -> None:
+        self._contexts: list[Callable[[], Any]] = []
+        if "torch" in frameworks:
+            torch = imported("torch")
+            self._contexts.append(partial(torch.cuda.device, device))
+            self._contexts.append(partial(torch.cuda.stream, torch.cuda.current_stream(device)))
+            self._contexts.append(partial(torch.inference_mode, torch.is_inference_mode_enabled()))
+        if "cupy" in frameworks and (cupy := sys.modules.get("cupy")):
+            with cupy.cuda.Device(device):
+                stream = cupy.cuda.get_current_stream()
+            self._contexts += [partial(cupy.cuda.Device, device), lambda: stream]
+
+    def run(self, call: Callable[..., T], *arguments: Any) -> T:
+        """On any thread, as if it were the caller's."""
+        with ExitStack() as stack:
+            for context in self._contexts:
+                stack.enter_context(context())
+            return call(*arguments)
 
 
 def imported(framework: str) -> Any:

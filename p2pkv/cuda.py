@@ -17,6 +17,7 @@ from p2pkv.buffers import address_of
 from p2pkv.errors import ConfigError, DeviceError
 
 LEGACY_STREAM = 1
+PER_THREAD_STREAM = 2
 _DEVICE_ORDINAL = 9
 _PORTABLE = 1
 _MAPPED = 2

@@ -59,6 +59,11 @@ class Wanted:
             raise InvalidArgument("outs: must all be on the host, or all on one GPU")
         self.framework, self.device = "numpy", devices.pop() if devices else HOST
 
+    def caller(self) -> arrays.Caller:
+        """To be noted before anything is awaited: other tasks enter streams of their own."""
+        made_by = map(arrays.framework_of, () if self.outs is None else self.outs)
+        return arrays.Caller({self.framework, *made_by}, self.device)
+
 
 def get_on_host(
     ops: Operations, keys: list[bytes], wanted: Wanted, timeout: float | None
@@ -344,10 +349,10 @@ class TensorCalls:
         return gets.results
 
 
-async def _to_the_end(call: Callable[[], T]) -> T:
+async def _to_the_end(call: Callable[..., T], *arguments: Any) -> T:
     """Its result, on a thread. It is waited for also if that is cancelled: it uses memory of the
     caller's."""
-    running = asyncio.ensure_future(asyncio.to_thread(call))
+    running = asyncio.ensure_future(asyncio.to_thread(call, *arguments))
     try:
         return await asyncio.shield(running)
     except asyncio.CancelledError:
@@ -356,7 +361,7 @@ async def _to_the_end(call: Callable[[], T]) -> T:
 
 
 async def _next(uploads: Uploads) -> tuple[slice, list[Parts]] | None:
-    return await asyncio.to_thread(uploads.next) if uploads.on_device else uploads.next()
+    return await _to_the_end(uploads.next) if uploads.on_device else uploads.next()
 
 
 class AsyncTensorCalls:
@@ -431,18 +436,19 @@ class AsyncTensorCalls:
         if wanted.device == HOST:
             return await self._driver.run(get_on_host(self._ops, encoded, wanted, timeout))
         gets = _Gets(self._ops, encoded, wanted)
+        caller = wanted.caller()
         if gets.direct is not None:
-            gets.results = await _to_the_end(gets.direct.run)
-        left, names, downloads = gets.rest()
+            gets.results = await _to_the_end(caller.run, gets.direct.run)
+        left, names, downloads = caller.run(gets.rest)
         try:
             for part in downloads.groups:
-                await asyncio.to_thread(downloads.begin)
+                await _to_the_end(downloads.begin)
                 get = self._ops.batch_get_fresh(names[part], downloads.make, timeout)
                 values = await self._driver.run(_outcomes(get))
                 named = [name_of(k) for k in names[part]]
-                landed = await asyncio.to_thread(downloads.land, part, named, values)
+                landed = await _to_the_end(caller.run, downloads.land, part, named, values)
                 gets.take(left[part], landed)
-            await asyncio.to_thread(downloads.finish)
+            await _to_the_end(downloads.finish)
         except BaseException:
             downloads.abandon()
             raise

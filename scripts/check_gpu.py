@@ -11,6 +11,7 @@ Starts an etcd server and a node in this process. Exits with 1 if any byte is wr
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import mmap
 import os
@@ -26,6 +27,7 @@ import numpy as np
 
 import p2pkv
 from p2pkv import cuda, gpu_arena, staging
+from p2pkv.adapters.vllm.pages import TorchPages
 from p2pkv.arena import SHM_DIRECTORY
 from p2pkv.buffers import address_of
 from p2pkv.config import ClientConfig, Limits
@@ -334,6 +336,39 @@ def check_order(kv: Any, gpu: Any, size: int, way: str, report: Report) -> None:
     kv.delete("order")
 
 
+def check_awaited(config: ClientConfig, gpu: Any, way: str, report: Report) -> None:
+    """AsyncClient works on threads, and must keep to its caller's stream there.
+
+    Into an out of so many runs that the framework has to copy, if there is a framework.
+    """
+    shape = (2 if isinstance(gpu, FakeGpu) else staging.DEVICE_RUNS_MAX, 2, 2, 4 * KIB)
+    right, kv = True, p2pkv.AsyncClient.from_config(config)
+    with asyncio.Runner() as loop:
+        for _ in range(ROUNDS):
+            data, old, out = (gpu.part(gpu.random(shape), 0) for _ in range(3))
+            loop.run(kv.put_tensor("awaited", data))
+            written = gpu.late_copy(out, old)
+            gpu.on_side(lambda written=written: loop.run(kv.get_tensor("awaited", out=written)))
+            right = right and gpu.same(out, data)
+        loop.run(kv.close())
+    report.add(f"asyncio order, {way}", shape[0] * 8 * KIB, rounds=ROUNDS, right=right)
+
+
+def check_pages(gpu: Any, report: Report) -> None:
+    """vLLM's connector: blocks of all layers to pinned rows, and from there to other blocks."""
+    if not hasattr(gpu, "torch"):
+        return
+    layers = [gpu.random((32, 64 * KIB)) for _ in range(32)]
+    pages, even, odd = TorchPages(layers), list(range(0, 32, 2)), list(range(1, 32, 2))
+    rows, size = pages.staging(len(even)), len(even) * pages.block_bytes
+    to_host = rate(size, lambda: pages.gather(even, rows, pages.now()), gpu.synchronize)
+    if rows.on_device is not rows.tensor:
+        rows.on_device.zero_()
+    to_device = rate(size, lambda: pages.scatter(rows, odd, pages.now()), gpu.synchronize)
+    right = all(gpu.same(layer[even], layer[odd]) for layer in layers)
+    report.add("vLLM's pages", size, to_host=to_host, to_device=to_device, right=right)
+
+
 def check_dtypes(kv: Any, gpu: Any, report: Report) -> None:
     """Each dtype of the framework, bit for bit, made by it on the GPU."""
     torch = getattr(gpu, "torch", None)
@@ -389,6 +424,9 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
                     check_blocks(kv, gpu, block_bytes, way, report)
             check_order(kv, gpu, sizes[min(1, len(sizes) - 1)], way, report)
             check_dtypes(kv, gpu, report)
+        for way, path in WAYS:
+            check_awaited(ClientConfig(seeds=seeds, limits=limits, path=path), gpu, way, report)
+        check_pages(gpu, report)
     staging.forget_stages()
     gpu_arena.forget()
 

@@ -51,6 +51,7 @@ def test_every_check_is_in_the_report(
         "node's memory, registered", *of_a_size, *of_a_size,
         "KV blocks of 4 KiB, direct", "stream order, direct",
         "KV blocks of 4 KiB, staged", "stream order, staged",
+        "asyncio order, direct", "asyncio order, staged",
     ]  # fmt: skip
     assert report["rows"][0]["refused"] == "no"
     rates = [row[k] for row in report["rows"] for k in ("put", "get", "to_host") if k in row]
@@ -80,7 +81,7 @@ def test_wrong_bytes_are_found(
     rows: list[dict[str, Any]] = json.loads(capsys.readouterr().out)["rows"]
     assert {row["check"] for row in rows if not row.get("right", True)} >= {
         f"{check}, {way}"
-        for check in ("round trip", "stream order")
+        for check in ("round trip", "stream order", "asyncio order")
         for way in ("direct", "staged")
     }
     staging.forget_stages()

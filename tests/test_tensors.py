@@ -8,8 +8,10 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 import types
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -678,19 +680,47 @@ def test_what_does_not_let_itself_be_read_says_why(one: Any) -> None:
         one.put_tensor("unwilling", Unwilling(numbers((1,))))
 
 
+class PerThread(threading.local):
+    """A setting that each thread has for itself."""
+
+    def __init__(self, default: Any) -> None:
+        self.stack = [default]
+
+    def now(self, *_: Any) -> Any:
+        return self.stack[-1]
+
+    @contextlib.contextmanager
+    def entered(self, value: Any) -> Iterator[None]:
+        self.stack.append(value)
+        yield
+        self.stack.pop()
+
+
 class FakeCupy(types.ModuleType):
     """As much of cupy as is used, on the GPU that is not there."""
 
     def __init__(self, gpu: FakeCuda) -> None:
         super().__init__("cupy")
+        current = PerThread(9)
+
+        class Stream(int):
+            def __enter__(self) -> None:
+                current.stack.append(int(self))
+
+            def __exit__(self, *_: object) -> None:
+                current.stack.pop()
 
         class ndarray(FakeArray):
             def __init__(self, shape: Any, dtype: Any, memory: Any, strides: Any) -> None:
                 super().__init__(gpu, np.ndarray(shape, dtype, memory, 0, strides), 9)
                 gpu.has(self)
 
+            @property
+            def __cuda_array_interface__(self) -> dict[str, Any]:
+                return super().__cuda_array_interface__ | {"stream": current.now()}
+
             def __setitem__(self, index: Any, source: FakeArray) -> None:
-                gpu.put_on(9, lambda: self.host.__setitem__(index, source.host))
+                gpu.put_on(current.now(), lambda: self.host.__setitem__(index, source.host))
 
         def ascontiguousarray(array: FakeArray) -> FakeArray:
             copied = ndarray(
@@ -703,6 +733,8 @@ class FakeCupy(types.ModuleType):
         self.ascontiguousarray = ascontiguousarray
         self.cuda = types.SimpleNamespace(
             Device=lambda number: contextlib.nullcontext(),
+            Stream=Stream,
+            get_current_stream=lambda: Stream(current.now()),
             alloc=lambda size: np.zeros(size, np.uint8),
         )
 
@@ -762,6 +794,53 @@ def test_an_out_of_a_gpu_may_have_other_strides(far: Any, cupy: FakeCupy) -> Non
     out = cupy.array(np.asfortranarray(np.zeros((20, 30), np.float32)))
     far.get_tensor("order", out=out)
     assert same(out.host, data)
+
+
+def test_a_get_is_on_the_callers_stream_and_has_arrived(
+    kv: Any, cupy: FakeCupy, gpu: FakeCuda
+) -> None:
+    data = numbers((20, 30))
+    kv.put_tensor("stream", data)
+    out = cupy.array(np.asfortranarray(np.zeros_like(data)))
+    with cupy.cuda.Stream(4):
+        assert same(kv.get_tensor("stream", out=out).host, data)
+        assert same(kv.get_tensor("stream", framework="cupy").host, data)
+    assert {line.split()[-1] for line in gpu.log if line.startswith(("to_", "wait"))} == {"4"}
+
+
+def test_what_torch_keeps_for_a_thread_is_taken_along(monkeypatch: pytest.MonkeyPatch) -> None:
+    device, stream, inference = kept = PerThread(0), PerThread("default"), PerThread(False)
+    fake = types.SimpleNamespace(
+        cuda=types.SimpleNamespace(
+            device=device.entered, stream=stream.entered, current_stream=stream.now
+        ),
+        inference_mode=inference.entered,
+        is_inference_mode_enabled=inference.now,
+    )
+    monkeypatch.setitem(sys.modules, "torch", fake)
+    with stream.entered("side"), inference.entered(True):
+        caller = arrays.Caller({"torch"}, 1)
+
+    def seen() -> list[Any]:
+        return [each.now() for each in kept]
+
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(caller.run, seen).result() == [1, "side", True]
+        assert thread.submit(seen).result() == [0, "default", False]
+
+
+def test_the_default_stream_of_one_thread_is_not_taken_for_anothers(gpu: FakeCuda) -> None:
+    array = gpu.array(numbers((3,)), stream=cuda.PER_THREAD_STREAM)
+    assert arrays.memory_of(array).stream == cuda.LEGACY_STREAM
+
+
+@pytest.mark.parametrize("dtype", ["datetime64[s]", "timedelta64[ns]"])
+def test_times_are_refused_with_a_way_out_that_works(one: Any, dtype: str) -> None:
+    times = np.arange(3).astype(dtype)
+    with pytest.raises(InvalidArgument, match=r"give tensor.view\('int64'\)"):
+        one.put_tensor("times", times)
+    one.put_tensor("times", times.view("int64"))
+    assert np.array_equal(one.get_tensor("times").view(dtype), times)
 
 
 # --- the driver's calls, to a library that does them with the host's memory

@@ -3,11 +3,15 @@
 A block has a page in the memory of each layer. A value in the store is the pages of one block, one
 layer after the other. They are gathered into rows of a staging buffer, which is what a GPU needs
 anyway (pinned, one transfer for many blocks), and scattered from there.
+
+Between host and GPU only whole rows travel. One layer's columns are not contiguous, and torch would
+copy them through pageable memory and wait for each (``aten/src/ATen/native/cuda/Copy.cu``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 from p2pkv.errors import ConfigError
@@ -41,11 +45,17 @@ class Pages(Protocol):
 
 
 class TorchStaging:
-    def __init__(self, rows: int, row_bytes: int, pinned: bool) -> None:
+    def __init__(self, rows: int, row_bytes: int, device: Any) -> None:
         import torch
 
         self.rows = rows
-        self.tensor = torch.zeros((rows, row_bytes), dtype=torch.uint8, pin_memory=pinned)
+        pinned = device.type == "cuda"
+        self.tensor = torch.zeros(
+            (rows, row_bytes), dtype=torch.uint8, device="cpu", pin_memory=pinned
+        )
+        self.on_device = self.tensor.to(device)
+        """The same rows beside the engine's memory; on a CPU, the very same. Taken at the start,
+        since later the engine may have left no room."""
         self._view = memoryview(self.tensor.numpy().reshape(-1))
         self._row_bytes = row_bytes
 
@@ -81,31 +91,37 @@ class TorchPages:
         return event
 
     def staging(self, rows: int) -> TorchStaging:
-        return TorchStaging(rows, self.block_bytes, self._cuda)
+        return TorchStaging(rows, self.block_bytes, self.device)
 
     def gather(self, blocks: Sequence[int], into: TorchStaging, after: Any) -> None:
-        self._copy(blocks, into, after, inward=False)
+        with self._copying(blocks, after) as index:
+            rows = into.on_device[: len(blocks)]
+            for layer, (low, high) in zip(self._layers, self._columns, strict=True):
+                rows[:, low:high].copy_(layer.index_select(0, index))
+            if into.on_device is not into.tensor:
+                into.tensor[: len(blocks)].copy_(rows, non_blocking=True)
 
     def scatter(self, source: TorchStaging, blocks: Sequence[int], after: Any) -> None:
-        self._copy(blocks, source, after, inward=True)
+        with self._copying(blocks, after) as index:
+            rows = source.on_device[: len(blocks)]
+            if source.on_device is not source.tensor:
+                rows.copy_(source.tensor[: len(blocks)], non_blocking=True)
+            for layer, (low, high) in zip(self._layers, self._columns, strict=True):
+                layer.index_copy_(0, index, rows[:, low:high])
 
-    def _copy(self, blocks: Sequence[int], staging: TorchStaging, after: Any, inward: bool) -> None:
+    @contextmanager
+    def _copying(self, blocks: Sequence[int], after: Any) -> Iterator[Any]:
+        """On our stream, which is waited for in the end. Gives the blocks as an index."""
         import torch
 
         with torch.inference_mode(), torch.cuda.stream(self._stream):
             if self._stream is not None and after is not None:
                 self._stream.wait_event(after)
-            index = torch.tensor(blocks, dtype=torch.int64, device=self.device)
-            rows = staging.tensor[: len(blocks)]
-            for layer, (low, high) in zip(self._layers, self._columns, strict=True):
-                if inward:
-                    layer.index_copy_(
-                        0, index, rows[:, low:high].to(self.device, non_blocking=True)
-                    )
-                else:
-                    rows[:, low:high].copy_(layer.index_select(0, index), non_blocking=True)
-            if self._stream is not None:
-                self._stream.synchronize()
+            try:
+                yield torch.tensor(blocks, dtype=torch.int64, device=self.device)
+            finally:
+                if self._stream is not None:
+                    self._stream.synchronize()
 
 
 def pages_of(
