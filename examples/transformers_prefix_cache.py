@@ -2,7 +2,7 @@
 
     python examples/transformers_prefix_cache.py
 
-Needs torch and transformers (``pip install 'p2pkv[transformers]'``). One process runs a small Llama
+Needs torch and transformers (``pip install '.[transformers]'``). One process runs a small Llama
 over a prompt and stores the KV cache of its first 160 tokens, block by block. Another process finds
 those blocks by prefix, fetches them in one batch, runs the model over the other 40 tokens only, and
 shows that the logits are those of the whole prompt. Uses the cluster that ``p2pkv up`` runs on this

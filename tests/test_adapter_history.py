@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from p2pkv.adapters.history import Fate, History, Note, Reason, explain
-from p2pkv.adapters.hits import HitCounter
+from p2pkv.adapters.hits import REPORT_NS, HitCounter
 
 S = 1_000_000_000
 
@@ -95,3 +95,17 @@ def test_misses_of_peers_that_could_not_be_asked_are_told_apart() -> None:
     hits.resolved("r", 1, 3, 2)
     hits.resolved("r", 0, 4, 4)
     assert counted(hits) == (1, 3, 2)
+
+
+def test_the_first_lookup_and_the_first_hit_are_reported_and_then_each_minute() -> None:
+    hits = HitCounter(10)
+    hits.resolved(None, 0, 4)
+    assert hits.report(1).startswith("found 0 of 4 blocks: the cluster answers")
+    hits.resolved(None, 0, 4)
+    assert hits.report(2) == ""
+    hits.resolved(None, 3, 1)
+    assert hits.report(3) == "found 3 of 8 blocks"
+    hits.resolved(None, 1, 5, 2)
+    assert hits.report(REPORT_NS + 2) == ""
+    assert hits.report(REPORT_NS + 3) == "found 1 of 6 blocks; for 2 no node answered"
+    assert hits.report(9 * REPORT_NS) == ""

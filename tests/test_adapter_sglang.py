@@ -15,6 +15,7 @@ from p2pkv.adapters.sglang.identity import (
     Naming,
     PoolFacts,
     names,
+    never_loaded,
     page_hash,
     page_keys,
     tensor_rank,
@@ -229,3 +230,14 @@ def test_memory_that_overlaps_is_one_piece_and_empty_memory_none() -> None:
     assert buffers(Memory(whole, (Tensor(1000, 250), Tensor(1500, 250)))) == [(1000, 1000)]
     assert buffers(Memory([Tensor(0x9000, 8), None, Tensor(1, 0)])) == [(0x9000, 16)]
     assert buffers(Memory(None)) == []
+
+
+def test_a_draft_model_whose_pages_only_one_rank_writes_is_told() -> None:
+    mla, draft = Config(tp_size=2, is_mla_model=True), FACTS._replace(name="draft")
+    assert "--hicache-storage-backend mooncake" in never_loaded(mla, draft)
+    assert never_loaded(mla, draft._replace(name="draft_swa"))
+    assert not never_loaded(mla, draft._replace(kind="MLATokenToKVPoolHost"))
+    assert not never_loaded(mla, draft._replace(name="mamba"))
+    assert not never_loaded(Config(is_mla_model=True), draft)
+    assert not never_loaded(Config(tp_size=2), draft)
+    assert not never_loaded(Config(tp_size=2, dcp_size=2, is_mla_model=True), draft)

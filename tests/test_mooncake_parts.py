@@ -102,15 +102,18 @@ def test_a_bad_field_is_named(change: dict[str, Any], message: str) -> None:
 
 def test_what_has_no_effect_is_told(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    read = options.read({**GOOD, "protocol": "rdma", "engine": None, "new_field": 1})
+    read = options.read({**GOOD, "protocol": "rdma", "engine": None, "tenant": "t"})
     assert read == options.Options("h", 0, "default", ("", "m"))
-    assert "no effect here: ['protocol']; unknown: ['new_field']" in caplog.text
+    assert "no effect here: protocol" in caplog.text
+    assert "`tenant` is unknown, and is not looked at: did you mean `tenant_id`?" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("address", "etcd", "seeds"),
     [
         ("etcd://a:1;b:2", ("http://a:1", "http://b:2"), ()),
+        ("etcd://a:1;etcd://b:2", ("http://a:1", "http://b:2"), ()),
+        ("etcd://https://a:1", ("https://a:1",), ()),
         ("tcp://a:1,b:2", None, ("tcp://a:1", "tcp://b:2")),
         ("tcp://a:1;tcp://b:2", None, ("tcp://a:1", "tcp://b:2")),
         ("127.0.0.1:50051", ("http://127.0.0.1:2379",), ()),
@@ -127,6 +130,17 @@ def test_where_the_cluster_is(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))  # nothing runs here
     config = options.find(options.read({**GOOD, field: address}))
     assert (config.etcd.endpoints if config.etcd else None, config.seeds) == (etcd, seeds)
+
+
+def test_the_file_is_stronger_than_an_address_and_that_is_told(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "host.toml").write_text('seeds = ["tcp://file:1"]')
+    monkeypatch.setenv("P2PKV_CONFIG", str(tmp_path / "host.toml"))
+    config = options.find(options.read({**GOOD, "metadata_server": "etcd://me:hunter2@other:2"}))
+    assert config.seeds == ("tcp://file:1",)
+    assert "the address 'other:2' gives way to" in caplog.text
+    assert "hunter2" not in caplog.text
 
 
 def test_the_environment_is_stronger_than_an_address(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from vllmside import BLOCK, FINGERPRINT, Memory, Request, chain, request
 
+from p2pkv.adapters.announcing import check_same, others_of_model
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.vllm.identity import check_same, fingerprint, others_of_model
+from p2pkv.adapters.vllm.identity import fingerprint
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.pins import Pins
@@ -102,7 +103,7 @@ class Bench:
 
     def __init__(
         self, stored: int = 0, ranks: int = 1, pool: int = 64, options: Options = OPTIONS,
-        **roles: bool,
+        **roles: Any,
     ) -> None:  # fmt: skip
         keys = [BlockKeys(FINGERPRINT, rank, 2) for rank in range(ranks)]
         self.store = Store(key for k in keys for key in k.of(chain(stored)))
@@ -408,9 +409,8 @@ def test_what_a_request_says_is_not_trusted(blocks: Any) -> None:
 
 
 def test_blocks_of_a_producer_with_another_fingerprint_are_refused() -> None:
-    bench = Bench(stored=3)
     told: list[tuple[str, str]] = []
-    bench.scheduling.refused = lambda request, digest: told.append((request, digest))
+    bench = Bench(stored=3, refused=lambda request, digest: told.append((request, digest)))
     assert bench.matched(request(20, kv_transfer_params=handed_over(3, "other"))) == 0
     assert told == [("r", "other")]
 
@@ -576,7 +576,7 @@ def test_a_block_that_does_not_come_whole_fails_with_all_behind_it(value: bytes 
     assert reader.tally.take()["load_failed_blocks"] == 3
 
 
-def test_a_store_that_is_down_fails_loads_and_ends_saves() -> None:
+def test_a_store_that_is_down_fails_loads_and_ends_saves(caplog: pytest.LogCaptureFixture) -> None:
     store = Store()
     store.down = True
     worker = Worker(store, VALUES)
@@ -584,6 +584,7 @@ def test_a_store_that_is_down_fails_loads_and_ends_saves() -> None:
     worker.save()
     assert worker.half.take_saved() is not None
     assert worker.tally.take()["save_failed_blocks"] == 5
+    assert [line.split(": ")[1] for line in caplog.messages] == ["found and not loaded", "save"]
 
 
 def test_the_engine_hears_of_every_transfer_even_if_its_memory_fails() -> None:

@@ -5,7 +5,7 @@
 * Work that can wait goes to threads with bounded queues, and is dropped, and counted, before
   anybody waits for room.
 * Hits are counted when a request is first resolved, however often it asks again.
-* ``why_miss`` says why a key is not there.
+* ``why_miss`` says why a key is not there, and the log how many are.
 """
 
 from __future__ import annotations
@@ -19,10 +19,14 @@ from types import TracebackType
 from typing import Any, Self
 
 from p2pkv import clock
+from p2pkv.adapters import logs
+from p2pkv.adapters.announcing import Announcer
 from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.breaker import BreakerPolicy
 from p2pkv.adapters.history import Fate, History, Note, Reason, WhyMiss, explain
 from p2pkv.adapters.hits import HitCounter
+from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.probing import TROUBLE, Guard, NotAsked
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.arguments import OFFSET_MAX, Key
@@ -39,6 +43,8 @@ from p2pkv.errors import (
     Unreachable,
 )
 from p2pkv.memory import is_place
+
+log = logs.logger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
 
@@ -74,7 +80,9 @@ class Cache:
         self.client = client
         self.config = config = config or CacheConfig()
         self._owned = owned
-        self._guard = Guard(client, _policy(config))
+        self._notices = Notices(log)
+        self._announcer = Announcer(client)
+        self._guard = Guard(client, _policy(config), self._announcer.renew_soon)
         self._lock = threading.Lock()
         """Of the history and the counts."""
         self._history = History(config.history_keys_max)
@@ -83,7 +91,7 @@ class Cache:
         self._loads = Workers("p2pkv-loads", config.threads, backlog_limits(config))
         self._lookups = Workers("p2pkv-lookups", config.threads, backlog_limits(config))
         """Not those of loads: an answer of a few bytes must not wait behind gigabytes."""
-        self._parts = (self._stores, self._loads, self._lookups, self._guard)
+        self._parts = (self._stores, self._loads, self._lookups, self._guard, self._announcer)
         end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
 
@@ -92,9 +100,19 @@ class Cache:
 
         Not needed, but without it the first lookups may end at their deadline. A node that does
         not answer is waited for, for 5 s at most, and does not matter as long as another does.
+        After a failure the cluster is probed for, and the log says when it answers.
         """
-        if not self.client.stats(timeout=timeout_s):
-            raise Unreachable("no node of the cluster answers")
+        try:
+            if not self.client.stats(timeout=timeout_s):
+                raise Unreachable("no node of the cluster answers")
+        except TROUBLE as e:
+            self._guard.await_cluster(e)
+            raise
+
+    def announce(self, fingerprint: Fingerprint) -> None:
+        """Keep a record of this engine's fingerprint in the cluster, and log in what those of other
+        engines with its model differ. Raises ConfigError if its digest stands for another one."""
+        self._announcer.announce(fingerprint)
 
     # -- whether keys are there
 
@@ -113,11 +131,20 @@ class Cache:
     def _exists(self, keys: Sequence[Key], request: Hashable) -> list[Any]:
         timeout = self.config.lookup_timeout_s
         outcomes = self.ask(keys, lambda i: self.client.batch_exists(_of(keys, i), timeout=timeout))
+        self.count(outcomes, request=request)
+        return outcomes
+
+    def count(self, outcomes: Sequence[Any], *, request: Hashable = None) -> None:
+        """Have a lookup that was made by ``ask`` in figures and log; True is a hit."""
         hits = _prefix(outcomes)
         unavailable = sum(isinstance(outcome, TROUBLE) for outcome in outcomes[hits:])
         with self._lock:
-            self._hits.resolved(request, hits, len(keys) - hits, unavailable)
-        return outcomes
+            self._hits.resolved(request, hits, len(outcomes) - hits, unavailable)
+            report = self._hits.report(clock.monotonic())
+        if unavailable:
+            self._notices.tell_outcomes("lookup", [o for o in outcomes if type(o) is not NotAsked])
+        if report:
+            log.info("%s", report)
 
     def finished(self, request: Hashable) -> None:
         """The request will not ask again."""
@@ -260,15 +287,18 @@ class Cache:
         keys = list(keys)
         return self._submit(self._lookups, keys, 0, partial(self.ask, keys, call), done)
 
-    @classmethod
     def _submit(
-        cls, workers: Workers, keys: Sequence[Key], size: int, call: Callable[[], list[Any]],
+        self, workers: Workers, keys: Sequence[Key], size: int, call: Callable[[], list[Any]],
         done: Done,
     ) -> bool:  # fmt: skip
         def drop(why: str) -> None:
+            self._notices.tell_dropped("read", why)
             done([NotAsked(f"not asked for: {why}")] * len(keys))
 
-        return workers.submit(Job(lambda: done(cls._attempt(keys, call)), drop), size)
+        taken = workers.submit(Job(lambda: done(self._attempt(keys, call)), drop), size)
+        if not taken:
+            self._notices.tell_dropped("read", "too many were waiting")
+        return taken
 
     @staticmethod
     def _attempt(keys: Sequence[Key], call: Callable[[], list[Any]]) -> list[Any]:
@@ -326,6 +356,7 @@ class Cache:
                 self._history.note(names, note)
 
     def _dropped(self, keys: Iterable[Key], why: str) -> None:
+        self._notices.tell_dropped("put", why)
         note = Note(Fate.DROPPED, clock.monotonic(), detail=why)
         with self._lock:
             self._history.note([_name(key) for key in keys], note)
@@ -386,7 +417,9 @@ class Cache:
         self.close()
 
 
-def _close(parts: Iterable[Workers | Guard], client: Client | None, timeout_s: float) -> None:
+def _close(
+    parts: Iterable[Workers | Guard | Announcer], client: Client | None, timeout_s: float
+) -> None:
     end = time.monotonic() + timeout_s
     ended = [part.close(max(0.0, end - time.monotonic())) for part in parts]
     if client is not None:

@@ -9,6 +9,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Hashable
 
+from p2pkv.clock import SECOND_NS
+
+REPORT_NS = 60 * SECOND_NS
+
 
 class HitCounter:
     """Hits and misses in blocks, by first resolution. Remembers ``requests_max`` requests."""
@@ -20,6 +24,9 @@ class HitCounter:
         self.misses_total = 0
         self.unavailable_total = 0
         """Misses because nobody who could have known was asked or answered; also in misses."""
+        self._reported = (0, 0, 0)
+        """The three totals at the last report."""
+        self._report_at = 0
 
     def resolved(self, request: Hashable, hits: int, misses: int, unavailable: int = 0) -> None:
         """An answer for the first ``hits + misses`` blocks of a request, hits first.
@@ -44,3 +51,21 @@ class HitCounter:
     def finished(self, request: Hashable) -> None:
         """The request will not ask again."""
         self._counted.pop(request, None)
+
+    def report(self, now: int) -> str:
+        """What was found since the last report, if one is due; else empty.
+
+        One is due at the first lookup, at the first hit, and then once a minute.
+        """
+        first_hit = self.hits_total and not self._reported[0]
+        if now < self._report_at and not first_hit:
+            return ""
+        totals = (self.hits_total, self.misses_total, self.unavailable_total)
+        hits, misses, unavailable = (a - b for a, b in zip(totals, self._reported, strict=True))
+        if not hits + misses:
+            return ""
+        self._reported, self._report_at = totals, now + REPORT_NS
+        text = f"found {hits} of {hits + misses} blocks"
+        if unavailable:
+            return f"{text}; for {unavailable} no node answered"
+        return text if hits else f"{text}: the cluster answers, and has no prefix under these keys"

@@ -82,12 +82,13 @@ class BlockKeys:
     ``blocks_per_group``: the blocks of a run that lie together. Raises InvalidArgument.
     """
 
-    __slots__ = ("_head", "_tagged", "blocks_per_group", "digest", "rank")
+    __slots__ = ("_head", "_tagged", "blocks_per_group", "digest", "fingerprint", "rank")
 
     def __init__(self, fingerprint: Fingerprint, rank: int = 0, blocks_per_group: int = 64) -> None:
         _check_fingerprint(fingerprint)
         self.rank = _at_least("rank", rank, 0)
         self.blocks_per_group = _at_least("blocks_per_group", blocks_per_group, 1)
+        self.fingerprint = fingerprint
         self.digest = fingerprint.digest()
         self._head = f"{PREFIX}{{{self.digest}."
         self._tagged = f"{self._head}{rank}."

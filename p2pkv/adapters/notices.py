@@ -11,6 +11,8 @@ from p2pkv import clock
 from p2pkv.errors import P2PKVError
 
 EVERY_NS = 60 * clock.SECOND_NS
+REMIND_NS = 300 * clock.SECOND_NS
+"""For trouble that lasts, whether or not anybody calls."""
 KINDS_MAX = 256
 
 
@@ -47,3 +49,21 @@ class Notices:
             if issubclass(kind, P2PKVError):
                 first = next(o for o in outcomes if type(o) is kind)
                 self.tell(what, kind.__name__, str(first))
+
+    def tell_loads(self, outcomes: Sequence[Any], sizes: Sequence[int]) -> None:
+        """Why values that a lookup had found did not come with these sizes."""
+        if outcomes == sizes:
+            return
+        what = "found and not loaded"
+        self.tell_outcomes(what, outcomes)
+        if None in outcomes:
+            self.tell(what, "gone", "it is not there any more: evicted, or lost with its node")
+        for got, size in zip(outcomes, sizes, strict=True):
+            if isinstance(got, int) and got != size:
+                way_out = "give engines with another dtype or layout another namespace"
+                self.tell(what, "size", f"it has {got} bytes, not {size}: {way_out}")
+                break
+
+    def tell_dropped(self, job: str, why: str) -> None:
+        """Work that was not done."""
+        self.tell(f"a {job} was dropped", why, why)

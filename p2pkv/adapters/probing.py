@@ -2,30 +2,33 @@
 
 from __future__ import annotations
 
-import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
 from p2pkv import clock
+from p2pkv.adapters import logs
 from p2pkv.adapters.breaker import BreakerPolicy, Breakers, Trouble
+from p2pkv.adapters.notices import REMIND_NS, Notices
 from p2pkv.client import Client
 from p2pkv.errors import (
     AuthorityUnavailable,
     BatchError,
     ClusterMismatch,
+    ConfigError,
     DeadlineExceeded,
     Indeterminate,
     P2PKVError,
     ProtocolError,
     Stalled,
+    TooManyOpenFiles,
     Unreachable,
 )
 from p2pkv.routing import Location
 from p2pkv.types import Member
 
-log = logging.getLogger(__name__)
+log = logs.logger(__name__)
 
 TROUBLE = (
     Unreachable,
@@ -35,6 +38,8 @@ TROUBLE = (
     AuthorityUnavailable,
     ClusterMismatch,
     ProtocolError,
+    ConfigError,  # etcd refuses us
+    TooManyOpenFiles,
 )
 """Errors that say something of a peer and nothing of the key."""
 
@@ -50,9 +55,14 @@ class Guard:
     """Which peers are not to be asked, as learned from the outcomes of calls.
 
     Any thread may use it. A thread that probes is started with the first breaker that opens.
+    ``recovered`` is called whenever one closes, and must not wait.
     """
 
-    def __init__(self, client: Client, policy: BreakerPolicy) -> None:
+    def __init__(
+        self, client: Client, policy: BreakerPolicy, recovered: Callable[[], None]
+    ) -> None:
+        self._recovered = recovered
+        self._reminders = Notices(log, REMIND_NS)
         self._client = client
         self._timeout_s = policy.probe_ns / clock.SECOND_NS
         self._breakers: Breakers[Peer] = Breakers(policy, Random())
@@ -86,21 +96,44 @@ class Guard:
         bad = {peers[i]: i for i in failed if not isinstance(results[i], NotAsked)}
         refused = {peers[i] for i in failed}
         with self._changed:
-            self._breakers.succeeded(set(peers) - refused)
+            for peer in set(peers) - refused:
+                self._succeeded(peer, peer)
             for peer, i in bad.items():
                 self._failed(peer, keys[i], results[i])
 
     def _failed(self, peer: Peer, key: Any, error: P2PKVError) -> None:
-        reason = f"{type(error).__name__}: {error}"
+        reason = _reason(error)
         name = key.encode() if isinstance(key, str) else bytes(key)
         if self._breakers.failed(peer, name, reason, clock.monotonic()):
             log.warning("%s is not asked for now: %s", _name(peer), reason)
-            if self._thread is None and not self._closed:
-                self._thread = threading.Thread(
-                    target=self._probe_all, name="p2pkv-probes", daemon=True
-                )
-                self._thread.start()
-            self._changed.notify_all()
+            self._start_probing()
+
+    def await_cluster(self, error: P2PKVError) -> None:
+        """The cluster was not reached: probe until it is."""
+        with self._changed:
+            while not self._breakers.refuses(None):
+                self._breakers.failed(None, b"any key", _reason(error), clock.monotonic())
+            self._start_probing()
+
+    def _succeeded(self, peer: Peer, answering: Peer) -> None:
+        """``answering``: who serves the keys that were the peer's."""
+        was_refused = self._breakers.refuses(peer)
+        self._breakers.succeeded((peer,))
+        if not was_refused:
+            return
+        instead = "" if peer in (None, answering) else f" in place of {peer}"
+        log.info("%s answers%s, and is asked again", _name(answering if instead else peer), instead)
+        if not self._breakers.refused():
+            self._reminders = Notices(log, REMIND_NS)  # the next trouble is news
+        self._recovered()
+
+    def _start_probing(self) -> None:
+        if self._thread is None and not self._closed:
+            self._thread = threading.Thread(
+                target=self._probe_all, name="p2pkv-probes", daemon=True
+            )
+            self._thread.start()
+        self._changed.notify_all()
 
     # -- the thread
 
@@ -108,8 +141,8 @@ class Guard:
         while (due := self._wait()) is not None:
             outcomes = self._ask([key for _, key in due])
             with self._changed:
-                for (peer, _), outcome in zip(due, outcomes, strict=True):
-                    self._take(peer, outcome)
+                for (peer, key), outcome in zip(due, outcomes, strict=True):
+                    self._take(peer, key, outcome)
 
     def _wait(self) -> list[tuple[Peer, bytes]] | None:
         """Until probes are due. None: it is over."""
@@ -130,13 +163,14 @@ class Guard:
         except P2PKVError as e:
             return [e] * len(keys)
 
-    def _take(self, peer: Peer, outcome: Any) -> None:
-        if isinstance(outcome, P2PKVError):
-            reason = f"{type(outcome).__name__}: {outcome}"
-            self._breakers.probe_failed(peer, reason, clock.monotonic())
-        else:
-            self._breakers.succeeded((peer,))
-            log.info("%s answers, and is asked again", _name(peer))
+    def _take(self, peer: Peer, key: bytes, outcome: Any) -> None:
+        if not isinstance(outcome, P2PKVError):
+            self._succeeded(peer, _peer(self._client.locate([key])[0]))
+        elif not self._closed:
+            self._breakers.probe_failed(peer, _reason(outcome), clock.monotonic())
+            # A probe has more time than a lookup, so it may know more of the cause.
+            text = f"keys of {_name(peer)} are still misses: {_reason(outcome)}"
+            self._reminders.tell("probe", type(outcome).__name__, text)
 
     # -- looking, ending
 
@@ -157,6 +191,10 @@ class Guard:
             self._thread.join(timeout_s)
             return not self._thread.is_alive()
         return True
+
+
+def _reason(error: P2PKVError) -> str:
+    return f"{type(error).__name__}: {error}"
 
 
 def _peer(place: Location | None) -> Peer:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple
 
 from p2pkv import clock
+from p2pkv.adapters import logs
 from p2pkv.adapters.backlog import Backlog, BacklogLimits
 
-log = logging.getLogger(__name__)
+log = logs.logger(__name__)
 
 
 class Job(NamedTuple):

@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import pytest
 
+from p2pkv.adapters.mooncake.pointers import VLLM_WORKER
+
 ADAPTERS = Path(__file__).parent.parent.parent / "p2pkv" / "adapters"
 ENGINES = ("lmcache", "sglang", "vllm")
 
@@ -60,12 +62,29 @@ def methods(file: Path, name: str) -> dict[str, Method]:
     return {m.name: m for m in found.body if isinstance(m, Method)}
 
 
-def base_and_adapter(pair: Pair) -> tuple[dict[str, Method], dict[str, Method]]:
-    spec = importlib.util.find_spec(pair.theirs.split("/")[0])
+def source(path: str) -> Path:
+    """A file of an engine."""
+    spec = importlib.util.find_spec(path.partition("/")[0])
     assert spec is not None
     assert spec.origin is not None
-    theirs = Path(spec.origin).parent.parent / pair.theirs
-    return methods(theirs, pair.base), methods(ADAPTERS / pair.ours, pair.adapter)
+    return Path(spec.origin).parent.parent / path
+
+
+def base_and_adapter(pair: Pair) -> tuple[dict[str, Method], dict[str, Method]]:
+    return methods(source(pair.theirs), pair.base), methods(ADAPTERS / pair.ours, pair.adapter)
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        (VLLM_WORKER.replace(".", "/") + ".py", "store.register_buffer("),
+        ("sglang/srt/mem_cache/hybrid_cache/hybrid_cache_controller.py",
+         'storage_backend_type == "mooncake"'),
+        ("lmcache/logging.py", "def init_logger(name"),
+    ],
+)  # fmt: skip
+def test_what_adapters_count_on_beyond_base_classes_is_there(path: str, text: str) -> None:
+    assert text in source(path).read_text()
 
 
 @pytest.fixture(params=PAIRS, ids=lambda pair: pair.adapter + "-" + pair.base)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import mmap
 import os
 import random
 import subprocess
@@ -28,6 +29,9 @@ from p2pkv.adapters.mooncake import (
     ReplicateConfig,
     SoftPinAction,
 )
+from p2pkv.adapters.mooncake.pointers import VLLM_WORKER
+from p2pkv.buffers import address_of
+from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
 
@@ -443,6 +447,7 @@ def test_put_with_config_parameter(
     assert store.put_from("d", pool.ptr, 1, config) == 0
     assert store.batch_put_from(["e"], [pool.ptr], [1], config) == [0]
     assert caplog.text.count("the cluster decides how many copies it keeps") == 1
+    assert caplog.text.count("no effect here: group_ids, preferred_segments") == 1
 
 
 def test_soft_pin_config_forwarding(store: MooncakeDistributedStore) -> None:
@@ -757,6 +762,18 @@ def test_batch_replica_clear(store: MooncakeDistributedStore) -> None:
     assert sorted(store.batch_replica_clear(keys)) == sorted(set(keys) - set(theirs))
 
 
+def test_memory_of_a_gpu_ends_the_start_of_vllm(
+    store: MooncakeDistributedStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mmap.mmap(-1, 4096, prot=0) as reserved:  # as a GPU's driver reserves addresses
+        address = address_of(memoryview(reserved))
+        assert store.register_buffer(address, 4096) == INVALID
+        monkeypatch.setitem(sys.modules, VLLM_WORKER, sys)
+        with pytest.raises(ConfigError, match="P2PKVConnector"):
+            store.register_buffer(address, 4096)
+    assert store.register_buffer(Pool(store, 100).ptr, 0) == INVALID
+
+
 def test_tasks_are_refused(store: MooncakeDistributedStore) -> None:
     assert store.create_copy_task("k", ["n1"])[1] == INVALID
     assert store.create_move_task("k", "n0", "n1")[1] == INVALID
@@ -782,6 +799,7 @@ def test_a_store_that_gives_memory_is_a_node_until_it_is_closed(
     own: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("P2PKV_NODE_ID", "worker")
+    before = set(threading.enumerate())
     store = MooncakeDistributedStore()
     assert store.setup(config("64MB")) == 0
     (name,) = own.view().nodes
@@ -791,10 +809,13 @@ def test_a_store_that_gives_memory_is_a_node_until_it_is_closed(
     assert store.get("k") == b"x" * 100_000
     assert store.close() == 0
     assert own.view().nodes == {}
-    assert not any(t.name.startswith("p2pkv") for t in threading.enumerate())
+    assert [t for t in set(threading.enumerate()) - before if t.name.startswith("p2pkv")] == []
     assert store.setup(config("64MB")) == 0
     assert store.get("k") == b""
     assert store.put("k", b"again") == 0
+    assert store.batch_replica_clear(["k"], "elsewhere:1") == []
+    assert store.batch_replica_clear(["k"], store.get_hostname()) == ["k"]
+    assert store.is_exist("k") == 0
     assert store.close() == 0
 
 
@@ -863,7 +884,7 @@ def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
         assert (time.perf_counter() - begin) / 80 < 0.02
         assert store.health_check() == 2
         told = [r for r in caplog.records if r.name == "p2pkv.adapters.mooncake"]
-        assert 0 < len([r for r in told if r.getMessage().startswith("get: ")]) <= 2
+        assert 0 < len([r for r in told if r.getMessage().startswith("p2pkv: get: ")]) <= 2
     finally:
         for node in cluster:
             node.resume()

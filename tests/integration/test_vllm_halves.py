@@ -10,12 +10,12 @@ import msgspec
 import pytest
 from vllmside import FINGERPRINT, Memory, chain, request
 
+from p2pkv.adapters.announcing import RECORDS
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.identity import RECORDS, announce
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import LOG, StepPlan, Transfer, runs_of
+from p2pkv.adapters.vllm.plans import StepPlan, Transfer, runs_of
 from p2pkv.adapters.vllm.scheduling import Scheduling
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.working import Working
@@ -137,10 +137,10 @@ def test_an_engine_leaves_a_record_and_tells_in_what_others_differ(
     stranger = msgspec.structs.replace(FINGERPRINT, model="n")
     for each in (other, stranger, FINGERPRINT, FINGERPRINT):
         caplog.clear()
-        with caplog.at_level("WARNING", LOG):
-            announce(cache, each)
+        with caplog.at_level("WARNING"):
+            cache.announce(each)
     (line,) = caplog.messages
-    assert line == f"blocks of {other.digest()} are not shared: dtype: 'f', not 'half'"
+    assert line == f"p2pkv: blocks of {other.digest()} are not shared: dtype: 'f', not 'half'"
     records = dict(cache.client.scan(RECORDS))
     assert records.keys() == {RECORDS.encode() + f.digest().encode()
                               for f in (other, stranger, FINGERPRINT)}  # fmt: skip
@@ -150,13 +150,13 @@ def test_a_digest_that_stands_for_something_else_is_refused(cache: Cache) -> Non
     stranger = msgspec.structs.replace(FINGERPRINT, model="n")
     cache.client.put(RECORDS + FINGERPRINT.digest(), msgspec.json.encode(stranger))
     with pytest.raises(ConfigError, match="model: 'm', not 'n'"):
-        announce(cache, FINGERPRINT)
+        cache.announce(FINGERPRINT)
 
 
 @pytest.mark.parametrize("record", [b"", b"{", b"[1]", b'{"model": 7}', b"\xff" * 100])
 def test_records_that_cannot_be_read_are_passed_over(cache: Cache, record: bytes) -> None:
     cache.client.put(RECORDS + "0" * 16, record)
-    announce(cache, FINGERPRINT)
+    cache.announce(FINGERPRINT)
     assert cache.client.exists(RECORDS + FINGERPRINT.digest())
 
 
@@ -164,7 +164,7 @@ def test_an_engine_starts_without_the_store(cluster: Cluster, cache: Cache) -> N
     for node in cluster:
         node.pause()
     try:
-        announce(cache, FINGERPRINT)
+        cache.announce(FINGERPRINT)
     finally:
         for node in cluster:
             node.resume()

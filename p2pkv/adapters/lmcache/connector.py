@@ -7,7 +7,6 @@ thread that fills them does not know that, so objects are kept here until it is 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any
@@ -16,13 +15,14 @@ from lmcache.v1.protocol import RemoteMetadata
 from lmcache.v1.storage_backend.connector import ConnectorAdapter
 from lmcache.v1.storage_backend.connector.base_connector import RemoteConnector
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.lmcache.names import EngineNames
-from p2pkv.adapters.lmcache.options import SECTION, read
+from p2pkv.adapters.lmcache.options import Options
 from p2pkv.adapters.notices import Notices
 from p2pkv.errors import P2PKVError
 
-log = logging.getLogger("p2pkv.adapters.lmcache")
+log = logs.logger("p2pkv.adapters.lmcache")
 
 LISTED_MAX = 100_000
 PING_TIMEOUT_S = 1.0
@@ -36,7 +36,8 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         metadata: Any = None,
     ) -> None:  # fmt: skip
         super().__init__(config, metadata or local_cpu_backend.metadata)
-        self._options = options = read((config.extra_config or {}).get(SECTION, {}))
+        self._options = options = Options.read_section(config.extra_config or {})
+        options.warn_unused(["lock_ttl_s"], "outside of LMCache's server")
         self._loop = loop
         self._memory = local_cpu_backend
         self._header_bytes = self.remote_metadata_bytes if self.save_chunk_meta else 0

@@ -11,7 +11,6 @@ that dies leaves nothing locked.
 from __future__ import annotations
 
 import itertools
-import logging
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -22,6 +21,7 @@ from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 from lmcache.v1.platform import create_event_notifier
 
 from p2pkv import clock
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.lmcache.locks import Locks
 from p2pkv.adapters.lmcache.names import ObjectNames
@@ -30,7 +30,7 @@ from p2pkv.adapters.lmcache.tasks import Tasks
 from p2pkv.adapters.notices import Notices
 from p2pkv.errors import P2PKVError, QuotaExceeded
 
-log = logging.getLogger("p2pkv.adapters.lmcache")
+log = logs.logger("p2pkv.adapters.lmcache")
 
 
 class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
@@ -51,6 +51,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         self._lock = threading.Lock()
         """Of the locks."""
         self._locks = Locks(round(options.lock_ttl_s * clock.SECOND_NS))
+        self._cluster = options.client_config().cluster
         self._cache: Cache = options.open(log)
         self._pool = (0, 0)
         if l1_memory_desc is not None and l1_memory_desc.size > 0:
@@ -98,11 +99,12 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         task, names = self._lookups.begin(), list(map(self._names.of, keys))
 
         def done(outcomes: Sequence[Any]) -> None:
-            self._notices.tell_outcomes("lookup", outcomes)
+            self._notices.tell_outcomes("lock", outcomes)
             with self._lock:
                 pinned = [n for n, o in zip(names, outcomes, strict=True) if o is True]
                 self._locks.lock(pinned, clock.monotonic())
             there = [o is True or isinstance(o, QuotaExceeded) for o in outcomes]
+            self._cache.count([hit or o for hit, o in zip(there, outcomes, strict=True)])
             self._lookups.finish(task, bitmap(there))
 
         if not self._cache.submit_ask(names, lambda items: self._pin(names, items), done):
@@ -139,7 +141,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         sizes = [int(o.get_size()) for o in objects]
 
         def done(outcomes: Sequence[Any]) -> None:
-            self._notices.tell_outcomes("load", outcomes)
+            self._notices.tell_loads(outcomes, sizes)
             there = [o == size for o, size in zip(outcomes, sizes, strict=True)]
             self._notify_keys_accessed([k for k, hit in zip(keys, there, strict=True) if hit])
             self._loads.finish(task, bitmap(there))
@@ -187,7 +189,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         return {
             "is_healthy": True,
             "type": type(self).__name__,
-            "cluster": self._options.client_config().cluster,
+            "cluster": self._cluster,
             "locked": locked,
             "locks_reaped_total": reaped,
             **self._cache.figures(),

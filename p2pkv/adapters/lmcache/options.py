@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Annotated, Any
 
 from msgspec import Meta as Limit
 
 from p2pkv.adapters.options import ClusterOptions
-from p2pkv.config import Positive, build
-from p2pkv.errors import ConfigError
+from p2pkv.config import Positive
 
 Namespace = Annotated[str, Limit(max_length=128, pattern=r"^[A-Za-z0-9._-]*$")]
-SECTION = "p2pkv"
 
 
 class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -28,9 +25,7 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 def read(params: Any) -> Options:
     """Raises ConfigError."""
-    if not isinstance(params, Mapping):
-        raise ConfigError(f"{SECTION} = {params!r}: must be an object with p2pkv's options")
-    return build(Options, params)
+    return Options.read(params)
 
 
-__all__ = ["SECTION", "Options", "read"]
+__all__ = ["Options", "read"]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.codes import InvalidKey, NotSetUp
 from p2pkv.adapters.mooncake.types import ReplicateConfig
@@ -15,12 +15,17 @@ from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.memory import RegisteredMemory
 
-log = logging.getLogger("p2pkv.adapters.mooncake")
+log = logs.logger("p2pkv.adapters.mooncake")
 
 Call = Callable[[Cache, list[bytes], list[Any]], Sequence[Any]]
 """Gets the names of keys and what was prepared for each; returns the outcome of each."""
 
 NOTHING: Sequence[Any] = ()
+WITHOUT_EFFECT = (
+    "dfs_replica_num", "group_ids", "nof_replica_num", "prefer_alloc_in_same_node",
+    "preferred_nof_segments", "preferred_segments", "soft_pin_ttl_ms",
+)  # fmt: skip
+"""Fields of ReplicateConfig."""
 
 
 class Base:
@@ -36,6 +41,7 @@ class Base:
         self._limits = Limits()
         self._memory = RegisteredMemory()
         self._notices = Notices(log)
+        self._untold: Sequence[str] = WITHOUT_EFFECT
 
     def _ready(self) -> Cache:
         if self._cache is None:
@@ -164,6 +170,9 @@ class Base:
                 "replica_num",
                 f"replica_num = {config.replica_num}: the cluster decides how many copies it keeps",
             )
+        if unused := [name for name in self._untold if getattr(config, name, None)]:
+            self._untold = [name for name in self._untold if name not in unused]
+            log.warning("ReplicateConfig: no effect here: %s", ", ".join(unused))
         return {"soft_pin": config.with_soft_pin, "hard_pin": bool(config.with_hard_pin)}
 
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from concurrent.futures import ThreadPoolExecutor
 
 from p2pkv import settings
+from p2pkv.adapters import logs
 from p2pkv.authority import discover
 from p2pkv.config import ClientConfig, GiB, NodeConfig, load
 from p2pkv.errors import ConfigError
 from p2pkv.hosted import NodeThread
 from p2pkv.hostlock import NodeIdInUse
 
-log = logging.getLogger("p2pkv.adapters.mooncake")
+log = logs.logger("p2pkv.adapters.mooncake")
 
 SLOTS_MAX = 64
 """Programs of one host that give memory at the same time."""

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from p2pkv.config import ClientConfig, load, parse_size
+from p2pkv import settings
+from p2pkv.adapters import logs
+from p2pkv.adapters.options import described
+from p2pkv.config import RUNS_HERE, ClientConfig, load, parse_size
 from p2pkv.errors import ConfigError
 
-log = logging.getLogger("p2pkv.adapters.mooncake")
+log = logs.logger("p2pkv.adapters.mooncake")
 
 FIELDS = (
     "local_hostname", "metadata_server", "global_segment_size", "local_buffer_size", "protocol",
@@ -25,6 +27,7 @@ WITHOUT_EFFECT = (
     "protocol", "rdma_devices", "engine", "enable_ssd_offload", "ssd_offload_path",
     "enable_client_http_server", "client_http_port", "local_buffer_size", *DICT_ONLY,
 )  # fmt: skip
+NO_ADDRESS = "none"
 TENANT = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
@@ -60,18 +63,29 @@ def read(fields: Mapping[str, Any]) -> Options:
     """Raises ConfigError, which names field, value and what is allowed."""
     for name in ("local_hostname", "metadata_server"):
         if not isinstance(fields.get(name), str) or not fields[name]:
-            raise ConfigError(f"{name} = {fields.get(name)!r}: must be given")
+            raise settings.refusal(name, fields.get(name), "must be given")
     _size_of_field(fields, "local_buffer_size")
     tenant = fields.get("tenant_id") or "default"
     if not isinstance(tenant, str) or not TENANT.fullmatch(tenant):
         raise ConfigError(f"tenant_id = {tenant!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -")
-    unknown = sorted(fields.keys() - {*FIELDS, *DICT_ONLY})
-    without = sorted(n for n in WITHOUT_EFFECT if fields.get(n))
-    log.info("setup: no effect here: %s; unknown: %s", without or "none", unknown or "none")
-    addresses = (fields.get("master_server_addr") or "", fields["metadata_server"])
+    master = fields.get("master_server_addr") or ""
+    if not isinstance(master, str):
+        raise settings.refusal("master_server_addr", master, "must be a text")
+    _tell_unused(fields)
+    addresses = (master, fields["metadata_server"])
     return Options(
         fields["local_hostname"], _size_of_field(fields, "global_segment_size"), tenant, addresses
     )
+
+
+def _tell_unused(fields: Mapping[str, Any]) -> None:
+    known = {*FIELDS, *DICT_ONLY}
+    for name in sorted(map(str, fields.keys() - known)):
+        near = settings.nearest(name, known)
+        hint = f": did you mean `{near}`?" if near else ""
+        log.warning("setup: the field `%s` is unknown, and is not looked at%s", name, hint)
+    if without := [name for name in WITHOUT_EFFECT if fields.get(name)]:
+        log.info("setup: no effect here: %s", ", ".join(without))
 
 
 def _size_of_field(fields: Mapping[str, Any], name: str) -> int:
@@ -88,15 +102,22 @@ def read_size(value: Any, name: str) -> int:
 
 
 def find(options: Options) -> ClientConfig:
-    """Where the cluster is.
+    """Where the cluster is: as for every client (``p2pkv.config``). Raises ConfigError.
 
-    By the environment (``P2PKV_ETCD__ENDPOINTS``, ``P2PKV_SEEDS``); else by an address that names
-    etcd (``etcd://host:2379;host:2379``) or nodes (``tcp://host:4711``); else the cluster that
-    ``p2pkv up`` runs here; else etcd at its usual place. Raises ConfigError.
+    An address that names etcd (``etcd://host:2379;host:2379``) or nodes (``tcp://host:4711``)
+    counts only where environment and file name neither: it may have been written for Mooncake.
     """
-    if os.environ.get("P2PKV_ETCD__ENDPOINTS") or os.environ.get("P2PKV_SEEDS"):
-        return load(ClientConfig, {})
-    return load(ClientConfig, next(filter(None, map(_place, options.addresses)), {}))
+    config = load(ClientConfig, {})
+    unused = [address for address in options.addresses if address not in ("", NO_ADDRESS)]
+    address = next(filter(_place, unused), "")
+    if address and settings.origins(config).get("etcd.endpoints") in (RUNS_HERE, "the default"):
+        config = load(ClientConfig, _place(address))
+        unused = [other for other in unused if other != address]
+    for other in unused:
+        level = logging.WARNING if _place(other) else logging.INFO
+        shown = settings.shown("address", other.rpartition("@")[2])
+        log.log(level, "setup: the address %s gives way to %s", shown, described(config))
+    return config
 
 
 def _place(address: str) -> dict[str, str]:
@@ -104,7 +125,8 @@ def _place(address: str) -> dict[str, str]:
     scheme, _, rest = address.partition("://")
     hosts = [part for part in re.split("[;,]", rest) if part]
     if scheme == "etcd" and hosts:
-        return {"etcd.endpoints": ",".join(f"http://{host}" for host in hosts)}
+        hosts = [host.removeprefix("etcd://") for host in hosts]
+        return {"etcd.endpoints": ",".join(h if "://" in h else f"http://{h}" for h in hosts)}
     if scheme == "tcp" and hosts:
         return {"seeds": ",".join(f"tcp://{host.removeprefix('tcp://')}" for host in hosts)}
     return {}

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from p2pkv.adapters.mooncake.codes import codes, put_codes, sizes
 from p2pkv.adapters.mooncake.types import ReplicateConfig
 from p2pkv.adapters.mooncake.values import ValueCalls
-from p2pkv.errors import InvalidArgument, P2PKVError
+from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
+from p2pkv.memory import check_mapped
 
 Addresses = Sequence[int]
+
+VLLM_WORKER = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker"
+"""Registers vLLM's cache wherever that lies, and after a refusal runs on, caching nothing."""
+FOR_GPUS = (
+    "p2pkv takes host memory only by Mooncake's interface. For vLLM on a GPU set "
+    '"kv_connector": "P2PKVConnector", "kv_connector_module_path": "p2pkv.adapters.vllm"'
+)
 
 
 class PointerCalls(ValueCalls):
@@ -18,12 +27,20 @@ class PointerCalls(ValueCalls):
 
     def register_buffer(self, buffer_ptr: int, size: int) -> int:
         """Let addresses within this memory be used. 0, or -600: it is no memory that can be read,
-        or overlaps what is registered."""
+        or overlaps what is registered.
+
+        Under vLLM's connector the memory of a GPU raises ConfigError, which ends its start.
+        """
         try:
             self._ready()
             self._memory.register(buffer_ptr, size)
         except P2PKVError as e:
-            return self._refuse("register_buffer", e)
+            if not _unreadable(buffer_ptr, size):
+                return self._refuse("register_buffer", e)
+            refusal = ConfigError(f"{e}: {FOR_GPUS}")
+            if VLLM_WORKER in sys.modules:
+                raise refusal from None
+            return self._refuse("register_buffer", refusal)
         return 0
 
     def unregister_buffer(self, buffer_ptr: int) -> int:
@@ -246,3 +263,13 @@ def _ranges(
                 continue
             for i, (to, start, size) in enumerate(zip(dst, src, room, strict=True)):
                 yield b, k, i, name, (pointer + to, size), (start, size)
+
+
+def _unreadable(address: Any, size: Any) -> bool:
+    """Whether it is an address that the host cannot read, as those of a GPU are."""
+    try:
+        if isinstance(address, int) and isinstance(size, int) and min(address, size) > 0:
+            check_mapped(address, size)
+    except InvalidArgument:
+        return True
+    return False

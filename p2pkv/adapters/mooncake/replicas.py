@@ -41,18 +41,26 @@ class ReplicaCalls(TensorCalls):
         return result
 
     def batch_replica_clear(self, keys: Sequence[str], segment_name: str = "") -> list[str]:
-        """Remove objects, or those alone that lie on the node ``segment_name``: which were."""
-        found = self.batch_get_replica_desc(keys)
-        chosen = [
-            key
-            for key in keys
-            if found[key]
-            and segment_name
-            in ("", found[key][0].get_memory_descriptor().buffer_descriptor.transport_endpoint)
-        ]
+        """Remove objects, or those alone whose primary is ``segment_name``: which were.
+
+        That is the id of a node, or ``get_hostname()`` for the memory that this store gives.
+        """
+        nodes = self._nodes_of(segment_name)
+        places = {
+            key: copies[0].get_memory_descriptor().buffer_descriptor.transport_endpoint
+            for key, copies in self.batch_get_replica_desc(keys).items()
+            if copies
+        }
+        chosen = [key for key, node in places.items() if not segment_name or node in nodes]
+        if places and not chosen:
+            text = f"none lies on {segment_name!r}; they lie on {sorted(set(places.values()))}"
+            self._notices.tell("batch_replica_clear", "elsewhere", text)
         return [
             key for key, code in zip(chosen, self.batch_remove(chosen), strict=True) if code == 0
         ]
+
+    def _nodes_of(self, segment_name: str) -> set[str]:
+        raise NotImplementedError
 
     def create_copy_task(self, key: str, targets: Sequence[str]) -> tuple[Uuid, int]:
         """Refused with -600."""

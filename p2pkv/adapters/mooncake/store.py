@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 from collections.abc import Sequence
@@ -10,19 +9,21 @@ from functools import partial
 from typing import Any
 from weakref import finalize
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.mooncake import options as opts
 from p2pkv.adapters.mooncake.codes import ErrorCode, code_of
 from p2pkv.adapters.mooncake.contribution import Contribution, contribute
 from p2pkv.adapters.mooncake.memory import MooncakeHostMemAllocator
 from p2pkv.adapters.mooncake.replicas import ReplicaCalls
+from p2pkv.adapters.options import described
 from p2pkv.client import Client
-from p2pkv.config import ClientConfig, load
+from p2pkv.config import ClientConfig
 from p2pkv.dropped import aside, watch
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
 from p2pkv.memory import RegisteredMemory
 
-log = logging.getLogger("p2pkv.adapters.mooncake")
+log = logs.logger("p2pkv.adapters.mooncake")
 
 SETUP_TIMEOUT_S = 20.0
 """To find the cluster, and to get a share of it."""
@@ -31,7 +32,7 @@ SETUP_TIMEOUT_S = 20.0
 class MooncakeDistributedStore(ReplicaCalls):
     """Mooncake's store, over a p2pkv cluster. Any thread may use it.
 
-    Signatures and codes are those of ``mooncake.store`` 0.3.13; docs/mooncake.md says where it
+    Signatures and codes are those of ``mooncake.store`` 0.3.13; docs/engines.md says where it
     behaves otherwise. After ``setup`` no call takes longer than its deadline (``CacheConfig``,
     whose fields the environment can set as ``P2PKV_LOOKUP_TIMEOUT_S`` and so on), and nodes that do
     not answer are misses.
@@ -71,7 +72,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         def begin() -> None:
             fields = {
                 "local_hostname": "localhost",
-                "metadata_server": server_address or "none",
+                "metadata_server": server_address or opts.NO_ADDRESS,
                 "local_buffer_size": local_buffer_size,
             }
             self._set_up(opts.read(fields))
@@ -82,9 +83,10 @@ class MooncakeDistributedStore(ReplicaCalls):
     def init_all(self, protocol: str, device_name: str, mount_segment_size: int) -> int:
         """``setup`` with what the environment says."""
         host = os.environ.get("LOCAL_HOSTNAME", "localhost")
-        return self.setup(host, "none", mount_segment_size, 0, protocol, device_name, "")
+        return self.setup(host, opts.NO_ADDRESS, mount_segment_size, 0, protocol, device_name, "")
 
     def _begin(self, what: str, begin: Any) -> int:
+        logs.join_engine()
         with self._life:
             if self._used:
                 return self._refuse(what, InvalidArgument("is set up already: close() it first"))
@@ -102,19 +104,20 @@ class MooncakeDistributedStore(ReplicaCalls):
     def _set_up(self, options: opts.Options) -> None:
         """Raises P2PKVError."""
         config = opts.find(options)
+        patience = CacheConfig()
+        log.info("setup: %s, tenant %s", described(config), options.tenant)
         self._node = config
         if options.segment_bytes:
             self._add_node(options.segment_bytes)
         self._limits = config.limits
         self._prefix = f"mc/{options.tenant}/".encode()
-        cache = Cache(Client.from_config(config), load(CacheConfig, {}), owned=True)
+        cache = Cache(Client.from_config(config), patience, owned=True)
         self._cache = cache
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:
             self._await_share(cache.client)
         self._hostname = self._name_of_host(options.local_hostname)
-        log.info("set up: cluster %s, tenant %s, %s", config.cluster, options.tenant,
-                 config.etcd.endpoints if config.etcd else config.seeds)  # fmt: skip
+        log.info("cluster %r is reached", config.cluster)
 
     def _await_share(self, client: Client) -> None:
         """A cluster that has just got its first node has no bucket yet."""
@@ -152,6 +155,11 @@ class MooncakeDistributedStore(ReplicaCalls):
     def get_hostname(self) -> str:
         """``local_hostname`` as given to ``setup``, with a port; empty before."""
         return self._hostname
+
+    def _nodes_of(self, segment_name: str) -> set[str]:
+        """Mooncake names the memory that a store gives after its host."""
+        own = self._nodes if segment_name == self._hostname else ()
+        return {segment_name, *own}
 
     def get_offload_rpc_read_count(self) -> int:
         """0: nothing is offloaded."""

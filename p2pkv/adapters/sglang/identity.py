@@ -90,6 +90,23 @@ def _sharded(facts: PoolFacts) -> bool:
     return facts.name == SHARDED_ALWAYS or (draft and not compressed)
 
 
+def never_loaded(config: Any, facts: PoolFacts) -> str:
+    """Why an engine with this pool will load nothing, and the way out; empty if it will.
+
+    Of ranks that have the same pages only one writes. SGLang 0.5.23 lets the others write those of
+    a draft model only if the backend's name is "mooncake" (``should_backup``).
+    """
+    some_do_not_write = config.is_mla_model and config.tp_size > config.dcp_size
+    if not (some_do_not_write and _sharded(facts)) or facts.name == SHARDED_ALWAYS:
+        return ""
+    return (
+        f"nothing will be loaded: each of the {config.tp_size} ranks needs its own pages of pool "
+        f"{facts.name}, and with an MLA model SGLang lets only its backend for Mooncake write "
+        "them. Start it behind `p2pkv mooncake-shim --` with `--hicache-storage-backend mooncake`, "
+        "or without the draft model"
+    )
+
+
 def page_hash(page: str) -> bytes:
     """The bytes of a page's name: hexadecimal digits, if it is SGLang's own."""
     try:
@@ -112,5 +129,6 @@ def names(keys: Sequence[BlockKeys], pages: Sequence[str], before: Sequence[str]
 
 
 __all__ = [
-    "KV", "Naming", "PoolFacts", "model_name", "names", "page_hash", "page_keys", "tensor_rank",
+    "KV", "Naming", "PoolFacts", "model_name", "names", "never_loaded", "page_hash", "page_keys",
+    "tensor_rank",
 ]  # fmt: skip

@@ -8,10 +8,9 @@ from typing import Annotated, Any
 from msgspec import Meta as Limit
 
 from p2pkv.adapters.options import ClusterOptions
-from p2pkv.config import Positive, build
+from p2pkv.config import Positive
 from p2pkv.errors import ConfigError
 
-SECTION = "p2pkv"
 ZERO_COPY = "interface_v1"
 BATCH_PAGES = 128
 """SGLang asks for so many pages at a time, counted from where it begins."""
@@ -34,10 +33,7 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 def read(extra: Mapping[str, Any]) -> tuple[Options, bool]:
     """The options, and whether SGLang uses the zero-copy interface. Raises ConfigError."""
-    section = extra.get(SECTION, {})
-    if not isinstance(section, Mapping):
-        raise ConfigError(f"{SECTION} = {section!r}: must be an object with p2pkv's options")
-    options = build(Options, section)
+    options = Options.read_section(extra)
     zero_copy = bool(extra.get(ZERO_COPY, 0))
     if BATCH_PAGES % options.blocks_per_group:
         raise ConfigError(

@@ -6,22 +6,22 @@ a write that fails is False, and the log tells the cause once.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, size_of
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.sglang import hits
-from p2pkv.adapters.sglang.identity import KV, Naming, model_name, names, page_keys
+from p2pkv.adapters.sglang.identity import KV, Naming, model_name, names, never_loaded, page_keys
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, pages_of
 from p2pkv.adapters.sglang.tally import Tally
 from p2pkv.errors import P2PKVError
 
-log = logging.getLogger("p2pkv.adapters.sglang")
+log = logs.logger("p2pkv.adapters.sglang")
 
 T = TypeVar("T")
 
@@ -87,6 +87,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         keys = page_keys(self._config, pages.facts, self._naming, pages.pieces)
         self._pools[name] = Pool(pages, keys)
         log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
+        if why := never_loaded(self._config, pages.facts):
+            log.error("%s", why)
+        if name == KV and keys[0].rank == 0:  # stages of a pipeline may differ from each other
+            self._cache.announce(keys[0].fingerprint)
 
     # -- whether pages are there
 
@@ -184,8 +188,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             kept.append(keep)
         with self._tally.reading() as count:
             outcomes = self._cache.load(keys, targets) if keys else []
-            self._notices.tell_outcomes("load", outcomes)
-            whole = [o == size_of(t) for o, t in zip(outcomes, targets, strict=True)]
+            sizes = list(map(size_of, targets))
+            self._notices.tell_loads(outcomes, sizes)
+            whole = [o == size for o, size in zip(outcomes, sizes, strict=True)]
             results = self._by_page(pools, jobs, whole)
             for pool, (_, _, indices), keep, there in zip(pools, jobs, kept, results, strict=True):
                 if pool:
@@ -250,7 +255,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         tensors = [fresh() if tensor is None else tensor for tensor in tensors]
         views = [as_buffer(tensor) for tensor in tensors]
         outcomes = self._cache.load(pool.names(pages, ()), views)
-        self._notices.tell_outcomes("load", outcomes)
+        self._notices.tell_loads(outcomes, [view.nbytes for view in views])
         rows = zip(outcomes, views, tensors, strict=True)
         return [tensor if outcome == view.nbytes else None for outcome, view, tensor in rows]
 

@@ -7,7 +7,6 @@ anything is loaded or saved; keys, and so everything else, depend on it.
 
 from __future__ import annotations
 
-import logging
 import platform
 from collections.abc import Mapping
 from typing import Any
@@ -24,7 +23,9 @@ from vllm.v1.kv_cache_interface import FullAttentionSpec, UniformTypeKVCacheSpec
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv import clock
-from p2pkv.adapters.vllm.identity import announce, fingerprint
+from p2pkv.adapters import logs
+from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.vllm.identity import fingerprint
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
@@ -36,7 +37,7 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.working import Working
 from p2pkv.errors import ConfigError, P2PKVError
 
-log = logging.getLogger(LOG)
+log = logs.logger(LOG)
 
 SETTLE_TIMEOUT_S = 30.0
 """Every transfer has a shorter deadline of its own."""
@@ -57,7 +58,7 @@ class Handshake(KVConnectorHandshakeMetadata):
 
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
-    """Blocks of vLLM in a p2pkv cluster. See docs/vllm.md for its options.
+    """Blocks of vLLM in a p2pkv cluster. See docs/engines.md for its options.
 
     Raises ConfigError for options that are wrong, and for models and devices whose blocks cannot
     be shared. A cluster that cannot be reached is no error: everything is a miss then.
@@ -71,7 +72,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._options: Options = read(transfer.kv_connector_extra_config)
         check_cacheable(kv_cache_config)
         self._tally = Tally()
-        self._cache = self._options.open(log)
+        self._notices = Notices(log)
         self._working: Working | None = None
         self._facts: WorkerFacts | None = None
         self._pool: Any = None
@@ -79,6 +80,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if block_tokens != hash_tokens:
             raise ConfigError(f"blocks of {block_tokens} tokens are hashed by {hash_tokens}")
         self._block_tokens: int = block_tokens
+        self._cache = self._options.open(log)
         lookups = Lookups(self._cache, self._options.lookup_wait_s, self._tally)
         self._scheduling = Scheduling(
             lookups,
@@ -86,8 +88,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             block_tokens,
             writes=transfer.is_kv_producer,
             hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
+            refused=_refused,
         )
-        self._scheduling.refused = _refused
         if vllm_config.kv_transfer_config.kv_load_failure_policy != "recompute":
             log.warning(
                 'kv_load_failure_policy is not "recompute": a failed load fails its request'
@@ -108,7 +110,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         made = fingerprint(
             self._vllm_config, self._block_tokens, facts, DEFAULT_NONE_HASH_SEED, self._options
         )
-        announce(self._cache, made)
+        self._cache.announce(made)
         pins = Pins(self._pool, len(facts), self._options.saving_share_max)
         self._scheduling.begin(made, [fact.rank for fact in facts], pins)
 
@@ -234,6 +236,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def get_kv_connector_stats(self) -> Stats | None:
         dropped = self._scheduling.take_dropped()
         if dropped:
+            self._notices.tell_dropped("save", "saves hold all that saving_share_max allows")
             self._tally.add(save_failed_blocks=dropped)
         counts = self._tally.take()
         return Stats(data=counts) if counts else None

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from msgspec import Meta as Limit
 
 from p2pkv.adapters.options import ClusterOptions
-from p2pkv.config import Duration, Positive, build
+from p2pkv.config import Duration, Positive
 
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]
 
@@ -38,14 +38,15 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     saving_share_max: Annotated[float, Limit(gt=0, le=0.9)] = 0.25
     """At most this share of the engine's blocks is held for saves that are under way."""
     staging_bytes: Annotated[int, Limit(ge=1)] = 128 << 20
-    """Host memory of each worker through which blocks go, half of it for loads."""
+    """Host memory of each worker through which blocks go, half of it for loads; and as much on its
+    GPU."""
     shutdown_timeout_s: Duration = 5.0
     """For saves that are under way when the engine ends."""
 
 
 def read(extra: Mapping[str, Any]) -> Options:
     """Raises ConfigError, which names field, value and what is allowed."""
-    return build(Options, extra)
+    return Options.read(extra)
 
 
 __all__ = ["Options", "read"]

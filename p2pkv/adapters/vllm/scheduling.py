@@ -80,8 +80,12 @@ class Scheduling:
         reads: bool = True,
         writes: bool = True,
         hands_over: bool = False,
+        refused: Callable[[str, str], None] = lambda request, digest: None,
     ) -> None:
-        """``hands_over``: another engine goes on with the requests of this one."""
+        """``hands_over``: another engine goes on with the requests of this one.
+
+        ``refused`` is told of requests whose producer has another fingerprint.
+        """
         self._lookups = lookups
         self._options = options
         self._block = block_tokens
@@ -99,8 +103,7 @@ class Scheduling:
         self._jobs = 0
         self.saves_dropped_blocks = 0
         """Not saved for want of room, since ``take_dropped``."""
-        self.refused: Callable[[str, str], None] = lambda request, digest: None
-        """Is told of requests whose producer has another fingerprint."""
+        self._refused = refused
 
     def begin(self, fingerprint: Fingerprint, ranks: Iterable[int], pins: Pins) -> None:
         """Everything is known: from now on blocks are loaded and saved.
@@ -148,7 +151,7 @@ class Scheduling:
             return False
         digest = (request.kv_transfer_params or {}).get(FINGERPRINT_PARAM)
         if digest is not None and digest != self._keys[0].digest:
-            self.refused(request.request_id, str(digest))
+            self._refused(request.request_id, str(digest))
             return False
         return True
 

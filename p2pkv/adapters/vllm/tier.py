@@ -10,7 +10,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable
 from typing import Any
 
@@ -19,18 +18,24 @@ from vllm.v1.kv_offload.base import LookupResult, RequestOffloadingContext
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.vllm.identity import announce
+from p2pkv.adapters.vllm.identity import check_demanded
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.plans import LOG
 from p2pkv.adapters.vllm.tiering import Tiering
 from p2pkv.errors import P2PKVError
 
-log = logging.getLogger(LOG)
+log = logs.logger(LOG)
+
+OF_THE_CONNECTOR = (
+    "blocks_per_group", "load_blocks_min", "save_generated", "lookup_wait_s", "handover_timeout_s",
+    "saving_share_max", "staging_bytes", "shutdown_timeout_s",
+)  # fmt: skip
 
 
 class P2PKVTier(SecondaryTierManager):
-    """Options are those of the connector (docs/vllm.md), as far as they say anything here."""
+    """Options are those of the connector (docs/engines.md), but for ``OF_THE_CONNECTOR``."""
 
     cache_hit_source = CacheHitSource.P2P
 
@@ -45,11 +50,13 @@ class P2PKVTier(SecondaryTierManager):
     ) -> None:
         super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector)
         chosen = read(options)
+        chosen.warn_unused(OF_THE_CONNECTOR, "in P2PKVTier")
         made = tier_fingerprint(
             offloading_spec.config, self._block_size_bytes, current_platform.device_type, chosen
         )
+        check_demanded(made, chosen)
         self._cache = chosen.open(log)
-        announce(self._cache, made)
+        self._cache.announce(made)
         keys = BlockKeys(made, 0, 1)
         self._tiering = Tiering(self._cache, primary_kv_view, keys, chosen.ttl_s)
         self._loads: dict[int, list[bytes]] = {}

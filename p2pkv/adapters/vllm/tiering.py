@@ -9,11 +9,15 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys
+from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.vllm.plans import LOG
 from p2pkv.errors import InvalidArgument
 
 
@@ -54,6 +58,7 @@ class Tiering:
         if memory.ndim != 2 or not memory.c_contiguous or memory.readonly:
             raise InvalidArgument("memory: must be writable, contiguous, and have two dimensions")
         self._cache = cache
+        self._notices = Notices(logs.logger(LOG))
         self._memory = memory.cast("B")
         self._row_bytes = memory.nbytes // memory.shape[0] if memory.shape else 0
         self._keys = keys
@@ -125,7 +130,11 @@ class Tiering:
                 self._names(chunks), values, done, write_once=True, ttl=self._ttl_s
             )
 
-        self._start(job, list(chunks), submit, lambda outcome: isinstance(outcome, int))
+        self._start(job, list(chunks), submit, self._stored)
+
+    def _stored(self, outcomes: list[Any]) -> list[bool]:
+        self._notices.tell_outcomes("save", outcomes)
+        return [isinstance(outcome, int) for outcome in outcomes]
 
     def load(self, job: int, chunks: Sequence[bytes], rows: Sequence[int]) -> None:
         """Copy chunks into rows of memory. Chunks that did not come whole are misses."""
@@ -134,7 +143,11 @@ class Tiering:
             targets = [self._row(row) for row in rows]
             return self._cache.submit_load(self._names(chunks), targets, done)
 
-        self._start(job, list(chunks), submit, lambda outcome: outcome == self._row_bytes)
+        self._start(job, list(chunks), submit, self._loaded)
+
+    def _loaded(self, outcomes: list[Any]) -> list[bool]:
+        self._notices.tell_loads(outcomes, [self._row_bytes] * len(outcomes))
+        return [outcome == self._row_bytes for outcome in outcomes]
 
     def _row(self, index: int) -> memoryview:
         return self._memory[index * self._row_bytes : (index + 1) * self._row_bytes]
@@ -144,13 +157,11 @@ class Tiering:
         job: int,
         chunks: list[bytes],
         submit: Callable[[Callable[[list[Any]], None]], bool],
-        is_good: Callable[[Any], bool],
+        judge: Callable[[list[Any]], list[bool]],
     ) -> None:
         begin = time.perf_counter()
 
-        def done(outcomes: list[Any]) -> None:
-            pairs = zip(chunks, outcomes, strict=True)
-            good = [chunk for chunk, outcome in pairs if is_good(outcome)]
+        def end(good: list[bytes]) -> None:
             size = len(good) * self._row_bytes
             ended = Ended(job, good, good == chunks, time.perf_counter() - begin, size)
             with self._lock:
@@ -160,8 +171,8 @@ class Tiering:
 
         with self._lock:
             self._running += 1
-        if not submit(done):
-            done([None] * len(chunks))
+        if not submit(lambda outcomes: end(list(compress(chunks, judge(outcomes))))):
+            end([])
 
     def take_ended(self) -> list[Ended]:
         """Jobs that have ended since the last call."""

@@ -7,7 +7,6 @@ between: the engine holds memory until then.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import Counter
@@ -16,9 +15,11 @@ from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Any
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import Cache, backlog_limits
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.pages import Pages, Staging
 from p2pkv.adapters.vllm.plans import LOG, SavesDone, StepPlan, Transfer
@@ -26,7 +27,7 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.errors import P2PKVError
 
-log = logging.getLogger(LOG)
+log = logs.logger(LOG)
 
 
 class Buffers:
@@ -62,6 +63,7 @@ class Working:
     ) -> None:
         """``writer``: not if another worker has the same bytes, and saves them."""
         self._cache = cache
+        self._notices = Notices(log)
         self._pages = pages
         self._rank = rank
         self._options = options
@@ -120,7 +122,7 @@ class Working:
                 self._load_ended(load.request, blocks[loaded:])
 
         def drop(why: str) -> None:
-            log.warning("a load of %d blocks was dropped: %s", len(blocks), why)
+            self._notices.tell_dropped("load", why)
             self._load_ended(load.request, blocks)
 
         if not self._loads.submit(Job(run, drop), 0):
@@ -147,11 +149,9 @@ class Working:
 
     def _came(self, outcomes: Sequence[Any]) -> int:
         """How many values came whole before the first that did not."""
-        for i, outcome in enumerate(outcomes):
-            if outcome != self._pages.block_bytes:
-                log.info("a block was found and not loaded: %s", _told(outcome))
-                return i
-        return len(outcomes)
+        size = self._pages.block_bytes
+        self._notices.tell_loads(outcomes, [size] * len(outcomes))
+        return next((i for i, outcome in enumerate(outcomes) if outcome != size), len(outcomes))
 
     def _load_ended(self, request: str, failed: Sequence[int]) -> None:
         self._tally.add(load_failed_blocks=len(failed))
@@ -175,6 +175,7 @@ class Working:
                 self._save_ended(save.job, failed)
 
         def drop(why: str) -> None:
+            self._notices.tell_dropped("save", why)
             self._save_ended(save.job, len(blocks))
 
         if not self._saves.submit(Job(run, drop), 0):
@@ -189,6 +190,7 @@ class Working:
                 self._pages.gather(blocks[low : low + len(part)], buffer, now)
                 rows = [buffer.row(i) for i in range(len(part))]
                 outcomes = self._cache.store(part, rows, ttl=self._options.ttl_s, write_once=True)
+                self._notices.tell_outcomes("save", outcomes)
                 failed += sum(isinstance(o, P2PKVError) or not o for o in outcomes)
         saved = len(names) - failed
         self._tally.add(
@@ -244,11 +246,3 @@ class Working:
 
 def _names(keys: BlockKeys, transfer: Transfer) -> list[bytes]:
     return [name for run in transfer.runs for name in keys.of_group(run.first, run.hashes)]
-
-
-def _told(outcome: Any) -> str:
-    if outcome is None:
-        return "it is not there any more"
-    if isinstance(outcome, P2PKVError):
-        return f"{type(outcome).__name__}: {outcome}"
-    return f"it has {outcome} bytes"

@@ -1,0 +1,60 @@
+"""Our lines in the log of an engine.
+
+vLLM and LMCache set up their own loggers only: what goes to ``p2pkv`` would come without a time,
+or not at all. vLLM and SGLang do not print a logger's name, so ours stands in the text.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import sys
+
+MARK = "p2pkv: "
+
+
+def logger(name: str) -> logging.Logger:
+    """One whose lines say that they are ours."""
+    log = logging.getLogger(name)
+    log.addFilter(_mark)
+    return log
+
+
+def _mark(record: logging.LogRecord) -> bool:
+    record.msg = MARK + str(record.msg).removeprefix(MARK)
+    return True
+
+
+def join_engine() -> None:
+    """Send all that p2pkv logs to the log of this process's engine, if it has one.
+
+    A program that has given the logger ``p2pkv`` a handler or a level keeps it.
+    """
+    ours = logging.getLogger("p2pkv")
+    if any(not isinstance(handler, logging.NullHandler) for handler in ours.handlers):
+        return
+    if name := _below_engine():
+        theirs = logger(name)
+        ours.addHandler(_Forward(theirs))
+        ours.setLevel(ours.level or theirs.getEffectiveLevel())
+        ours.propagate = False
+
+
+def _below_engine() -> str:
+    """The name of a logger that the engine prints. Each of them may import those after it."""
+    if "sglang" in sys.modules:
+        return "sglang.p2pkv"
+    if logging.getLogger("vllm").handlers:
+        return "vllm.p2pkv"
+    if lmcache := sys.modules.get("lmcache.logging"):
+        return str(lmcache.init_logger("lmcache.p2pkv").name)
+    return ""
+
+
+class _Forward(logging.Handler):
+    def __init__(self, to: logging.Logger) -> None:
+        super().__init__()
+        self._to = to
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._to.handle(copy.copy(record))
