@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from p2pkv import settings
 from p2pkv.adapters import logs
 from p2pkv.adapters.options import described
-from p2pkv.config import RUNS_HERE, ClientConfig, load, parse_size
+from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, load, parse_size
 from p2pkv.errors import ConfigError
 
 log = logs.logger("p2pkv.adapters.mooncake")
@@ -110,7 +110,7 @@ def find(options: Options) -> ClientConfig:
     config = load(ClientConfig, {})
     unused = [address for address in options.addresses if address not in ("", NO_ADDRESS)]
     address = next(filter(_place, unused), "")
-    if address and settings.origins(config).get("etcd.endpoints") in (RUNS_HERE, "the default"):
+    if address and settings.origins(config).get("etcd.endpoints") in (RUNS_HERE, BY_DEFAULT):
         config = load(ClientConfig, _place(address))
         unused = [other for other in unused if other != address]
     for other in unused:
