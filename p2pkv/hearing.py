@@ -92,6 +92,8 @@ class Hearing:
         """Stands still while this process does: who was away blames no one."""
         self._ticked_ns = now
         self._questions = 0
+        self._written: LinkReport | None = None
+        self._written_ns = 0
         self._alarm_ns = 0
         """When a link last began to fail. Everybody is probed then, to see how far that goes."""
         self._clients = False
@@ -112,7 +114,7 @@ class Hearing:
         members = (Member(n, r.boot) for n, r in view.nodes.items() if n != self._me.node)
         heard_ns = self._replicas.leases.heard_ns
         self._peers = {m: self._peers.get(m) or _Link(heard_ns(m)) for m in members}
-        asked = dict(self.reported.unheard) if self.reported else {}
+        asked = dict(self._reported.unheard) if self._reported else {}
         for member, link in self._peers.items():
             if asked.get(member) == link.question:
                 link.asked_ns = min(link.asked_ns, self._now)
@@ -124,7 +126,7 @@ class Hearing:
             link.answer = dict(theirs.answers).get(self._me, 0) if theirs else 0
 
     @property
-    def reported(self) -> LinkReport | None:
+    def _reported(self) -> LinkReport | None:
         """What etcd has of us."""
         return self.links.reports.get(self._me.node)
 
@@ -140,6 +142,15 @@ class Hearing:
         return LinkReport(
             boot=self._me.boot, unheard=unheard, answers=answers, clients=self._clients
         )
+
+    def is_report_due(self) -> bool:
+        """Whether to write ``report`` now: it is new, or was written and has not shown up."""
+        report = self.report
+        late = self._now - self._written_ns > self._patience.answer_ns
+        if report == self._written and (report == self._reported or not late):
+            return False
+        self._written, self._written_ns = report, self._now
+        return True
 
     # -- probing
 
@@ -198,7 +209,7 @@ class Hearing:
     def _listen(self, member: Member, link: _Link) -> None:
         """Begin to ask in etcd for a peer that is not heard, or cease to."""
         granted_ns = self._replicas.leases.heard_ns(member)
-        if granted_ns != link.granted_ns:
+        if granted_ns > link.granted_ns:
             link.granted_ns, link.beacon_ns = granted_ns, _NEVER
         mute_since = self._now - self._patience.mute_ns
         if link.beacon_ns > mute_since and member in self._replicas.dead:

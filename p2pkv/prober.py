@@ -17,7 +17,7 @@ from p2pkv.authority import Authority
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.hearing import Hearing
 from p2pkv.links import Verdicts
-from p2pkv.records import LinkReport, View
+from p2pkv.records import View
 from p2pkv.routing import Answer, Reply, Request
 from p2pkv.types import Member, NodeId
 from p2pkv.wire import Kind
@@ -25,8 +25,6 @@ from p2pkv.wire import Kind
 log = logging.getLogger("p2pkv.node")
 
 PING_TIMEOUT_NS = 5 * clock.SECOND_NS
-ECHO_NS = clock.SECOND_NS
-"""A report that the watch has not shown after so long is written again."""
 
 
 class _Ping(msgspec.Struct):
@@ -50,8 +48,6 @@ class Prober:
         self._random = rng
         self._pings: dict[Member, _Ping] = {}
         self._due = asyncio.Event()
-        self._written: LinkReport | None = None
-        self._written_ns = 0
 
     def tick(self, now: int) -> Verdicts:
         """Probe who is due; what the replicas are to go by."""
@@ -64,9 +60,7 @@ class Prober:
                 request = Request(member, Kind.PING, wire.Empty())
                 posted = self._driver.post(request, partial(self._take_answer, member))
                 self._pings[member] = _Ping(posted, now + PING_TIMEOUT_NS)
-        report = hearing.report
-        lost = report != hearing.reported and now - self._written_ns > ECHO_NS
-        if lost or report != self._written:
+        if hearing.is_report_due():
             self._due.set()
         return hearing.verdicts
 
@@ -90,13 +84,11 @@ class Prober:
         while True:
             await self._due.wait()
             self._due.clear()
-            self._written, self._written_ns = self._hearing.report, clock.monotonic()
             try:
-                await self._authority.report_links(self._written)
+                await self._authority.report_links(self._hearing.report)
             except (AuthorityUnavailable, Conflict) as e:
                 log.debug("the report on links waits for etcd: %s", e)
                 await asyncio.sleep(self._random.uniform(0.05, 0.15))
-                self._written_ns = 0
 
     def adopt(self, view: View) -> None:
         """Nodes or their reports have changed."""

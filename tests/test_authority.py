@@ -26,6 +26,7 @@ from p2pkv.records import (
     BucketChange,
     BucketRecord,
     Delta,
+    LinkReport,
     Meta,
     NodeRecord,
     View,
@@ -642,3 +643,35 @@ async def test_following_goes_on_after_etcd_was_killed_and_the_session_is_kept(
                 assert [b for delta in follower.deltas for b in delta.buckets] == [0, 1, 2]
             assert authority.session_losses == 0
             assert N1 in (await authority.load()).nodes
+
+
+# -- nodes that only etcd reaches
+
+
+async def test_a_report_on_links_stands_until_it_is_taken_back_or_the_session_ends(
+    authority: EtcdAuthority,
+) -> None:
+    boot = await authority.register(N1, NODE)
+    report = LinkReport(boot=boot, unheard=((Member(N2, boot), 1),))
+    for wanted in (report, None, report):
+        await authority.report_links(wanted)
+        assert (await authority.load()).links.get(N1) == wanted
+    await authority.deregister()
+    assert not (await authority.load()).links
+
+
+async def test_a_drain_through_etcd_is_kept_by_the_node_and_ends_with_its_session(
+    authority: EtcdAuthority, config: EtcdConfig, cluster: str
+) -> None:
+    await authority.register(N1, NODE)
+    view = await authority.load()
+    async with EtcdAuthority(config, cluster) as operator:
+        await operator.drain(N1, True)
+        async with aclosing(authority.follow(view)) as deltas:
+            await anext(deltas)
+        await authority.update_node(weight=2.0)
+        assert (await operator.load()).nodes[N1].draining
+        await operator.drain(N1, False)
+        await authority.deregister()
+        with pytest.raises(InvalidArgument, match="not up"):
+            await operator.drain(N1, True)

@@ -11,14 +11,15 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from .mutants import MUTANTS, planted
-from .running import make_replayable, run_many
-from .simulation import Simulation, Verdict
+from .running import Order, make_replayable, run_many
+from .simulation import Verdict
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m p2pkv.testing.sim", description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="how many schedules")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--links", action="store_true", help="short schedules of failing links")
     parser.add_argument("--mutant", default="", choices=["", *MUTANTS], help="a mistake to plant")
     parser.add_argument("--processes", type=int, help="default: one for each processor")
     parser.add_argument("--until-found", action="store_true", help="stop at the first violation")
@@ -30,11 +31,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             os.environ["PYTHONHASHSEED"] = "0"
             os.execv(sys.executable, [sys.executable, "-m", "p2pkv.testing.sim", *sys.argv[1:]])
         make_replayable()
-        return _trace(options.first, options.mutant)
+        return _trace(Order(options.first, options.mutant, options.links))
     started = time.monotonic()
     seeds = range(options.first, options.first + options.seeds)
     verdicts, bad = [], []
-    for verdict in run_many(seeds, options.mutant, options.processes):
+    for verdict in run_many(seeds, options.mutant, options.processes, options.links):
         verdicts.append(verdict)
         if verdict.violation:
             bad.append(verdict)
@@ -51,7 +52,7 @@ def _report(verdicts: list[Verdict], bad: list[Verdict], seconds: float) -> dict
     count = max(1, len(verdicts))
     names = ("acknowledged", "committed", "records", "generations")
     means = {name: round(sum(getattr(v, name) for v in verdicts) / count, 2) for name in names}
-    healed = sorted(v.healed_ns for v in verdicts)
+    healed = sorted(v.healed_ns for v in verdicts if v.healed_ns)
     return {
         "schedules": len(verdicts),
         "violations": len(bad),
@@ -67,9 +68,9 @@ def _text(report: dict[str, object]) -> str:
     return "\n".join(f"{name}: {value}" for name, value in report.items() if name != "bad")
 
 
-def _trace(seed: int, mutant: str) -> int:
-    with planted(mutant):
-        simulation = Simulation(seed, tracing=True)
+def _trace(order: Order) -> int:
+    with planted(order.mutant):
+        simulation = order.simulation(tracing=True)
         verdict = simulation.verdict()
         for at, words in simulation.world.trace:
             print(f"{at / 1e6:12.3f}  {words}")

@@ -92,7 +92,9 @@ class Client:
         self.stopped = False
         self._guess: dict[int, int] = {}
         self._values = 0
-        self._pace_ns = around.world.rng.choice([4, 10, 25]) * 1_000_000
+        self._pace_ns = (
+            around.world.rng.choice([60] if around.plan.short else [4, 10, 25]) * 1_000_000
+        )
         self.world.after(self.world.rng.random() * 100e6, self._call)
 
     def _call(self) -> None:
@@ -133,6 +135,7 @@ class Client:
                 node.do(node.life, serve, node.life)
 
         def serve(life: Life) -> None:
+            life.asked_ns = life.now
             Served(life, self.records, self.name, called, state["rows"], reply).serve(
                 kind, BucketId(bucket), number, f"{self.name}.{self._values}"
             )

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from p2pkv.histories import counts, replaces
-from p2pkv.records import BucketChange, History, Meta, NodeRecord, Versioned, View
+from p2pkv.records import BucketChange, History, LinkReport, Meta, NodeRecord, Versioned, View
 from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 
 from .plan import BUCKETS, RESET_NS, SESSION_NS, Plan
@@ -41,6 +41,8 @@ class EtcdModel:
             ),
         )
         self.events: list[Event] = []
+        self.watchers: list[Callable[[], None]] = []
+        """Told once, of the next change."""
         self.down = False
         self.cut: set[int] = set()
         """Numbers of the nodes that do not reach it."""
@@ -87,6 +89,7 @@ class EtcdModel:
         old = self.world.rng.choice(self._backups) if self._backups and not empty else None
         self.data += 1
         self.events = []
+        self._tell_watchers()
         self.view = self._copy(old) if old is not None else View(revision=Revision(1))
         self.backed_up = self.view.revision if old is not None else 0
         registered = {Member(node, r.boot) for node, r in self.view.nodes.items()}
@@ -138,8 +141,13 @@ class EtcdModel:
 
     def drain(self, node: NodeId, draining: bool) -> None:
         record = self.view.nodes.get(node)
-        if record is not None:
+        if record is not None and record.draining != draining:
             self._put("nodes", node, NodeRecord(boot=record.boot, control=(), draining=draining))
+
+    def report_links(self, member: Member, report: LinkReport | None) -> None:
+        if member in self._sessions and self.view.links.get(member.node) != report:
+            self.world.note(member, "reports", report)
+            self._put("links", member.node, report)
 
     def _open_session(self, member: Member, draining: bool) -> None:
         for old in [m for m in self._sessions if m.node == member.node]:
@@ -161,6 +169,7 @@ class EtcdModel:
             delay = max(end - self.world.now, SESSION_NS // 4)
             self.world.after(delay, self._expire, member, data)
             return
+        self.report_links(member, None)
         del self._sessions[member]
         self._gone_ns[member] = self.world.now
         if self.view.nodes[member.node].boot == member.boot:
@@ -207,6 +216,7 @@ class EtcdModel:
         if field == "buckets":
             value = Versioned(value, revision)
         self.events.append((revision, field, key, value))
+        self._tell_watchers()
         if key is None:
             setattr(self.view, field, value)
             return
@@ -215,6 +225,10 @@ class EtcdModel:
             target.pop(key, None)
         else:
             target[key] = value
+
+    def _tell_watchers(self) -> None:
+        while self.watchers:
+            self.watchers.pop()()
 
     def _copy(self, view: View | None = None) -> View:
         view = view or self.view
@@ -225,6 +239,7 @@ class EtcdModel:
             nodes=dict(view.nodes),
             boots=dict(view.boots),
             buckets=dict(view.buckets),
+            links=dict(view.links),
         )
 
     def snapshot(self, history: History | None = None) -> View:

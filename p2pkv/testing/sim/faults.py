@@ -6,27 +6,28 @@ from typing import TYPE_CHECKING
 
 from p2pkv.clock import MILLISECOND_NS
 
+from .world import REPLIES, REQUESTS, TALKS, WAYS, Wire
+
 if TYPE_CHECKING:
     from .node import SimNode, Surroundings
 
 WEIGHTS = {
     "partition": 5, "bridge": 1, "one_way": 3, "etcd_cut": 4, "etcd_down": 1, "pause": 5,
-    "crash": 4, "rumour": 4, "drain": 2,
+    "crash": 4, "rumour": 4, "drain": 2, "link": 5,
     "restore": 1, "empty": 1,
 }  # fmt: skip
 
 
 class Faults:
-    """Strikes at random until ``end``; then everything heals."""
+    """Strikes at random from ``begin`` until ``heal``."""
 
     def __init__(self, around: Surroundings, nodes: list[SimNode]) -> None:
         self.around = around
         self.world = around.world
         self.nodes = nodes
         self.healed = False
-        self._schedule()
 
-    def _schedule(self) -> None:
+    def begin(self) -> None:
         gap = self.world.rng.expovariate(1.0) * self.around.plan.fault_gap_ns
         self.world.after(gap, self._strike)
 
@@ -39,7 +40,7 @@ class Faults:
         if rng.random() < 0.3 and not self.around.etcd.down:
             self.around.etcd.back_up()
         getattr(self, f"_{kind}")(duration)
-        self._schedule()
+        self.begin()
 
     def heal(self) -> None:
         self.healed = True
@@ -60,8 +61,28 @@ class Faults:
     def _cut(self, pairs: set[tuple[int, int]], duration: float) -> None:
         self.world.note("cut", sorted(pairs), "for", int(duration) // MILLISECOND_NS, "ms")
         network = self.around.network
-        network.part(pairs)
-        self.world.after(duration, network.mend, pairs)
+        wires = {(a, b, way) for a, b in pairs for way in WAYS}
+        network.part(wires)
+        self.world.after(duration, network.mend, wires)
+
+    def break_link(self, one: SimNode, other: SimNode) -> set[Wire]:
+        """In one direction or both, some connections or all, in silence or with a reset."""
+        rng = self.world.rng
+        ends = rng.sample([(one, other), (other, one)], rng.choice([1, 2]))
+        ways = rng.choice([WAYS, WAYS, (TALKS,), (REQUESTS,), (REPLIES,)])
+        wires = {(a.number, b.number, way) for a, b in ends for way in ways}
+        self.world.note("cut", sorted(wires))
+        self.around.network.part(wires)
+        if rng.random() < 0.3:
+            for a, b in ends:
+                if a.life is not None:
+                    self.world.note(a.name, "refuses", b.name)
+                    b.receive("hear_of_death", a.life.me)
+        return wires
+
+    def _link(self, duration: float) -> None:
+        wires = self.break_link(*self.world.rng.sample(self.nodes, 2))
+        self.world.after(duration, self.around.network.mend, wires)
 
     def _pairs(self, left: set[int], right: set[int]) -> set[tuple[int, int]]:
         return {(a, b) for a in left for b in right if a != b}

@@ -10,12 +10,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from msgspec.structs import replace
+
 from p2pkv import ownership
+from p2pkv.detours import Detours
 from p2pkv.following import Following
+from p2pkv.hearing import Hearing
 from p2pkv.histories import counts
 from p2pkv.instructions import Changed, Discard
 from p2pkv.leading import Copying, Follower, Leading
 from p2pkv.leases import Leases
+from p2pkv.links import Links, Verdict
 from p2pkv.planner import Planner
 from p2pkv.reconfiguring import Reconfiguring
 from p2pkv.replicas import Replicas
@@ -23,7 +28,7 @@ from p2pkv.replicated import Session
 from p2pkv.replication import Replica
 from p2pkv.testing.linearizability import Kind
 
-from . import etcd_model
+from . import etcd_model, node
 from .clients import NOT_HERE, Served
 from .etcd_model import EtcdModel
 
@@ -333,6 +338,67 @@ def noboot() -> list[Patch]:
         return register(self, node)
 
     return [(EtcdModel, "register", again)]
+
+
+# -- links that fail; for the schedules of ``bad_links``
+
+
+@mutant("the primary goes on, however it is connected")
+def primarywins() -> list[Patch]:
+    return [(Links, "compare", lambda self, me, peer: Verdict.EQUAL)]
+
+
+@mutant("of two equals each waits for the other")
+def bothyield() -> list[Patch]:
+    compare = Links.compare
+
+    def comparing(self: Any, me: Any, peer: Any) -> Verdict:
+        verdict = compare(self, me, peer)
+        return Verdict.STRONGER if verdict is Verdict.EQUAL else verdict
+
+    return [(Links, "compare", comparing)]
+
+
+@mutant("a peer has no time to answer in etcd")
+def noanswer() -> list[Patch]:
+    return [(Hearing, "_time_to_answer", lambda self: 0)]
+
+
+@mutant("the ranks count before all links of a fault are reported")
+def nosettle() -> list[Patch]:
+    return [(node, "PATIENCE", replace(node.PATIENCE, settle_ns=0))]
+
+
+@mutant("who was outranked goes on as soon as its first links are back")
+def comeback() -> list[Patch]:
+    rank = Hearing._rank
+
+    def ranking(self: Any, member: Any, link: Any) -> Verdict:
+        link.outranked_ns = 0
+        return rank(self, member, link)
+
+    return [(Hearing, "_rank", ranking)]
+
+
+@mutant("data connections are not probed")
+def noping() -> list[Patch]:
+    probe = Hearing._probe
+
+    def probing(self: Any, member: Any, link: Any, now: int) -> None:
+        probe(self, member, link, now)
+        self.take_pong(member)
+
+    return [(Hearing, "_probe", probing)]
+
+
+@mutant("the planner takes no notice of broken links")
+def nodetour() -> list[Patch]:
+    return [(Detours, "adopt", lambda self, view, now: None)]
+
+
+@mutant("a node is given buckets before anybody has tried to reach it")
+def untried() -> list[Patch]:
+    return [(Hearing, "untried", property(lambda self: set()))]
 
 
 # -- an etcd that lost its data

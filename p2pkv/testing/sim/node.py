@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from p2pkv.hearing import Hearing, Patience
 from p2pkv.histories import brought_back, following, is_ahead
 from p2pkv.instructions import Entry
 from p2pkv.leading import Settings, Timing
@@ -23,10 +24,18 @@ from .audit import Auditor
 from .copying import Copier, Piece, Student
 from .etcd_model import EtcdModel
 from .objects import SimObjects, Ticket
-from .world import Network, World
+from .world import REPLIES, REQUESTS, TALKS, Network, World
 
 SENDS_MAX = 32
 """Batches for one member that follow on each other at once."""
+
+WAY_OF = {
+    "take_talk": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS, "take_ping": REQUESTS,
+    "take_acks": REPLIES, "take_piece_ack": REPLIES, "take_pong": REPLIES,
+}  # fmt: skip
+PATIENCE = replace(
+    Patience.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
+)
 
 Answer = Callable[[Any], None]
 
@@ -145,6 +154,9 @@ class Life:
             settings, pace, measures.LEASE_NS, self.objects, self._member_of,
             lambda now: not self.fenced(now),
         )  # fmt: skip
+        self.asked_ns = 0
+        """When a client last came."""
+        self.hearing = Hearing(self.replicas, PATIENCE, lambda: self.asked_ns, node.clock())
         self.copiers: dict[int, Copier] = {}
         self.students: dict[int, Student] = {}
         self.contact_ns = node.clock()
@@ -166,6 +178,7 @@ class Life:
         self.ownership.on_news = lambda news: self.replicas.adopt(news, self.now)
         self.ownership.proposed = self.replicas.proposed
         self.ownership.begin()
+        self.hearing.adopt(self.view)
         self.world.after(self.world.rng.random() * measures.TICK_NS, self._ticking)
         self.world.after(self.network.delay_ns(), self._watching)
         self.flush()
@@ -208,14 +221,30 @@ class Life:
             )
         self._write_back()
         answers = now - self.contact_ns < measures.SESSION_NS // 2
-        self.replicas.tick(now, answers)
+        self._probe(now)
+        self.replicas.tick(now, answers, self.hearing.verdicts)
         self._make_room(now)
         for copier in list(self.copiers.values()):
             copier.tick(now)
         for student in list(self.students.values()):
             student.tick(now)
         self.flush()
-        self.auditor.check(self)
+        if not self.node.around.plan.short or self.world.rng.random() < 0.1:
+            self.auditor.check(self)
+
+    def _probe(self, now: int) -> None:
+        for member in self.hearing.tick(now):
+            self.send(member, "take_ping", self.me, member)
+        if self.hearing.is_report_due():
+            report = self.hearing.report
+            self.ask_etcd(lambda: self.etcd.report_links(self.me, report), lambda _: None)
+
+    def take_ping(self, sender: Member, to: Member) -> None:
+        if to == self.me:
+            self.send(sender, "take_pong", self.me)
+
+    def take_pong(self, sender: Member) -> None:
+        self.hearing.take_pong(sender)
 
     def _make_room(self, now: int) -> None:
         """Evict a value now and then, and give up what has lived long enough."""
@@ -247,7 +276,7 @@ class Life:
 
     def flush(self) -> None:
         """Let everything out that wants to leave."""
-        if self.over:
+        if not self.replicas.talkative or self.over:
             return
         for _ in range(SENDS_MAX):
             batches = self.replicas.batches(self.now) if self.replicas.has_unsent else []
@@ -272,7 +301,7 @@ class Life:
     def send(self, to: Member, what: str, *arguments: Any) -> None:
         target = int(to.node[1:])
         peer = self.node.others[target]
-        self.network.send(self.node.number, target, peer.receive, what, *arguments)
+        self.network.send((self.node.number, target, WAY_OF[what]), peer.receive, what, *arguments)
 
     def hear_of_death(self, member: Member) -> None:
         self.replicas.suspect(member)
@@ -380,18 +409,24 @@ class Life:
             pass
         elif self._data != self.etcd.data:
             self._look_again()
+        elif self._seen == len(self.etcd.events):
+            self.etcd.watchers.append(self._watch_on)
+            return
         else:
             events = self.etcd.events
             limit = len(events)
-            if self.world.rng.random() < 0.5:
+            if not self.node.around.plan.short and self.world.rng.random() < 0.5:
                 limit = min(limit, self._seen + 1)
             if limit > self._seen:
                 news, self._seen = events[self._seen : limit], limit
                 self.world.after(0, self.node.do, self, self._take_news, news)
+        self._watch_on()
+
+    def _watch_on(self) -> None:
         self.world.after(self.network.delay_ns() + measures.TICK_NS / 3, self._watching)
 
     def _take_news(self, news: Sequence[Any]) -> None:
-        changes: dict[str, Any] = {"nodes": {}, "boots": {}, "buckets": {}}
+        changes: dict[str, Any] = {"nodes": {}, "boots": {}, "buckets": {}, "links": {}}
         base = self.view.history.base
         for _, field, key, value in news:
             if field == "history":
@@ -405,6 +440,8 @@ class Life:
 
     def _take_delta(self, delta: Delta) -> None:
         self.ownership.take_delta(delta)
+        if delta.nodes or delta.links:
+            self.hearing.adopt(self.view)
         boots = self.view.boots
         self.replicas.forget(
             [m for m in self.replicas.remembered if boots.get(m.node, m.boot) > m.boot]

@@ -8,13 +8,13 @@ import msgspec
 
 from p2pkv.clock import MILLISECOND_NS
 
-NODES = 5
 BUCKETS = 3
 KEYS = 2
 """In each bucket."""
 
 LEASE_NS = 120 * MILLISECOND_NS
 BEACON_NS = 30 * MILLISECOND_NS
+PROBE_EVERY_NS = 2 * BEACON_NS
 RESEND_NS = 60 * MILLISECOND_NS
 SLOW_NS = 300 * MILLISECOND_NS
 PROMOTE_STEP_NS = 20 * MILLISECOND_NS
@@ -48,6 +48,7 @@ RATE_ERROR = 0.0099
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What is drawn once for a whole schedule."""
 
+    nodes: int
     replication_factor: int
     min_in_sync: int
     clients: int
@@ -57,14 +58,34 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Mean time between faults."""
     round_trips: bool
     """Whether messages go through their encoding."""
+    rebuild_ns: int
+    short: bool = False
+    """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
+    nodes are looked at after a tenth of their ticks."""
 
 
 def draw(rng: Random, seed: int) -> Plan:
     return Plan(
+        nodes=5,
         replication_factor=rng.choice([2, 3, 3]),
         min_in_sync=rng.choice([1, 1, 2]),
         clients=rng.choice([2, 4, 6]),
         late_joiners=rng.choice([0, 0, 1]),
         fault_gap_ns=rng.choice([120, 250, 500]) * MILLISECOND_NS,
         round_trips=seed % 16 == 0,
+        rebuild_ns=rng.choice([400, 10_000]) * MILLISECOND_NS,
+    )
+
+
+def draw_short(rng: Random, seed: int) -> Plan:
+    return Plan(
+        nodes=rng.choices([3, 4, 5], [12, 3, 1])[0],
+        replication_factor=rng.choice([2, 2, 2, 3]),
+        min_in_sync=rng.choice([1, 1, 1, 2]),
+        clients=2,
+        late_joiners=rng.random() < 0.1,
+        fault_gap_ns=0,
+        round_trips=seed % 16 == 0,
+        rebuild_ns=SLOW_NS,
+        short=True,
     )

@@ -9,29 +9,36 @@ from .etcd_model import EtcdModel
 from .node import Life, SimNode
 from .world import World
 
-LIMITS = PlannerLimits(settle_s=0.05, return_s=0.9)
-
 
 class Planning:
     """The elected node that plans; now and then another one is elected."""
 
-    def __init__(self, world: World, etcd: EtcdModel, nodes: list[SimNode]) -> None:
+    def __init__(
+        self, world: World, etcd: EtcdModel, nodes: list[SimNode], plan: measures.Plan
+    ) -> None:
         self.world = world
         self.etcd = etcd
         self.nodes = nodes
-        self.planner = Planner(LIMITS)
+        self._limits = PlannerLimits(
+            settle_s=0 if plan.short else 0.05, return_s=0.9, rebuild_delay_s=plan.rebuild_ns / 1e9
+        )
+        self._deposed = 0.0 if plan.short else 0.02
+        self._pause_ns = measures.PLANNER_NS / (2 if plan.short else 1)
+        self.planner = Planner(self._limits)
         self._elected: Life | None = None
         self._plan()
 
     def _plan(self) -> None:
         life = self._elected
-        if life is None or life.over or self.world.rng.random() < 0.02:
+        if life is None or life.over or self.world.rng.random() < self._deposed:
             lives = [node.life for node in self.nodes if node.life is not None]
             life = self._elected = self.world.rng.choice(lives) if lives else None
-            self.planner = Planner(LIMITS)
+            self.planner = Planner(self._limits)
         if life is not None and not life.node.paused:
             view = life.ownership.view
-            changes = self.planner.step(view, registered(view), self.etcd.lost(), self.world.now)
+            changes = self.planner.step(
+                view, registered(view), self.etcd.lost(), self.world.now, life.hearing.untried
+            )
             for change in changes:
                 life.plan(change)
-        self.world.after(measures.PLANNER_NS * self.world.rng.uniform(0.3, 1.5), self._plan)
+        self.world.after(self._pause_ns * self.world.rng.uniform(0.3, 1.5), self._plan)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from p2pkv.types import Member
 
+from .bad_links import BadLinks
 from .mutants import planted
 from .simulation import Simulation, Verdict
 
@@ -19,12 +20,17 @@ class Order(NamedTuple):
 
     seed: int
     mutant: str = ""
+    links: bool = False
+    """A short one of ``bad_links``."""
+
+    def simulation(self, tracing: bool = False) -> Simulation:
+        return (BadLinks if self.links else Simulation)(self.seed, tracing)
 
 
 def run(order: Order) -> Verdict:
     """The verdict on one schedule."""
     with planted(order.mutant):
-        return Simulation(order.seed).verdict()
+        return order.simulation().verdict()
 
 
 def make_replayable() -> None:
@@ -54,9 +60,9 @@ def new_pool(processes: int | None = None) -> Pool:
 
 
 def run_many(
-    seeds: Sequence[int], mutant: str = "", processes: int | None = None
+    seeds: Sequence[int], mutant: str = "", processes: int | None = None, links: bool = False
 ) -> Iterator[Verdict]:
     """Verdicts in any order, from several processes."""
     with new_pool(processes) as pool:
-        orders = [Order(seed, mutant) for seed in seeds]
+        orders = [Order(seed, mutant, links) for seed in seeds]
         yield from pool.imap_unordered(run, orders, chunksize=4)

@@ -35,11 +35,13 @@ class Verdict:
 class Simulation:
     """Five nodes, etcd, clients and faults, from a seed."""
 
+    draw = staticmethod(measures.draw)
+
     def __init__(self, seed: int, tracing: bool = False) -> None:
         self.seed = seed
         self.world = World(seed)
         self.world.tracing = tracing
-        self.plan = measures.draw(self.world.rng, seed)
+        self.plan = self.draw(self.world.rng, seed)
         self.network = Network(self.world)
         self.etcd = EtcdModel(self.world, self.plan)
         self.auditor = Auditor(self.etcd)
@@ -47,13 +49,10 @@ class Simulation:
         around = Surroundings(
             self.world, self.network, self.etcd, self.auditor, self.plan, self.records.evict
         )
-        self.nodes = [SimNode(around, number) for number in range(measures.NODES)]
+        self.nodes = [SimNode(around, number) for number in range(self.plan.nodes)]
         for node in self.nodes:
             node.others = self.nodes
-        for number, node in enumerate(self.nodes):
-            late = number >= measures.NODES - self.plan.late_joiners
-            self.world.after(self.world.rng.random() * 1e9 if late else 0, node.boot)
-        self.planning = Planning(self.world, self.etcd, self.nodes)
+        self.planning = Planning(self.world, self.etcd, self.nodes, self.plan)
         self.clients = [
             Client(around, self.nodes, self.records, n) for n in range(self.plan.clients)
         ]
@@ -62,6 +61,10 @@ class Simulation:
 
     def run(self) -> None:
         """Raises Violation."""
+        for number, node in enumerate(self.nodes):
+            late = number >= self.plan.nodes - self.plan.late_joiners
+            self.world.after(self.world.rng.random() * 1e9 if late else 0, node.boot)
+        self.faults.begin()
         self.world.run_until(measures.FAULTS_NS)
         self.faults.heal()
         self._await_wellness()

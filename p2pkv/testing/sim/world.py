@@ -5,12 +5,18 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable
+from math import log
 from random import Random
 from typing import Any
 
 from p2pkv.clock import MILLISECOND_NS
 
 TRACE_MAX = 4000
+
+TALKS, REQUESTS, REPLIES = WAYS = "talks", "requests", "replies"
+"""Small messages; the sender's own data connection; the one that the receiver made."""
+Wire = tuple[int, int, str]
+"""From a node, to a node, by one of the ways."""
 
 
 class World:
@@ -47,8 +53,8 @@ class Network:
     def __init__(self, world: World) -> None:
         rng = world.rng
         self.world = world
-        self.cut: dict[tuple[int, int], int] = {}
-        """How many partitions keep the first from reaching the second."""
+        self.cut: dict[Wire, int] = {}
+        """By how many faults."""
         self.loss: float = rng.choice([0.0, 0.01, 0.05])
         self.twice = 0.01
         self.straggling = 0.01
@@ -61,36 +67,33 @@ class Network:
         self.latency_ns = min(self.latency_ns, 3 * MILLISECOND_NS)
 
     def delay_ns(self) -> float:
-        rng = self.world.rng
-        delay = rng.expovariate(1.0) * self.latency_ns
-        return delay + rng.random() * 200 * MILLISECOND_NS if self._happens("straggling") else delay
+        random = self.world.rng.random
+        delay = -log(1.0 - random()) * self.latency_ns
+        if self.straggling and random() < self.straggling:
+            delay += random() * 200 * MILLISECOND_NS
+        return delay
 
-    def _happens(self, what: str) -> bool:
-        chance: float = getattr(self, what)
-        return chance > 0 and self.world.rng.random() < chance
-
-    def send(self, source: int, target: int, do: Callable[..., None], *arguments: Any) -> None:
-        """Have ``do(*arguments)`` done at the target, or not."""
-        if (source, target) in self.cut or self._happens("loss"):
+    def send(self, wire: Wire, do: Callable[..., None], *arguments: Any) -> None:
+        """Have ``do(*arguments)`` done at the wire's end, or not."""
+        world = self.world
+        if wire in self.cut or (self.loss and world.rng.random() < self.loss):
             return
-        self.world.after(self.delay_ns(), self._arrive, source, target, do, arguments)
-        if self._happens("twice"):
-            self.world.after(self.delay_ns(), self._arrive, source, target, do, arguments)
+        world.after(self.delay_ns(), self._arrive, wire, do, arguments)
+        if self.twice and world.rng.random() < self.twice:
+            world.after(self.delay_ns(), self._arrive, wire, do, arguments)
 
-    def _arrive(
-        self, source: int, target: int, do: Callable[..., None], arguments: tuple[Any, ...]
-    ) -> None:
-        if (source, target) not in self.cut:
+    def _arrive(self, wire: Wire, do: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+        if wire not in self.cut:
             do(*arguments)
 
-    def part(self, pairs: set[tuple[int, int]]) -> None:
-        for pair in pairs:
-            self.cut[pair] = self.cut.get(pair, 0) + 1
+    def part(self, wires: set[Wire]) -> None:
+        for wire in wires:
+            self.cut[wire] = self.cut.get(wire, 0) + 1
 
-    def mend(self, pairs: set[tuple[int, int]]) -> None:
-        for pair in pairs:
-            left = self.cut.get(pair, 0) - 1
+    def mend(self, wires: set[Wire]) -> None:
+        for wire in wires:
+            left = self.cut.get(wire, 0) - 1
             if left > 0:
-                self.cut[pair] = left
+                self.cut[wire] = left
             else:
-                self.cut.pop(pair, None)
+                self.cut.pop(wire, None)

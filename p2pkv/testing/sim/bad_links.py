@@ -1,0 +1,142 @@
+"""Short schedules in which links fail, and what is promised for them is checked with its time.
+
+etcd and the links that work are prompt here, as the promises of ``p2pkv.links`` ask; that nothing
+is unsafe when they are not is for the long schedules to show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import combinations
+
+from p2pkv.planner import copies
+from p2pkv.records import BucketRecord
+
+from . import plan as measures
+from .audit import Violation
+from .clients import check_histories
+from .node import SimNode
+from .simulation import Simulation
+from .world import REQUESTS, TALKS, WAYS, Wire
+
+GIVE_WAY_NS = 2 * measures.SLOW_NS
+"""From the last link's failure until others serve."""
+STAGGER_NS = measures.SLOW_NS // 5
+"""The links of one fault fail within so long, and come back within it."""
+RECOVER_EVERY = 4
+"""Of so many schedules one goes on until all is well again."""
+
+
+class BadLinks(Simulation):
+    """Three to five nodes at rest, and one story of failing links."""
+
+    draw = staticmethod(measures.draw_short)
+
+    def run(self) -> None:
+        """Raises Violation."""
+        self.network.calm()
+        for node in self.nodes[: self.plan.nodes - self.plan.late_joiners]:
+            node.boot()
+        self._await(self.complaint, measures.HEALING_NS, "not-well")
+        self._wait(self.world.rng.random() * measures.BEACON_NS)
+        stories = [self._cut_off] * 4 + [self._pair, self._mesh]
+        (self._join if self.plan.late_joiners else self.world.rng.choice(stories))()
+        for bucket, record in self._records():
+            if record.generation > 1 or self.auditor.lives.keys().isdisjoint(copies(record)):
+                raise Violation(f"lost: bucket {bucket}, though a copy lived and reached etcd")
+        if self.seed % RECOVER_EVERY == 0:
+            self._recover()
+        check_histories(self.records, set())
+
+    def _recover(self) -> None:
+        self.faults.heal()
+        began = self.world.now
+        self._await(self.complaint, measures.HEALING_NS, "not-well")
+        self.healed_ns = self.world.now - began
+        if any(record.generation > 1 for _, record in self._records()):
+            raise Violation("lost: a bucket started again while the links came back")
+
+    # -- stories; in none dies more than one node
+
+    def _cut_off(self) -> None:
+        """A node loses all its links, each in its own way, and maybe dies."""
+        rng = self.world.rng
+        victim = rng.choice(self.nodes)
+        links = [self._fail(victim, other) for other in self.nodes if other is not victim]
+        if rng.random() < 0.5:
+            self._await(lambda: self._held_by(victim), STAGGER_NS + GIVE_WAY_NS, "no-way")
+        else:
+            self._wait(rng.uniform(STAGGER_NS, 1.5 * measures.SLOW_NS))
+            for wires in links:
+                self.world.after(rng.random() * STAGGER_NS, self.network.mend, wires)
+            self._wait(rng.random() * 2 * STAGGER_NS)
+        if rng.random() < 0.8:
+            victim.crash()
+            self._wait(measures.TICK_NS)  # for what it has sent to etcd
+
+    def _pair(self) -> None:
+        """Two nodes do not meet: what they shared gets its copy elsewhere."""
+        one, other = self.world.rng.sample(self.nodes, 2)
+        self._fail(one, other)
+        limit = 2 * GIVE_WAY_NS + self.plan.rebuild_ns
+        self._await(lambda: self._blocked() or self._lacking(), limit, "one-copy")
+
+    def _mesh(self) -> None:
+        """Any links fail, one after the other."""
+        rng = self.world.rng
+        for pair in rng.sample(list(combinations(self.nodes, 2)), rng.randint(2, self.plan.nodes)):
+            self._fail(*pair, within_ns=measures.SLOW_NS)
+        self._await(self._blocked, 2 * GIVE_WAY_NS, "no-way")
+
+    def _join(self) -> None:
+        """A node comes that nobody reaches."""
+        *others, joiner = self.nodes
+        for other in others:
+            ways = self.world.rng.choice([WAYS, (TALKS,), (REQUESTS,)])
+            self.network.part({(other.number, joiner.number, way) for way in ways})
+        joiner.boot()
+        for _ in range(3 * measures.SLOW_NS // 2 // measures.CHECK_NS):
+            self._wait(measures.CHECK_NS)
+            if any(joiner.name in record.assigned for _, record in self._records()):
+                raise Violation(f"unreached: {joiner.name} is given buckets")
+
+    def _fail(self, one: SimNode, other: SimNode, within_ns: int = STAGGER_NS) -> set[Wire]:
+        self._wait(self.world.rng.random() * within_ns / self.plan.nodes)
+        return self.faults.break_link(one, other)
+
+    # -- what is not yet as promised; empty: nothing
+
+    def _held_by(self, victim: SimNode) -> str:
+        for bucket, record in self._records():
+            if any(member.node == victim.name for member in record.in_sync):
+                return f"{victim.name} is cut off, and bucket {bucket} is {record}"
+        return self._blocked()
+
+    def _blocked(self) -> str:
+        broken = {frozenset((f"n{a}", f"n{b}")) for a, b, _ in self.network.cut}
+        for bucket, record in self._records():
+            if any({record.primary.node, member.node} in broken for member in record.in_sync):
+                return f"bucket {bucket} lies across a broken link: {record}"
+            if not record.eligible and not self.auditor.lives[record.primary].may_read(bucket):
+                return f"bucket {bucket} cannot be read: {record}"
+        return ""
+
+    def _lacking(self) -> str:
+        possible = min(self.plan.replication_factor, self.plan.nodes - 1)
+        lacking = (f"bucket {b} is {r}" for b, r in self._records() if len(r.in_sync) < possible)
+        return next(lacking, "")
+
+    def _records(self) -> Iterator[tuple[int, BucketRecord]]:
+        return ((bucket, versioned.record) for bucket, versioned in self.etcd.view.buckets.items())
+
+    # -- time
+
+    def _wait(self, duration_ns: float) -> None:
+        self.world.run_until(self.world.now + int(duration_ns))
+
+    def _await(self, complain: Callable[[], str], limit_ns: int, name: str) -> None:
+        end = self.world.now + limit_ns
+        while complaint := complain():
+            if self.world.now >= end:
+                raise Violation(f"{name}: {complaint}")
+            self._wait(measures.TICK_NS)
