@@ -95,7 +95,7 @@ class Draining:
         waits = False
         try:
             async with asyncio.timeout(limit_s):
-                while self._ownership.held or not self._published:
+                while self._ownership.held or self._is_awaited() or not self._published:
                     absent = self._absent()
                     if not self._running or not (absent or self._others()):
                         return not self._ownership.held
@@ -118,6 +118,12 @@ class Draining:
             if rest_ns <= 0:
                 return
             await asyncio.sleep(rest_ns / SECOND_NS)
+
+    def _is_awaited(self) -> bool:
+        """Whether a copy may be on its way here. Its old holder would let go of it as we end."""
+        me, member_of = self._ownership.me.node, self._ownership.member_of
+        records = (versioned.record for versioned in self._ownership.view.buckets.values())
+        return any(me in r.assigned and member_of(r.primary.node) == r.primary for r in records)
 
     def _others(self) -> bool:
         """Whether somebody is there that takes buckets."""

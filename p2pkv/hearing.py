@@ -63,6 +63,8 @@ class _Link(msgspec.Struct):
     """From when the replicas may judge it by themselves: they have had time to hear it, too."""
     question: int = 0
     """What we ask it in etcd; 0: nothing, we hear it."""
+    refuses: bool = False
+    """We asked without waiting for ``mute_ns``."""
     asked_ns: int = _NEVER
     """When we saw that question in etcd."""
     answer: int = 0
@@ -140,7 +142,11 @@ class Hearing:
         if not unheard and not answers:
             return None
         return LinkReport(
-            boot=self._me.boot, unheard=unheard, answers=answers, clients=self._clients
+            boot=self._me.boot,
+            unheard=unheard,
+            refusing=tuple(m for m, link in self._peers.items() if link.refuses),
+            answers=answers,
+            clients=self._clients,
         )
 
     def is_report_due(self) -> bool:
@@ -214,12 +220,13 @@ class Hearing:
         mute_since = self._now - self._patience.mute_ns
         if link.beacon_ns > mute_since and member in self._replicas.dead:
             link.beacon_ns = mute_since
+            link.refuses |= not link.question
             self._alarm()
         if min(link.beacon_ns, link.ping_ns) <= mute_since:
             if not link.question:
                 self._ask(link)
             return
-        link.question = 0
+        link.question, link.refuses = 0, False
         if link.trusted_ns == _NEVER and link.probed_ns != -_NEVER and not link.asks:
             link.spoke_ns = _NEVER
             if link.beacon_ns == link.ping_ns == _NEVER or link.tried:
@@ -236,7 +243,7 @@ class Hearing:
         now, patience = self._now, self._patience
         link.trusted_ns = _NEVER
         if not link.question or link.answer == link.question:
-            link.spoke_ns = min(link.spoke_ns, now)
+            link.spoke_ns = min(link.spoke_ns, now + self._head_start(member, link))
             if link.question and partner and now - link.asked_ns > patience.slow_ns:
                 self._ask(link)  # we may be waiting for one that has died since
         elif now - link.asked_ns > self._time_to_answer():
@@ -255,6 +262,12 @@ class Hearing:
             return Verdict.OPEN
         link.tried = True
         return verdict
+
+    def _head_start(self, member: Member, link: _Link) -> int:
+        """A link that refuses is reported so much sooner than others, which fail in silence."""
+        theirs = self.links.reports.get(member.node)
+        early = link.refuses or (theirs is not None and self._me in theirs.refusing)
+        return self._patience.mute_ns if early else 0
 
     def _time_to_answer(self) -> int:
         cut_off = self.links.is_cut_off(self._me.node)

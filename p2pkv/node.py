@@ -24,6 +24,7 @@ from p2pkv.async_client import AsyncClient
 from p2pkv.async_driver import AsyncDriver
 from p2pkv.authority import Authority, EtcdAuthority
 from p2pkv.checksums import ARRIVING
+from p2pkv.client import TIMEOUT_S
 from p2pkv.comparing import Comparing
 from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.draining import Draining
@@ -529,9 +530,9 @@ class Node:
         assert self.member is not None
         return collect(self)
 
-    def client(self, timeout: float = 5.0) -> AsyncClient:
+    def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """The client's calls, from within this process: no socket for this node's own share."""
-        return AsyncClient._hosted(*self.hosting(timeout))
+        return AsyncClient._hosted(*self.hosting(float(timeout)))
 
     def hosting(self, timeout: float) -> tuple[ClientConfig, Router, AsyncDriver]:
         """What a client in this process is made of."""

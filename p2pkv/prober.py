@@ -48,6 +48,9 @@ class Prober:
         self._random = rng
         self._pings: dict[Member, _Ping] = {}
         self._due = asyncio.Event()
+        self._told: set[NodeId] = set()
+        """Those of whom the log says that we do not reach each other."""
+        self._cut_off = False
 
     def tick(self, now: int) -> Verdicts:
         """Probe who is due; what the replicas are to go by."""
@@ -92,21 +95,23 @@ class Prober:
 
     def adopt(self, view: View) -> None:
         """Nodes or their reports have changed."""
-        me, before = self._me.node, self._hearing.links
         self._hearing.adopt(view)
-        links = self._hearing.links
-        was, apart = before.apart_from(me), links.apart_from(me)
-        for node in sorted(apart - was):
+        me, links = self._me.node, self._hearing.links
+        apart = links.apart_from(me)
+        # Who writes no report has died, most likely: no reason to send people to the network.
+        news = (apart & links.reports.keys()) - self._told
+        for node in sorted(news):
             log.warning(
-                "%s (this node, at %s) and %s (at %s) do not reach each other, and are given no "
-                "bucket to share until they do; if both run, look at the network, the firewall, "
-                "and their bind and advertise",
+                "%s (this node, at %s) and %s (at %s) both run, but do not reach each other: look "
+                "at the network, the firewall, and their bind and advertise",
                 me, _ports(view, me), node, _ports(view, node),
             )  # fmt: skip
-        for node in sorted(was - apart):
+        for node in sorted(self._told - apart):
             if node in view.nodes and me in view.nodes:
                 log.info("%s and %s reach each other again", me, node)
-        if links.is_cut_off(me) and not before.is_cut_off(me):
+        self._told = (self._told | news) & apart
+        was_cut_off, self._cut_off = self._cut_off, links.is_cut_off(me)
+        if self._cut_off and not was_cut_off:
             log.warning(
                 "this node is cut off from most others (%s): it gives way to those that run, and "
                 "gets no buckets until it is reached",

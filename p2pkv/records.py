@@ -67,6 +67,8 @@ class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
     boot: BootId
     unheard: tuple[tuple[Member, int], ...] = ()
     """Who does not answer it, each with the number of a question: are you there?"""
+    refusing: tuple[Member, ...] = ()
+    """Those of them that were asked at once, because they refuse connections."""
     answers: tuple[tuple[Member, int], ...] = ()
     """The questions of others to it that it has read."""
     clients: bool = False

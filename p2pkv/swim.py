@@ -409,7 +409,8 @@ class Swim:
         """Who is dead for the other is a suspect here: it may have refuted meanwhile."""
         for state in sync.states:
             rumor = state.rumor
-            if rumor.status == Status.DEAD:
+            # As a suspect, one that we have forgotten would be met anew, and go round for ever.
+            if rumor.status == Status.DEAD and rumor.member.node in self._roster.entries:
                 rumor = msgspec.structs.replace(rumor, status=Status.SUSPECT, by=sender.member.node)
             self._hear(rumor, now)
             self._roster.believe(rumor.member, state.digest)

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 from nodeside import MIB, A, B, S, make_store
 
 from p2pkv import clock
@@ -92,6 +93,16 @@ async def test_it_ends_when_all_is_given_away(leaving: Leaving) -> None:
     assert leaving.draining is None
     assert await going is True
     assert leaving.draining is True
+
+
+async def test_it_stays_while_a_copy_may_be_on_its_way_here(leaving: Leaving) -> None:
+    coming = replace(bucket(B).record, assigned=(B.node, A.node))
+    leaving.change(buckets={BucketId(0): Versioned(coming, Revision(11))})
+    going = asyncio.create_task(leaving.part.drain(20))
+    await asyncio.sleep(0.3)
+    assert not going.done()
+    leaving.change(buckets={BucketId(0): bucket(B, 12)})
+    assert await going is True
 
 
 async def test_nobody_is_waited_for_who_does_not_exist(leaving: Leaving) -> None:

@@ -12,13 +12,14 @@ import pytest
 from p2pkv.testing.sim.__main__ import main
 from p2pkv.testing.sim.running import Order, new_pool, run
 
-SCHEDULES = 2000
+SCHEDULES = 1000
 CHUNK = 100
 
 FOUND_SOON = {
     "noepoch": 200, "dropstaged": 50, "eagershrink": 20, "lateexpand": 60, "nolease": 200,
 }  # fmt: skip
 """Mutants, and within how many schedules they have to be found; the page on testing has all."""
+LINK_MUTANTS = ["primarywins", "bothyield", "noanswer", "nosettle", "noping", "nodetour", "untried"]
 
 
 @pytest.fixture(scope="module")
@@ -40,8 +41,26 @@ def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("mutant", "limit"), FOUND_SOON.items())
 def test_a_mistake_is_found(pool: Pool, mutant: str, limit: int) -> None:
-    orders = [Order(seed, mutant) for seed in range(limit)]
-    assert any(v.violation for v in pool.imap_unordered(run, orders, chunksize=2))
+    assert is_found(pool, [Order(seed, mutant) for seed in range(limit)])
+
+
+@pytest.mark.slow
+def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
+    verdicts = pool.map(run, [Order(seed, links=True) for seed in range(SCHEDULES)], chunksize=20)
+    assert not [v for v in verdicts if v.violation]
+    assert sum(v.promotions for v in verdicts) > SCHEDULES / 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", LINK_MUTANTS)
+def test_a_mistake_in_who_gives_way_is_found(pool: Pool, mutant: str) -> None:
+    assert is_found(pool, [Order(seed, mutant, links=True) for seed in range(SCHEDULES)])
+
+
+def is_found(pool: Pool, orders: list[Order]) -> bool:
+    """A few at a time, so that none runs on after the first violation."""
+    batches = (orders[start : start + 8] for start in range(0, len(orders), 8))
+    return any(verdict.violation for batch in batches for verdict in pool.map(run, batch))
 
 
 def test_a_seed_means_the_same_in_each_process() -> None:

@@ -436,6 +436,12 @@ def test_who_is_dead_for_another_is_a_suspect_here() -> None:
     assert node.events == [Suspect(C)]
 
 
+def test_an_exchange_does_not_bring_back_who_is_dead_and_forgotten() -> None:
+    node = Driven(B)
+    node.receive(Sync(*header(B), (State(Rumor(C, Status.DEAD, 0), Digest()),), answer=True))
+    assert not node.events
+
+
 # -- being away
 
 

@@ -380,6 +380,11 @@ def comeback() -> list[Patch]:
     return [(Hearing, "_rank", ranking)]
 
 
+@mutant("a link that refuses is judged before those that fail in silence are reported")
+def refusalfirst() -> list[Patch]:
+    return [(Hearing, "_head_start", lambda self, member, link: 0)]
+
+
 @mutant("data connections are not probed")
 def noping() -> list[Patch]:
     probe = Hearing._probe
