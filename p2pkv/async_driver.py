@@ -174,6 +174,9 @@ class _Peer:
         return self._send_control(call)
 
     def _send_control(self, call: Call) -> bool:
+        if (lost := self.link.untold(call.request)) is not None:
+            call.answer(lost)
+            return True
         if self.link.closed:
             try:
                 self.link.open()
@@ -204,8 +207,12 @@ class _Peer:
             self._lose(Lost(str(e)))
             return False
         if lost is not None:
+            if self.idle:
+                self._close_waiters()
+                self.link.close_idle()
             self._lose(lost)
-            if self.path is not None:
+            # an idle link ends by one lost packet; a client's data connection is watched by itself
+            if self.path is not None and not self._session.of_client:
                 self.path.lose(lost.reason)
             return False
         if self.path is None:
@@ -247,7 +254,7 @@ class _Peer:
     def _lose(self, lost: Lost) -> None:
         """Drop the control link; the next request that needs it connects anew."""
         self._close_waiters()
-        self.link.reset()
+        self.link.close()
         self._end_all(lost)
 
     # -- the data connection
@@ -377,7 +384,10 @@ class _Peer:
 
     def give_up(self, calls: Calls) -> None:
         """They ended without all answers. A payload may still be queued in the control socket."""
+        unsent = [call for call in self.backlog if call.belongs_to(calls)]
         self.backlog = deque(call for call in self.backlog if not call.belongs_to(calls))
+        for call in unsent:
+            call.answer(self.link.silence() if self.path is None else _LATE)
         left = [i for i, call in self.waiting.items() if call.belongs_to(calls)]
         silence = self.link.silence() if left else _LATE
         payload = any(self.waiting[i].request.payload for i in left)
@@ -385,6 +395,8 @@ class _Peer:
             self.waiting.pop(i).answer(silence)
         if payload:
             self._lose(Lost("a request with a payload ended early"))
+        elif not self.link.closed:
+            self._waiters[0].poke()  # ``silence`` may have taken what the monitor had to say
         if self.path is not None:
             self.path.give_up(calls, _LATE)
         self._send_backlog()
@@ -611,6 +623,13 @@ class AsyncDriver:
         if path is None or path.closed:
             return 0, 0
         return path.queued_total, path.arrived_total
+
+    def heard_ns(self, to: Peer) -> int:
+        """When something last came from a peer, if only a part of an answer; 0: nothing has."""
+        peer = self._peers.get(to)
+        if peer is None:
+            return 0
+        return max(peer.link.heard_ns, 0 if peer.path is None else peer.path.heard_ns)
 
     def _peer(self, to: Peer) -> _Peer | None:
         peer = self._peers.get(to)

@@ -26,7 +26,16 @@ from p2pkv.errors import P2PKVError, ProtocolError
 from p2pkv.remote_memory import RemotePut
 from p2pkv.routing import Answer, Lost, Reply, Request
 from p2pkv.shared_memory import LocatedValues, Memory, SharedArena, SharedPut, arena_of, message_for
-from p2pkv.stream import Closed, Landing, configure, opening, parse_endpoint, preface, wait_for_ever
+from p2pkv.stream import (
+    Closed,
+    Landing,
+    configure,
+    give_up_soon,
+    opening,
+    parse_endpoint,
+    preface,
+    wait_for_ever,
+)
 from p2pkv.transport import ClientSession
 from p2pkv.welcomes import for_answers
 from p2pkv.wire import Fault, Kind
@@ -233,7 +242,7 @@ class AsyncPath(Connection):
         self._missing = 0
         """Bytes of the value that is arriving in an object of its own."""
         self._revision = 0
-        self._asked_ns = self._heard_ns = monotonic()
+        self._asked_ns, self._heard_ns = monotonic(), 0
         self._flush: asyncio.Handle | None = None
         loop = asyncio.get_running_loop()
         sock = _connecting(welcome)
@@ -247,6 +256,8 @@ class AsyncPath(Connection):
                 self._views = Views(self._arena, welcome, session.id, limits)
             if self._arena is not None or remote is not None:
                 wait_for_ever(sock)
+            elif session.of_client:
+                give_up_soon(sock)
             self._greet(welcome.token)
         except BaseException:
             self._stop()
@@ -614,6 +625,11 @@ class AsyncPath(Connection):
                 return
         if self._waiting and self._silent(monotonic()):
             self.lose(f"the node has sent nothing for {SILENCE_NS // SECOND_NS} s")
+
+    @property
+    def heard_ns(self) -> int:
+        """When bytes last came from the node; 0: none have."""
+        return self._heard_ns
 
     def _silent(self, now: int) -> bool:
         """Whether the node has said nothing for long, although it has what it was sent."""

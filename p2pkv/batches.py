@@ -280,6 +280,8 @@ class ViewBatch(GetBatch):
     kind = Kind.OPEN
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
+        if self.of_copies:
+            return super().request(to, items)
         return Request(to, Kind.OPEN, wire.Open(self.keys_of(items), True))
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
@@ -415,6 +417,12 @@ def _payload(values: Sequence[Parts]) -> list[memoryview]:
     return pieces if all(pieces) else [piece for piece in pieces if piece]
 
 
+def _look(to: Member, keys: list[bytes]) -> Request:
+    """Whether keys are there, asked as a get of no bytes: backups answer nothing but gets."""
+    nothing = [0] * len(keys)
+    return Request(to, Kind.GET, wire.Get(keys, starts=nothing, lengths=nothing, any_copy=True))
+
+
 class FlagBatch(Keyed):
     """Exists, delete, pin, unpin, expire: True where the key was there."""
 
@@ -431,11 +439,13 @@ class FlagBatch(Keyed):
         self.body = body
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
+        if self.of_copies:
+            return _look(to, self.keys_of(items))
         return Request(to, self.kind, self.body(self.keys_of(items)))
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
-        body: wire.Statuses = expect(reply, Kind.STATUSES)
-        statuses = body.statuses or bytes(len(items))
+        body = expect(reply, Kind.VALUES if self.of_copies else Kind.STATUSES)
+        statuses: bytes = body.statuses or bytes(len(items))
         check_number("statuses", len(statuses), len(items))
         self.put_results(items, [not status for status in statuses])
         return statuses if statuses.strip(_HIT_OR_MISS) else b""
@@ -491,10 +501,14 @@ class MatchBatch(Keyed):
         self.first_miss = len(keys)
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
+        if self.of_copies:
+            return _look(to, self.keys_of(items))
         return Request(to, Kind.MATCH, wire.Match(self.keys_of(items)))
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
-        body: wire.Matched = expect(reply, Kind.MATCHED)
+        body: wire.Matched = (
+            _matched(reply, len(items)) if self.of_copies else expect(reply, Kind.MATCHED)
+        )
         if body.count > len(items):
             raise ProtocolError(f"{body.count} matches among {len(items)} keys")
         if body.count == len(items):
@@ -514,3 +528,11 @@ class MatchBatch(Keyed):
             if result is not None:
                 raise result
         return self.first_miss
+
+
+def _matched(reply: Reply, keys: int) -> wire.Matched:
+    """What the answer to ``_look`` says of the keys from the start."""
+    statuses: bytes = expect(reply, Kind.VALUES).statuses or bytes(keys)
+    check_number("statuses", len(statuses), keys)
+    rest = statuses.lstrip(b"\0")
+    return wire.Matched(keys - len(rest), rest[0] if rest else Status.OK)

@@ -7,6 +7,7 @@ What is usual goes over data connections (see ``data_path``), the rest over Zero
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -18,7 +19,7 @@ from zmq.backend import zmq_poll
 from p2pkv import clock, discovery, paths, ucx_library, wire
 from p2pkv.abandoned import Abandoned, in_order
 from p2pkv.config import ClientConfig
-from p2pkv.data_path import DataExchange, DataPath
+from p2pkv.data_path import DataExchange, DataPath, connect_s
 from p2pkv.errors import (
     ClosedClient,
     ConfigError,
@@ -35,6 +36,7 @@ from p2pkv.routing import (
     Answer,
     Effect,
     Exchange,
+    Found,
     Lost,
     Operation,
     Pause,
@@ -45,6 +47,7 @@ from p2pkv.routing import (
     note_lost,
 )
 from p2pkv.shared_memory import SharedArena
+from p2pkv.stream import give_up_soon
 from p2pkv.transport import ClientSession, Link, new_client_id, new_context
 from p2pkv.types import Member
 from p2pkv.ucx_blocking import BlockingEngine
@@ -214,7 +217,9 @@ class Channel:
             return None
         try:
             shared = self._config.path == "auto"
-            path = DataPath(welcome, self._session, self._config.limits, shared)
+            path = DataPath(
+                welcome, self._session, self._config.limits, shared, connect_s(deadline_ns)
+            )
         except (OSError, ValueError):
             self._no_data_before[peer] = time.monotonic() + NO_DATA_S
             return None
@@ -226,11 +231,13 @@ class Channel:
         self._data[peer] = path
         if isinstance(path.arena, SharedArena):
             self._published.add(peer, path.arena)
+        elif path.arena is None:
+            give_up_soon(path.link.socket)
         return path
 
     def _welcome(self, peer: Member, deadline_ns: int) -> wire.Welcome | None:
         """Waited for where the path must be UCX: else a first request goes over ZeroMQ."""
-        link = self._links.get(peer)
+        link = self._known_link(peer)
         if self._config.path == "ucx" and not (link and link.fresh_welcome()):
             self._exchange_control([Request(peer, Kind.PING, wire.Empty())], deadline_ns)
             link = self._links.get(peer)
@@ -281,7 +288,7 @@ class Channel:
                 try:
                     replies = self._replies_soon(link)
                 except ProtocolError as e:
-                    link.reset()
+                    link.close()
                     return [Lost(str(e))]
                 for request_id, reply in replies:
                     if request_id == requests[0].id and reply.kind != Kind.ERROR:
@@ -322,7 +329,7 @@ class Channel:
         """The link to a peer. If the peer has left it, the next request connects anew."""
         link = self._links.get(peer)
         if link is not None and link.left():
-            link.reset()
+            link.close_idle()
         return link
 
     def link(self, peer: Peer) -> Link | None:
@@ -432,6 +439,9 @@ class _Exchange:
             return None
         if link is None:
             self.answers[index] = Lost(f"no address of {to} is known")
+        elif (lost := link.untold(self.requests[index])) is not None:
+            self.answers[index] = lost
+            return None
         return link
 
     def _submit(self, link: Link, index: int) -> bool:
@@ -492,7 +502,7 @@ class _Exchange:
     def _lose(self, link: Link, lost: Lost) -> None:
         for index in self._all_of(link):
             self.answers[index] = lost
-        link.reset()
+        link.close()
 
     def _expire(self) -> None:
         for link in list(self.waiting):
@@ -510,6 +520,7 @@ class SocketDriver:
         self._abandoned = Abandoned(router)
         self.published = router.published = Published()
         self.channels = Pool(config.connections_max, Channel.close, self._end)
+        self._searching = threading.Lock()
         self._pid = os.getpid()
 
     def run(self, operation: Operation[T]) -> T:
@@ -573,7 +584,16 @@ class SocketDriver:
         if isinstance(effect, Pause):
             time.sleep(effect.duration_ns / 1e9)
             return None
-        return discovery.find_blocking(self._config, effect.deadline_ns)
+        return self._search(effect.deadline_ns)
+
+    def _search(self, deadline_ns: int) -> Found:
+        """One at a time: each takes a thread, an event loop and connections to etcd."""
+        if not self._searching.acquire(timeout=discovery.seconds_until(deadline_ns)):
+            return discovery.too_late(self._config)
+        try:
+            return discovery.find_blocking(self._config, deadline_ns)
+        finally:
+            self._searching.release()
 
     def path_to(self, peer: Peer) -> str:
         """How the last operation's values travel to and from a peer: shm, ucx, tcp, or zmq."""

@@ -41,6 +41,11 @@ GRACE_NS = 100 * MILLISECOND_NS
 """To tell the node what became of its memory, also after the deadline."""
 
 
+def connect_s(deadline_ns: int) -> float:
+    """How long a call with this deadline may wait for a connection."""
+    return min(CONNECT_TIMEOUT_S, max(deadline_ns - monotonic(), GRACE_NS) / SECOND_NS)
+
+
 def _is_view(path: DataPath, body: object) -> bool:
     """Whether it asks for values that can be looked at where they lie."""
     return isinstance(path.arena, SharedArena) and isinstance(body, wire.Open) and body.view
@@ -57,13 +62,18 @@ class DataPath:
     else a read connection."""
 
     def __init__(
-        self, welcome: wire.Welcome, session: ClientSession, limits: Limits, shared: bool
+        self,
+        welcome: wire.Welcome,
+        session: ClientSession,
+        limits: Limits,
+        shared: bool,
+        timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> None:
         """Raises OSError, ValueError if there is no way to the node's data endpoint."""
         if not welcome.data:
             raise ValueError("the node has no data endpoint")
         limits = for_answers(welcome, limits)
-        self.link = DataLink(welcome.data[0], session.id, welcome.token, limits, CONNECT_TIMEOUT_S)
+        self.link = DataLink(welcome.data[0], session.id, welcome.token, limits, timeout_s)
         self.arena: SharedArena | RemoteArena | None = None
         if shared and welcome.arena:
             self.arena = arena_of(welcome)

@@ -8,6 +8,7 @@ import re
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
@@ -66,7 +67,9 @@ def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
 
     def run() -> None:
         try:
-            found.set_result(asyncio.run(find(config, deadline_ns)))
+            with asyncio.Runner() as runner:
+                runner.get_loop().set_exception_handler(_unless_of_grpc)
+                found.set_result(runner.run(find(config, deadline_ns)))
         except P2PKVError as e:
             found.set_exception(e)
 
@@ -74,6 +77,13 @@ def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
     thread.start()
     thread.join(seconds_until(deadline_ns) + 1.0)
     return found.result() if found.done() else too_late(config)
+
+
+def _unless_of_grpc(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """gRPC wakes all loops of a process by one socket, and fails in those that come second."""
+    of_grpc = "PollerCompletionQueue" in context["message"]
+    if not (of_grpc and isinstance(context.get("exception"), OSError)):
+        loop.default_exception_handler(context)
 
 
 def too_late(config: ClientConfig) -> Found:

@@ -9,7 +9,7 @@
     │   ├── TensorMismatch            what is stored is not the tensor that was asked for
     │   └── ConfigError               a configuration field; names field, value and what is allowed
     ├── Miss (KeyError)               the key is not there (pin, unpin, expire, kv[key])
-    ├── Unreachable (ConnectionError) no owner could be asked before the deadline
+    ├── Unreachable (ConnectionError) no owner could be asked, or no cluster was found
     ├── DeadlineExceeded (TimeoutError)  no answer in time; a read, or a write that cannot have run
     ├── Indeterminate                 a write that may or may not have run
     ├── NotEnoughReplicas             fewer copies in sync than asked for; it may be written
@@ -84,7 +84,7 @@ class Miss(P2PKVError, KeyError):
 
 
 class Unreachable(P2PKVError, ConnectionError):
-    """The owner could not be reached before the deadline."""
+    """The owner, or the whole cluster, could not be reached; the message says why."""
 
 
 class DeadlineExceeded(P2PKVError, TimeoutError):

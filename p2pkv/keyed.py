@@ -12,6 +12,7 @@ Rules of retrying, for each request that got no answer:
   did is gone); else its outcome is Indeterminate.
 * An answer that makes no sense is an error for its keys, and no reason to ask again; for a write
   the outcome is Indeterminate.
+* An owner that is cut off from this client (``Context.cut_off``) is not waited for.
 * Everything ends at the deadline, and waits between rounds with jitter. A round that made progress
   needs no wait.
 """
@@ -32,6 +33,7 @@ from p2pkv.outcomes import (
     error_of,
     indeterminate,
     name_of,
+    out_of_reach,
     refusal,
 )
 from p2pkv.routing import (
@@ -52,7 +54,8 @@ from p2pkv.wire import Fault, Kind, Status
 AT_ONCE_NS = 200 * MILLISECOND_NS
 """An owner whose connection broke within so long is asked again if its copies cannot tell: that
 costs no time, and perhaps it was the connection alone."""
-ROUNDS_WITHOUT, ALWAYS = 2, 1 << 30
+ROUNDS_WITHOUT, ROUNDS_WITHOUT_SILENT = 2, 14
+"""So often copies are asked in place of a lost owner: for a moment, or for about a second."""
 LOSSES_MAX = 2
 """A member to which so many connections in a row broke is taken for gone, if the ring agrees."""
 
@@ -67,6 +70,8 @@ class Keyed:
     mutating = False
     any_copy = False
     """Whether a backup may be asked when the owner does not answer."""
+    of_copies = False
+    """Whether it has come to that: it is to be asked in a way that backups answer."""
     repeatable = False
     """Whether running it twice does no harm, whatever happens between."""
     bound = False
@@ -134,19 +139,23 @@ def keyed(
     ``begun``: a request that carried all of the items, and what came of it.
     """
     table = ctx.router.table
-    if table is None or (ctx.router.silent and begun is None):
+    if table is None or (ctx.router.silent and begun is None and not _copies_first(ctx, op, table)):
         table = yield from ctx.table()
     if not op.mutating:
-        ctx.hurry(op.any_copy)
+        ctx.hurry(op.any_copy and op.kind == Kind.GET)
     run = _Run(op, ctx, range(len(op.keys)) if items is None else items)
     if table.bucket_count != ctx.bucket_count:
         run.sort_anew(table)
+    if op.any_copy and table.backups:
+        ctx.hedge()
+        if ctx.router.absences:
+            run.lost = dict.fromkeys(ctx.router.resting(ctx.clock()), 1)
     while True:
         answers: list[Answer] = []
         if begun is not None:
             sent, answers, run.pending, begun = [begun[0]], [begun[1]], (), None
         elif sent := run.requests(table):
-            began = ctx.clock()
+            began, run.hedged = ctx.clock(), ctx.hedged
             answers = yield from ctx.exchange([s.request for s in sent])
             run.at_once = ctx.clock() - began < AT_ONCE_NS
         run.take(sent, answers)
@@ -163,9 +172,16 @@ def keyed(
             if table.bucket_count != former.bucket_count:
                 run.sort_anew(table)
             run.reconsider(table)
+            run.leave_cut_off(table)
         if ctx.expired():
-            run.give_up()
+            run.give_up(table)
             return
+
+
+def _copies_first(ctx: Context, op: Keyed, table: Table) -> bool:
+    """Whether the ring can wait until somebody is known who would give it."""
+    router = ctx.router
+    return op.any_copy and bool(table.backups and router.absences) and router.heard is None
 
 
 def _who_answered(sent: Sequence[Sent], answers: Sequence[Answer]) -> dict[Peer, bool]:
@@ -188,6 +204,8 @@ class _Run:
         """Who gave no answer to a read, and how often copies are still asked instead."""
         self.freshly_lost = False
         self.at_once = True
+        self.hedged = False
+        """Whether those that were asked last had only the usual time of an answer."""
 
     def requests(self, table: Table) -> list[Sent]:
         """One request per owner (several where a message's limits ask for it), and the repeats."""
@@ -197,6 +215,8 @@ class _Run:
         self.pending = sorted(self.pending)  # so that as many items as keys are all in order
         homeless: Sequence[int] = ()
         around = op.any_copy and self.lost and table.backups
+        if around or (self.disturbed and op.any_copy and table.backups):
+            op.of_copies = True
         groups = (
             table.split_around(op.buckets, self.pending, self.lost)
             if around
@@ -250,7 +270,7 @@ class _Run:
         self.disturbed = True
         if self.op.mutating and (one.unsure or one.request.sent):
             one.unsure = True
-            one.losses += 0 if answer.deadline else 1
+            one.losses += LOSSES_MAX if answer.unconnected else 0 if answer.deadline else 1
             one.why = one.why if answer.deadline else answer.reason
             if not answer.deadline and (excess := self._excess(one)):
                 self._fail(one.items, f"{answer.reason}: {excess}")
@@ -258,8 +278,8 @@ class _Run:
                 self.unanswered.append(one)
         else:
             self.freshly_lost |= one.request.to not in self.lost
-            broke = self.at_once and not answer.deadline
-            self.lost[one.request.to] = ROUNDS_WITHOUT if broke else ALWAYS
+            soon = self.hedged or (self.at_once and not answer.deadline)
+            self.lost[one.request.to] = ROUNDS_WITHOUT if soon else ROUNDS_WITHOUT_SILENT
             self._again(one.items, reason_of(answer))
 
     def _excess(self, one: Sent) -> str:
@@ -349,14 +369,36 @@ class _Run:
         buckets = self.op.buckets
         return all(table.owner(buckets[i]) != one.request.to for i in one.items)
 
-    def give_up(self) -> None:
+    def leave_cut_off(self, table: Table) -> None:
+        """End the items that only an owner could answer which is not waited for."""
+        still: list[int] = []
+        for index, items in table.split(self.op.buckets, self.pending).items():
+            owner = table.members[index] if index >= 0 else None
+            absence = self.ctx.cut_off(owner)
+            for i in items:
+                if absence is None or self.why.get(i) == DEFERRED:
+                    still.append(i)
+                else:
+                    name = name_of(self.op.keys[i])
+                    self.op.results[i] = out_of_reach(str(owner), absence.reason, name)
+        self.pending = still
+
+    def _last_reason(self, item: int, table: Table) -> str:
+        """That a copy is not the owner does not hide why the owner did not answer."""
+        owner = table.owner(self.op.buckets[item])
+        absence = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
+        if absence is not None and absence.unconnected_ns is not None:
+            return f"{owner}: {absence.reason}"
+        return self.why.get(item, DEADLINE)
+
+    def give_up(self, table: Table) -> None:
         """The deadline has passed."""
         for one in self.unanswered:
             cause = f" ({one.why})" if one.why else ""
             self._fail(one.items, f"no answer before the deadline from {one.request.to}{cause}")
         for i in self.pending:
             self.op.results[i] = self.ctx.gave_up(
-                self.why.get(i, DEADLINE), name_of(self.op.keys[i])
+                self._last_reason(i, table), name_of(self.op.keys[i])
             )
 
     def end(self, error: P2PKVError) -> None:

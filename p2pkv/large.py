@@ -197,8 +197,7 @@ def _ask_owner(
                 if status not in RETRY:
                     return owner, asked
                 reason = Status(status).name.lower()
-        yield from ctx.backoff()
-        yield from ctx.refresh({owner: answered} if owner is not None else {})
+        yield from ctx.try_again(owner, answered, name_of(key))
     raise ctx.gave_up(reason, name_of(key))
 
 

@@ -178,9 +178,11 @@ class Operations:
         """The usual answers to a get of one key: a hit in one frame, or a miss. Else None."""
         table = None if self.router.silent else self.router.table
         owner = table.owner(ring.bucket_of(key, table.bucket_count)) if table else None
-        if owner is None:
+        if owner is None or self.router.absences:
             return None
         ctx.hurry(self.any_copy)
+        if self.any_copy:
+            ctx.hedge()
         body = wire.Get([key], checksums=self._reading)
         answer = yield from ctx.ask(Request(owner, Kind.GET, body))
         if isinstance(answer, Reply) and answer.kind == Kind.VALUES:
@@ -294,6 +296,7 @@ class Operations:
         ctx = self.context(timeout)
         buckets = yield from self._buckets(ctx, keys)
         op = ViewBatch(keys, buckets, self.copy)
+        op.any_copy = self.any_copy
         yield from self._run_get(ctx, op)
         return [
             memoryview(value).toreadonly() if isinstance(value, bytes) else value
@@ -568,6 +571,7 @@ class Operations:
         ctx = self.context(timeout)
         buckets = yield from self._buckets(ctx, keys)
         op = FlagBatch(kind, keys, buckets, body)
+        op.any_copy = self.any_copy and kind == Kind.EXISTS
         yield from keyed(ctx, op)
         return op.results
 
@@ -586,6 +590,7 @@ class Operations:
         ctx = self.context(timeout)
         buckets = yield from self._buckets(ctx, rest)
         op = MatchBatch(rest, buckets)
+        op.any_copy = self.any_copy
         yield from keyed(ctx, op)
         return known + op.count()
 

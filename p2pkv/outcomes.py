@@ -75,3 +75,11 @@ def gave_up(reason: str, what: str) -> P2PKVError:
     return errors.Unreachable(
         f"{what}: its owner could not be reached before the deadline ({reason})"
     )
+
+
+def out_of_reach(owner: str, reason: str, what: str) -> errors.Unreachable:
+    """What to raise where no connection to an owner comes about, and nobody takes its place."""
+    return errors.Unreachable(
+        f"{what}: its owner {owner} could not be reached ({reason}), and no other node has taken "
+        "over; `p2pkv status` tells whether it runs and etcd answers"
+    )

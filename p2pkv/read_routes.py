@@ -8,7 +8,7 @@ from p2pkv import clock
 from p2pkv._native.reads import Owners, ReadEnd, owners_of
 from p2pkv.config import ClientConfig
 from p2pkv.data_path import DataPath
-from p2pkv.routing import Peer, Router, Table
+from p2pkv.routing import Lost, Peer, Router, Table
 
 TIMEOUT_MIN_S = 0.001
 """So much time has what is left of a call at least: it says why there is no answer."""
@@ -22,7 +22,16 @@ class ReadRoutes:
     says so.
     """
 
-    __slots__ = ("_any_copy", "_ends", "_paths", "_router", "_table", "_timeout_s", "owners")
+    __slots__ = (
+        "_any_copy",
+        "_ends",
+        "_paths",
+        "_patience",
+        "_router",
+        "_table",
+        "_timeout_s",
+        "owners",
+    )
 
     def __init__(
         self, config: ClientConfig, router: Router, paths: Mapping[Peer, DataPath]
@@ -32,6 +41,7 @@ class ReadRoutes:
         self._paths = paths
         self._timeout_s = config.timeout_s
         self._any_copy = config.read == "any"
+        self._patience = 0, 1
         self._table: Table | None = None
         self._ends: set[ReadEnd | None] = set()
 
@@ -43,16 +53,22 @@ class ReadRoutes:
         paths = [self._paths.get(member) for member in table.members]
         ends = [path.read_end if path is not None else None for path in paths]
         timeout_ns = clock.seconds(self._timeout_s)
-        self.owners = owners_of(table.owners, ends, timeout_ns, *table.patience(self._any_copy))
+        patience_ns, part = table.patience(self._any_copy)
+        if self._any_copy and table.backups:
+            patience_ns = self._router.usual.overdue_ns(patience_ns)
+        self._patience = patience_ns, part
+        self.owners = owners_of(table.owners, ends, timeout_ns, patience_ns, part)
         self._table, self._ends = table, set(ends)
 
     def time_left(self, timeout: float | None) -> float | None:
         """For the rest of a call that ``owners`` did not answer whole."""
         if self.owners is None or self._table is None or not self.owners.take_late():
             return timeout
-        ends = {peer: path.read_end for peer, path in self._paths.items()}
-        late = {peer for peer, end in ends.items() if end is not None and end.torn}
-        self._router.silent = self._router.silent.union(late)
-        patience_ns, part = self._table.patience(self._any_copy)
+        patience_ns, part = self._patience
         whole = self._timeout_s if timeout is None else timeout
-        return max(whole - min(whole / part, patience_ns / clock.SECOND_NS), TIMEOUT_MIN_S)
+        waited, now = min(whole / part, patience_ns / clock.SECOND_NS), clock.monotonic()
+        for peer, path in self._paths.items():
+            if path.read_end is not None and path.read_end.torn:
+                late = Lost("no answer", deadline=True)
+                self._router.note(peer, late, now - clock.seconds(waited), now)
+        return max(whole - waited, TIMEOUT_MIN_S)

@@ -16,10 +16,11 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from p2pkv import wire
+from p2pkv.absences import Absence, Absences, Usual
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
-from p2pkv.outcomes import DEADLINE, PASSING_FAULTS, gave_up, refusal
+from p2pkv.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
 from p2pkv.parts import Parts
 from p2pkv.types import Member
 from p2pkv.welcomes import Welcomes
@@ -350,6 +351,10 @@ class Router:
         self.silent: frozenset[Peer] = frozenset()
         """Those that did not answer, since others were asked for the ring: it may have changed
         without anybody who could have said so."""
+        self.absences = Absences()
+        self.heard: Peer | None = None
+        """Who has answered since somebody went missing: others may be out of reach as well."""
+        self.usual = Usual()
         self.welcomes = Welcomes()
         self.nowhere: Nowhere | None = None
         """Why nobody gave the ring, if nobody did when it was last asked for."""
@@ -359,6 +364,29 @@ class Router:
     def welcomed(self, welcome: wire.Welcome) -> None:
         """For drivers: a session has begun."""
         self.welcomes.add(welcome, self.table.endpoints if self.table else ())
+
+    def absence(self, peer: Peer, now: int) -> Absence | None:
+        """What is known of a peer that did not answer when it was last asked."""
+        return self.absences.of(self.endpoint(peer) or "", now)
+
+    def resting(self, now: int) -> list[Member]:
+        """Members whose copies are better asked first."""
+        members = self.table.members if self.table else ()
+        return [m for m in members if (absence := self.absence(m, now)) and absence.rests(now)]
+
+    def note(self, peer: Peer, answer: Answer, began: int, now: int) -> None:
+        """What came of asking a peer."""
+        endpoint = self.endpoint(peer)
+        if isinstance(answer, Reply):
+            self.absences.pop(endpoint or "", None)
+            self.heard = peer if self.absences else None
+        else:
+            self.silent = self.silent.union((peer,))
+            if endpoint not in self.absences:
+                self.heard = None
+            if endpoint is not None:
+                self.absences.note(endpoint, answer.reason, answer.unconnected, began, now)
+        self.absences.prune(now)
 
     def moved(self, peer: Peer, endpoint: str) -> bool:
         """Whether a peer is elsewhere now: a cluster that is made anew uses its names again."""
@@ -391,8 +419,8 @@ class Context:
     ``waits``: somebody chose the timeout, so it is used up also where there seems to be no cluster.
     """
 
-    __slots__ = ("_limits", "attempt", "began", "bucket_count", "clock", "deadline", "mismatch",
-                 "patience", "random", "router", "waits")  # fmt: skip
+    __slots__ = ("_limits", "attempt", "began", "brief", "bucket_count", "clock", "deadline",
+                 "mismatch", "patience", "random", "router", "waits")  # fmt: skip
 
     def __init__(
         self,
@@ -412,6 +440,8 @@ class Context:
         self._limits = limits
         self.attempt = 0
         self.patience = PATIENCE_FIRST_NS
+        self.brief: int | None = None
+        """The time of the next exchange alone, if that is shorter; 0 once it has been."""
         self.bucket_count = 0
         """Of the ring by which the operation has put its keys into buckets."""
         self.mismatch = ""
@@ -437,29 +467,79 @@ class Context:
             left = max(0, self.deadline - self.clock())
             self.patience = min(self.patience, left // part)
 
+    def hedge(self) -> None:
+        """A copy could answer: at first the owner has only the usual time of an answer."""
+        table = self.router.table
+        if self.brief is None and table is not None and table.backups:
+            self.brief = self.router.usual.overdue_ns(self.patience)
+
+    def cut_off(self, peer: Peer | None) -> Absence | None:
+        """The absence of a peer that is not waited for: others answer and still count on it, and
+        no connection to it has come about for longer than this call would wait."""
+        router, now = self.router, self.clock()
+        absence = None if peer is None or router.nowhere else router.absence(peer, now)
+        return absence if absence and absence.outlasts(self.deadline - self.began, now) else None
+
+    def try_again(self, owner: Member | None, answered: bool, what: str) -> Operation[None]:
+        """Wait, and look at the ring. Raises Unreachable if it leaves us with one cut off."""
+        yield from self.backoff()
+        newer = yield from self.refresh(NOBODY if owner is None else {owner: answered})
+        if not newer and (absence := self.cut_off(owner)):
+            raise out_of_reach(str(owner), absence.reason, what)
+
     def expired(self) -> bool:
         return self.clock() >= self.deadline
 
     def exchange(self, requests: Sequence[Request]) -> Operation[list[Answer]]:
         """Ask all at once. Who has not answered after a while is given up for this attempt."""
-        until = min(self.deadline, self.clock() + self.patience)
-        answers: list[Answer] = yield Exchange(requests, until)
-        lost = [r.to for r, a in zip(requests, answers, strict=True) if isinstance(a, Lost)]
-        if lost:
-            self._unheard(lost)
-        return answers
+        spared = self._spared(requests) if self.router.absences else None
+        asked = [r for r in requests if r.to not in spared] if spared else requests
+        began = self.clock()
+        answers: list[Answer] = yield Exchange(asked, self._until(began))
+        self._note(asked, answers, began)
+        if not spared:
+            return answers
+        got = iter(answers)
+        return [spared[r.to] if r.to in spared else next(got) for r in requests]
 
     def ask(self, request: Request) -> Operation[Answer]:
         """Ask one, as ``exchange``."""
-        until = min(self.deadline, self.clock() + self.patience)
-        answers: list[Answer] = yield Exchange((request,), until)
-        if isinstance(answers[0], Lost):
-            self._unheard((request.to,))
+        if self.router.absences:
+            return (yield from self.exchange((request,)))[0]
+        began = self.clock()
+        answers: list[Answer] = yield Exchange((request,), self._until(began))
+        if self.brief or type(answers[0]) is Lost:
+            self._note((request,), answers, began)
         return answers[0]
 
-    def _unheard(self, peers: Iterable[Peer]) -> None:
-        self.patience *= 2
-        self.router.silent = self.router.silent.union(peers)
+    def _until(self, now: int) -> int:
+        return min(self.deadline, now + (self.brief or self.patience))
+
+    def _spared(self, requests: Sequence[Request]) -> dict[Peer, Lost]:
+        """Those that are cut off and were tried a moment ago, with what came of that."""
+        return {
+            request.to: Lost(absence.reason, unconnected=True)
+            for request in requests
+            if (absence := self.cut_off(request.to)) and absence.rests(self.clock())
+        }
+
+    def _note(self, requests: Sequence[Request], answers: Sequence[Answer], began: int) -> None:
+        lost = Lost in map(type, answers)
+        if lost or self.router.absences:
+            now = self.clock()
+            for peer, answer in {r.to: a for r, a in zip(requests, answers, strict=True)}.items():
+                self.router.note(peer, answer, began, now)
+        if lost and not self.hedged:
+            self.patience *= 2
+        if self.brief is not None:
+            self.brief = 0
+            if not lost:
+                self.router.usual.note(began, self.clock())
+
+    @property
+    def hedged(self) -> bool:
+        """Whether the next exchange is given less time than an owner has."""
+        return 0 < (self.brief or 0) < self.patience
 
     def backoff(self) -> Operation[None]:
         """Wait a little: exponential, full jitter, never past the deadline."""
@@ -502,11 +582,17 @@ class Context:
         table = self.router.table
         peers: list[Peer] = list(table.reachable()) if table else []
         self.random.shuffle(peers)
+        peers.sort(key=lambda peer: peer != self.router.heard)
         peers.sort(key=lambda peer: -asked[peer] if peer in asked else -0.5)
+        peers.sort(key=self._last_missed)
         failed = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
         if failed is not None and not self.expired():
             yield from self._search()
         return self.router.table is not table
+
+    def _last_missed(self, peer: Peer) -> int:
+        absence = self.router.absence(peer, self.clock())
+        return absence.tried_ns if absence else 0
 
     def _search(self) -> Operation[None]:
         """Ask the seeds for the ring, or the nodes that etcd knows; note why that fails."""
@@ -522,6 +608,7 @@ class Context:
         if not isinstance(found, Nowhere):
             found = list(found)  # other calls may have the same
             self.random.shuffle(found)
+            found.sort(key=self._last_missed)
             failed = yield from self._ask_for_routes(found)
             if not failed:
                 return
@@ -546,9 +633,11 @@ class Context:
     def _routes_of(self, peer: Peer, whole: bool = False) -> Operation[Answer]:
         table = None if whole else self.router.table
         request = Request(peer, Kind.ROUTES, wire.Routes(table.revision if table else 0))
-        until = min(self.deadline, self.clock() + ROUTES_TIMEOUT_NS)
+        began = self.clock()
+        until = min(self.deadline, began + ROUTES_TIMEOUT_NS)
         answers: list[Answer] = yield Exchange((request,), until)
         answer = answers[0]
+        self.router.note(peer, answer, began, self.clock())
         if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:
             anew = answer.body.fingerprint != table.fingerprint
             if anew and not answer.body.members:  # its revisions have begun again, below ours

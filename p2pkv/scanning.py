@@ -188,5 +188,4 @@ def _again(ctx: Context, answer: Answer, member: Member, cursor: ScanCursor) -> 
         raise ProtocolError(f"{cursor.name}: got the unexpected status {answer.body.status}")
     if ctx.expired():
         raise ctx.gave_up(reason, cursor.name)
-    yield from ctx.backoff()
-    yield from ctx.refresh({member: isinstance(answer, Reply)})
+    yield from ctx.try_again(member, isinstance(answer, Reply), cursor.name)

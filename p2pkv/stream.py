@@ -57,6 +57,10 @@ KEEPALIVE_PROBES = 3
 UNACKNOWLEDGED_MS = 10_000
 """The kernel gives a connection up when the peer's has acknowledged nothing for so long. On a slow
 way something is acknowledged all the time."""
+CLIENT_UNACKNOWLEDGED_MS = 1_500
+"""The same for a client, which has to look for the next owner within its call: three packets in a
+row were lost."""
+CLIENT_KEEPALIVE_S = 1
 
 SPIN_NS = 60_000
 SPIN_RETRY = 64
@@ -113,6 +117,16 @@ def configure(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
+
+
+def give_up_soon(sock: socket.socket) -> None:
+    """Let the kernel tell a client soon that packets are dropped, also while it only waits.
+
+    Only the kernel can tell that from a node that is busy, or a way that is slow.
+    """
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, CLIENT_KEEPALIVE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, CLIENT_KEEPALIVE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, CLIENT_UNACKNOWLEDGED_MS)
 
 
 def wait_for_ever(sock: socket.socket) -> None:

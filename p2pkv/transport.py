@@ -31,6 +31,8 @@ from p2pkv.errors import ConfigError, TooManyOpenFiles
 from p2pkv.parts import joined
 from p2pkv.routing import Lost, Reply, Request
 from p2pkv.stream import (
+    CLIENT_KEEPALIVE_S,
+    CLIENT_UNACKNOWLEDGED_MS,
     KEEPALIVE_IDLE_S,
     KEEPALIVE_INTERVAL_S,
     KEEPALIVE_PROBES,
@@ -47,6 +49,7 @@ LEAVE_MS = 100
 """How long a closed socket may go on to send its good-bye."""
 HANDSHAKE_MS = 5_000
 CONNECT_TIMEOUT_MS = 2_000
+CLIENT_CONNECT_TIMEOUT_MS = 1_000
 REFUSED_NS = 500 * MILLISECOND_NS
 """ZeroMQ does not tell why a connection failed: within so long it was refused."""
 FRAME_SLACK = 64 << 10
@@ -136,6 +139,11 @@ class ClientSession:
         self.used = 0
         """The highest number so far."""
 
+    @property
+    def of_client(self) -> bool:
+        """Whether it is not a node's."""
+        return not self.id.startswith(NODE)
+
     def next_number(self) -> int:
         self.used += 1
         return self.used
@@ -166,6 +174,7 @@ class Link:
         self._hello = hello
         self._limits = limits
         self._welcomed = welcomed
+        self._untold: Lost | None = None
         self.credit = limits.inflight_max
         """Requests that may be under way."""
         self.open()
@@ -178,6 +187,11 @@ class Link:
         socket.setsockopt(zmq.RCVHWM, 0)  # bounded by the requests that we have under way
         socket.setsockopt(zmq.RECONNECT_IVL, -1)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
+        if self.session.of_client:  # as ``stream.give_up_soon``
+            socket.setsockopt(zmq.CONNECT_TIMEOUT, CLIENT_CONNECT_TIMEOUT_MS)
+            socket.setsockopt(zmq.TCP_MAXRT, CLIENT_UNACKNOWLEDGED_MS)
+            socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_S)
+            socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, CLIENT_KEEPALIVE_S)
         self.monitor = monitor
         self.socket = socket
         self.closed = False
@@ -187,7 +201,6 @@ class Link:
         self.heard_ns = 0
         self._opened_ns = monotonic()
         self._accepted = self._ended = False
-        self._first: list[Request] = []
         self._renewed_ns = -SECOND_NS
         try:
             socket.connect(self.endpoint)
@@ -236,19 +249,6 @@ class Link:
         age_ns = monotonic() - self.heard_ns
         return self.welcome if age_ns * 2 < self.welcome.session_ttl_ms * MILLISECOND_NS else None
 
-    def reset(self) -> None:
-        """Drop the connection and whatever waits in it; the next request connects anew.
-
-        Requests whose first connection never came about have certainly not left.
-        """
-        if self.closed:
-            return
-        self.lost()
-        if self._ended and not self.connected:
-            for request in self._first:
-                request.sent = False
-        self.close()
-
     def leave(self) -> None:
         """End the session, so that the peer need not keep it until it has been silent for long."""
         if not self.closed and self.connected:
@@ -257,21 +257,26 @@ class Link:
         self.close()
 
     def close(self) -> None:
+        """Drop the connection and whatever waits in it; the next request connects anew."""
         if not self.closed:
             self._close(0)
 
     def _close(self, linger_ms: int) -> None:
         self.closed = True
         self.connected = False
-        self._first.clear()
         self.socket.disable_monitor()
         self.monitor.close(0)
         self.socket.close(linger_ms)
 
     def send(self, request: Request) -> bool:
-        """Send, or say that the queue is full."""
+        """Send, or say that it has to wait: for room in the queue, or a write for the connection.
+
+        Of a write that had waited in ZeroMQ's queue nobody could tell whether it has left.
+        """
         if self.closed:
             self.open()
+        if not self.connected and request.kind in wire.MUTATING:
+            return False
         if not request.id:
             request.id = self.session.next_number()
         request.prepare()
@@ -283,10 +288,7 @@ class Link:
         except BaseException:  # what is sent next, if only a good-bye, would end half a message
             self.close()
             raise
-        if not request.sent:
-            request.sent = True
-            if not self.connected:
-                self._first.append(request)
+        request.sent = True
         return True
 
     def receive(self) -> list[tuple[int, Reply]]:
@@ -303,7 +305,7 @@ class Link:
 
     def _take_welcome(self, welcome: wire.Welcome) -> None:
         own = self._limits
-        self.welcome = welcome
+        self.welcome, self._untold = welcome, None
         self.credit = min(own.inflight_max, limit_of(welcome, "inflight_max", own))
         self._welcomed(welcome)
 
@@ -329,16 +331,29 @@ class Link:
             refused = self._ended and monotonic() - self._opened_ns < REFUSED_NS
             why = "nothing listens there" if refused else "its host does not answer"
             return Lost(f"{to}: {why}, or the network does not let us through", unconnected=True)
-        stranger = f"{to}: what listens there is no control port of a p2pkv node"
+        stranger = "is no control port of a p2pkv node"
         if self._ended and monotonic() - self._opened_ns < HANDSHAKE_MS * MILLISECOND_NS:
-            return Lost(f"{stranger}, or turns us away")
-        return Lost(f"{stranger}, or stands still", stands_still=True)
+            return Lost(f"{to}: what listens there {stranger}, or turns us away")
+        return Lost(f"{to}: what listens there stands still, or {stranger}", stands_still=True)
 
     def left(self) -> bool:
         """Whether the peer has gone while the link was idle. Of what is sent then, nobody can tell
         whether it was done."""
         idle = not self.closed and monotonic() - self.heard_ns > IDLE_NS
         return idle and self.lost() is not None
+
+    def close_idle(self) -> None:
+        """The connection has ended while nothing waited on it."""
+        self._untold = self.lost() if self.session.of_client else None
+        self.close()
+
+    def untold(self, request: Request) -> Lost | None:
+        """That loss, as the answer of the next write: so it looks at the ring before it spends its
+        time on a node that may have been replaced long ago. Reads have the copies for that."""
+        if request.kind not in wire.MUTATING:
+            return None
+        lost, self._untold = self._untold, None
+        return lost
 
     def silence(self) -> Lost:
         """What became of a request that has no answer at its deadline."""

@@ -21,10 +21,10 @@ from clientside import (
     values,
 )
 
-from p2pkv import Indeterminate, ProtocolError, wire
+from p2pkv import Indeterminate, ProtocolError, Unreachable, wire
 from p2pkv.clock import SECOND_NS
-from p2pkv.routing import Exchange, Pause, Table
-from p2pkv.wire import Status
+from p2pkv.routing import Exchange, Lost, Pause, Table
+from p2pkv.wire import Kind, Status
 
 K0, K1 = key_in(0), key_in(1)
 NOT_PRIMARY, MISS = Status.NOT_PRIMARY, Status.MISS
@@ -128,7 +128,7 @@ def test_an_owner_whose_connection_broke_is_asked_again_if_its_backup_cannot_tel
     assert asked(script) == [(B, [K0])]
 
 
-def test_an_owner_that_is_silent_is_not_waited_for_again(desk: Desk) -> None:
+def test_an_owner_that_is_silent_is_not_waited_for_again_soon(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get([K0], None)).answer(LATE)
     for _ in range(5):
         assert asked(script) == [(B, [K0])]
@@ -242,6 +242,71 @@ def test_numbers_of_copies_that_do_not_fit_the_keys_are_an_error(desk: Desk) -> 
     script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions()))
     script.answer(reply(wire.Statuses(b"", bytes([2, 2]))))
     assert isinstance(script.error, Indeterminate)
+
+
+# -- what one call leaves to the next
+
+DROPPED = Lost("its host does not answer", unconnected=True)
+
+
+@pytest.mark.parametrize(("usual_s", "waited_s"), [(0.001, 0.25), (0.1, 0.4), (0.9, 1.0)])
+def test_a_copy_is_asked_after_the_usual_time_and_by_the_next_call_at_once(
+    desk: Desk, usual_s: float, waited_s: float
+) -> None:
+    desk.start(desk.ops.get(K0)).pass_time(usual_s).answer(values(b"v"))
+    began, script = desk.now, desk.start(desk.ops.get(K0)).answer(LATE)
+    assert (asked(script), desk.now - began) == ([(B, [K0])], waited_s * SECOND_NS)
+    script.answer(values(b"v"))
+    script = desk.start(desk.ops.get(K0))
+    assert script.request.to == B, "the ring comes from one that is known to answer"
+    assert asked(script.routes()) == [(B, [K0])]
+    script.pass_time(waited_s)
+    assert asked(desk.start(desk.ops.get(K0))) == [(A, [K0])]
+
+
+def test_an_owner_that_was_only_slow_is_asked_again_with_more_time(desk: Desk) -> None:
+    desk.start(desk.ops.get(K0)).pass_time(0.001).answer(values(b"v"))
+    script = desk.start(desk.ops.get(K0)).answer(LATE).answer(values(NOT_PRIMARY)).pause().routes()
+    assert (script.request.to, script.effect.deadline_ns - desk.now) == (A, SECOND_NS)
+
+
+def put_without_a(desk: Desk, timeout: float, over_s: float = 99) -> tuple[Any, float]:
+    """Outcome and seconds of a put while A is out of reach; B takes over after ``over_s``."""
+    began, script = desk.now, desk.start(desk.ops.put(K0, b"v", wire.PutOptions(), timeout))
+    while not script.done:
+        if isinstance(script.effect, Pause):
+            script.pause()
+        elif not script.requests:
+            script.answer()
+        elif script.request.to == A:
+            desk.now = min(desk.now + SECOND_NS, script.effect.deadline_ns)
+            script.answer(DROPPED, sent=False)
+        elif script.request.kind == Kind.ROUTES:
+            script.routes(ring(B, C, 2) if desk.now - began >= over_s * SECOND_NS else None)
+        else:
+            script.answer(statuses())
+    return script.error or script.result, (desk.now - began) / SECOND_NS
+
+
+def test_an_owner_that_is_cut_off_costs_one_timeout_and_is_still_tried(desk: Desk) -> None:
+    for seconds in (5, 0, 0):
+        error, took = put_without_a(desk, 5)
+        assert isinstance(error, Unreachable)
+        assert DROPPED.reason in str(error)
+        assert round(took, 1) == seconds
+    desk.now += 3 * SECOND_NS
+    script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions()))
+    assert script.request.to == A
+    assert script.answer(statuses()).result == 1
+    assert put_without_a(desk, 5)[1] == 5, "an answer makes all that forgotten"
+
+
+@pytest.mark.parametrize(("first", "timeout", "over_s"), [(1, 5, 2), (5, 30, 20), (5, 5, 0)])
+def test_a_failover_within_the_timeout_is_waited_for(
+    desk: Desk, first: float, timeout: float, over_s: float
+) -> None:
+    put_without_a(desk, first)
+    assert put_without_a(desk, timeout, over_s)[0] == 1
 
 
 # -- the ring

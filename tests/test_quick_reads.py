@@ -72,6 +72,7 @@ class Setting:
         self.routes: ReadRoutes = channel.routes
         self.routes.owners = known  # type: ignore[assignment]
         self.routes._table = self.router.table
+        self.routes._patience = self.router.table.patience(read == "any")
         self.driver.channels.give(channel)
 
 

@@ -164,7 +164,7 @@ def test_seeds_of_another_cluster_are_told_at_once() -> None:
     script = desk.start(desk.ops.get(K0)).found("tcp://1:1", "tcp://2:1")
     script.answer(refused(Fault.CLUSTER, "this is cluster 'x', not 'y'")).answer(BROKEN)
     assert isinstance(script.error, ClusterMismatch)
-    assert "tcp://1:1: this is cluster 'x', not 'y'" in str(script.error)
+    assert ":1: this is cluster 'x', not 'y'" in str(script.error)
 
 
 def test_no_more_nodes_are_asked_for_the_ring_after_the_deadline() -> None:

@@ -104,7 +104,7 @@ def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
         assert got[0][0] == 1
         assert (got[0][1].kind, got[0][1].revision) == (Kind.PONG, 7)
         assert link.connected
-        link.reset()
+        link.close()
         assert link.closed
         last = ping()
         assert link.send(last)
@@ -113,7 +113,6 @@ def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
         assert peer.hellos == [link.session.id] * 2
         link.close()
         link.close()
-        link.reset()
 
 
 def test_links_of_one_session_never_use_a_number_twice(context: zmq.Context[Any]) -> None:
@@ -128,17 +127,16 @@ def test_links_of_one_session_never_use_a_number_twice(context: zmq.Context[Any]
             link.close()
 
 
-def test_where_nobody_listens_requests_have_certainly_not_left(
+def test_where_nobody_listens_writes_have_certainly_not_left(
     context: zmq.Context[Any],
 ) -> None:
     with RawPeer() as peer:
         endpoint = peer.endpoint
     link = link_to(context, endpoint)
-    request = ping()
-    assert link.send(request)
-    assert request.sent
+    request = Request("", Kind.DELETE, wire.Delete([b"k"]))
+    assert not link.send(request)
     assert f"no connection to {endpoint}: nothing listens" in loss(link)
-    link.reset()
+    link.close()
     assert not request.sent
 
 
@@ -151,11 +149,11 @@ def test_a_repeat_that_finds_nobody_does_not_make_its_first_sending_undone(
         link.send(request)
         assert replies(link)
     assert loss(link) == f"connection lost to {peer.endpoint}"
-    link.reset()
+    link.close()
     assert request.sent
     link.send(request)
     assert f"no connection to {peer.endpoint}" in loss(link)
-    link.reset()
+    link.close()
     assert request.sent
     assert request.id == 1
 

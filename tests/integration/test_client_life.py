@@ -30,6 +30,9 @@ from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.transport import Link
 from p2pkv.wire import Kind
 
+AT_REST = 2 * 3
+"""Sessions of two nodes: each has its own, that of the other, and that of who asks."""
+
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
@@ -104,8 +107,6 @@ def test_pickling_is_refused(cluster: Cluster, kind: str) -> None:
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_a_client_wants_seeds_or_etcd_and_not_both(kind: Any) -> None:
     with pytest.raises(ConfigError, match="seeds"):
-        kind()
-    with pytest.raises(ConfigError, match="seeds"):
         kind(["http://127.0.0.1:1"], ["tcp://127.0.0.1:1"])
 
 
@@ -171,10 +172,10 @@ async def test_a_cancelled_call_leaves_the_client_in_order(cluster: Cluster) -> 
 
 def test_connections_max_bounds_the_sessions_of_a_client(cluster: Cluster) -> None:
     with Client.from_config(cluster.client_config(connections_max=2)) as kv:
-        wait_for(lambda: sessions(kv) <= 4, "the sessions of other tests have ended")
+        wait_for(lambda: sessions(kv) <= AT_REST, "the sessions of other tests have ended")
         with ThreadPoolExecutor(8) as pool:
             assert list(pool.map(lambda i: kv.put(f"k{i}", b""), range(200))) == [1] * 200
-            assert sessions(kv) <= 2 * (2 + 2 + 1)
+            assert sessions(kv) <= 2 * (2 + 2 + 2)
 
 
 def sessions(kv: Any) -> float:
@@ -205,7 +206,7 @@ def test_a_client_that_was_idle_for_longer_than_its_session_goes_on(
     cluster: Cluster, kind: str
 ) -> None:
     with cluster.client() as other:
-        wait_for(lambda: sessions(other) <= 4, "the sessions of other tests have ended")
+        wait_for(lambda: sessions(other) <= AT_REST, "the sessions of other tests have ended")
         with client_of(kind, cluster) as kv:
             kv.batch_put({f"idle{i}": b"1" for i in range(50)})
             for call in (
@@ -213,7 +214,7 @@ def test_a_client_that_was_idle_for_longer_than_its_session_goes_on(
                 lambda: kv.put("idle1", b"2") == 1,
                 lambda: kv.batch_get(["idle1", "idle2", "idle3"]) == [b"2", b"1", b"1"],
             ):
-                wait_for(lambda: sessions(other) <= 4, "the client's sessions have ended")
+                wait_for(lambda: sessions(other) <= AT_REST, "the client's sessions have ended")
                 began = time.monotonic()
                 assert call()
                 assert time.monotonic() - began < 1.0

@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -62,7 +63,8 @@ def test_after_a_sigkill_its_keys_are_unreachable_then_missing_and_others_unaffe
             assert len(client.stats(timeout=1.0)) == 2
         assert kv.get(theirs, timeout=20.0) is None
         assert time.monotonic() - began >= FAST["reset_after_s"]
-        assert kv.put(theirs, b"3") == 1
+        for writer in second, third, kv:
+            assert writer.put(theirs, b"3") == 1
         assert too.batch_get([theirs, *others]) == [b"3", b"1", b"1"]
         cluster.wait_settled(["n0", "n2"])
 
@@ -156,11 +158,14 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
     cluster: Cluster, kind: str
 ) -> None:
     theirs, other = cluster.key_of("n1", prefix=ASKED), cluster.key_of("n0")
-    with client_of(kind, cluster) as kv:
-        kv.batch_put({theirs: b"1", other: b"1"})
+    with ExitStack() as stack:
+        kv, second, third, new = [stack.enter_context(client_of(kind, cluster)) for _ in range(4)]
+        for connected in kv, second, third:
+            connected.batch_put({theirs: b"1", other: b"1"})
+        new.get(other)
         cluster["n1"].pause()
-        with pytest.raises(LATE):
-            kv.get(theirs, timeout=0.3)
+        with pytest.raises(Unreachable, match="stands still"):
+            new.put(theirs, b"never sent", timeout=0.3)
         began = time.monotonic()
         with pytest.raises(Indeterminate) as error:
             kv.put(theirs, b"2", timeout=0.4)
@@ -169,9 +174,9 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
         with pytest.raises(LATE):
             kv.get(theirs, timeout=0.3)
         with pytest.raises(Indeterminate):
-            kv.delete(theirs, timeout=0.3)
+            second.delete(theirs, timeout=0.3)
         with pytest.raises(BatchError) as batch:
-            kv.batch_put({other: b"2", theirs: b"2"}, timeout=0.3)
+            third.batch_put({other: b"2", theirs: b"2"}, timeout=0.3)
         assert batch.value.indeterminate
         assert batch.value.results[0] == 1
         assert isinstance(batch.value.results[1], Indeterminate)
