@@ -31,7 +31,7 @@ class _Ping(msgspec.Struct):
     """One that is under way. ``arrived``: bytes of its connection that the peer had last."""
 
     posted: Posted
-    until_ns: int
+    moved_ns: int
     arrived: int = 0
 
 
@@ -62,7 +62,7 @@ class Prober:
             if member not in self._pings:
                 request = Request(member, Kind.PING, wire.Empty())
                 posted = self._driver.post(request, partial(self._take_answer, member))
-                self._pings[member] = _Ping(posted, now + PING_TIMEOUT_NS)
+                self._pings[member] = _Ping(posted, now)
         if hearing.is_report_due():
             self._due.set()
         return hearing.verdicts
@@ -73,13 +73,15 @@ class Prober:
 
     def _follow(self, member: Member, ping: _Ping, now: int) -> None:
         """A slow way is not a broken one: bytes that get on are as good as an answer."""
+        moved = self._driver.heard_ns(member) > ping.moved_ns
         with suppress(OSError):  # the connection's own events tell
             queued, arrived = self._driver.sent_to(member)
-            if 0 < ping.arrived < arrived < queued:
-                ping.until_ns = now + PING_TIMEOUT_NS
-                self._hearing.take_pong(member)
+            moved |= 0 < ping.arrived < arrived < queued
             ping.arrived = arrived
-        if ping.until_ns <= now:
+        if moved:
+            ping.moved_ns = now
+            self._hearing.take_pong(member)
+        elif now - ping.moved_ns > PING_TIMEOUT_NS:
             self._driver.give_up(ping.posted)
 
     async def run(self) -> None:
