@@ -63,8 +63,7 @@ def test_after_a_sigkill_its_keys_are_unreachable_then_missing_and_others_unaffe
             assert len(client.stats(timeout=1.0)) == 2
         assert kv.get(theirs, timeout=20.0) is None
         assert time.monotonic() - began >= FAST["reset_after_s"]
-        for writer in second, third, kv:
-            assert writer.put(theirs, b"3") == 1
+        assert kv.put(theirs, b"3") == 1
         assert too.batch_get([theirs, *others]) == [b"3", b"1", b"1"]
         cluster.wait_settled(["n0", "n2"])
 
@@ -181,7 +180,8 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
         assert batch.value.results[0] == 1
         assert isinstance(batch.value.results[1], Indeterminate)
         cluster["n1"].resume()
-        assert kv.put(theirs, b"3") == 1
+        for writer in second, third, kv:
+            assert writer.put(theirs, b"3") == 1
         assert kv.get(theirs) == b"3"
 
 
