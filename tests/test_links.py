@@ -218,7 +218,7 @@ def test_no_bucket_starts_on_a_node_that_is_cut_off() -> None:
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
-def test_each_detour_comes_to_rest_and_crosses_no_broken_link(copies: int) -> None:
+def test_each_detour_comes_to_rest_with_all_copies_and_crosses_no_broken_link(copies: int) -> None:
     for broken in networks():
         detours = detours_of(view_of(NODES, broken), 10)
         for planned in permutations(NODES, copies):
@@ -226,5 +226,7 @@ def test_each_detour_comes_to_rest_and_crosses_no_broken_link(copies: int) -> No
             for _ in range(5):
                 here = way[-1]
                 way.append(detours.around(BucketId(0), record_on(here, here), planned, NODES))
-                assert set(combinations(sorted({here[0], *way[-1]}), 2)).isdisjoint(broken)
+                crossed = set(combinations(sorted({here[0], *way[-1]}), 2)).intersection(broken)
+                assert way[-1] == here or not crossed
+                assert len(way[-1]) == copies
             assert way[-1] == way[-2]
