@@ -66,6 +66,7 @@ def _partition(this: Round, hosts: OwnCluster) -> None:
     two = cut in (Cut.NODE_FROM_NODE, Cut.NODE_TO_NODE)
     this.begin(f"{cut.value}: {this.victim}" + (f", {other}" if two else ""))
     hosts.drop(directions(cut, this.victim, other, hosts.nodes()))
+    this.probe()
     this.last()
 
 
