@@ -120,6 +120,7 @@ def test_killed_while_it_gives_its_buckets_away_it_loses_only_what_it_still_had(
         assert kv.batch_get(list(values)) == list(values.values())
 
 
+@pytest.mark.slow
 def test_the_target_of_a_move_is_killed_and_nothing_is_lost(etcd: EtcdCluster) -> None:
     with (
         Cluster(2, etcd=etcd, move_bytes_per_s=1 << 20) as cluster,

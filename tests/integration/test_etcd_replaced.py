@@ -136,6 +136,7 @@ def test_etcd_is_restored_twice_to_a_time_before_buckets_moved(
 
 
 @pytest.mark.parametrize("replaced", ["emptied", "restored"])
+@pytest.mark.slow
 def test_what_was_written_to_two_copies_meanwhile_is_there(replaced: str, tmp_path: Path) -> None:
     with Cluster(3, replication_factor=2) as cluster, cluster.client() as kv:
         backup = back_up(cluster, tmp_path)

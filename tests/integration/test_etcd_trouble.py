@@ -132,6 +132,7 @@ def fill(etcd: EtcdCluster) -> Callable[[], object]:
 
 
 @pytest.mark.parametrize("refuse", [demand_users, fill])
+@pytest.mark.slow
 def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
     refuse: Callable[[EtcdCluster], Callable[[], object]],
 ) -> None:
@@ -156,6 +157,7 @@ def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
         assert kv.batch_get(keys) == [b"1"] * 50
 
 
+@pytest.mark.slow
 def test_what_is_written_into_etcd_by_hand_ends_no_node() -> None:
     with Cluster(2, replication_factor=2) as cluster, cluster.client() as kv:
         etcd, base = cluster.etcd, f"/p2pkv/{cluster.name}/"

@@ -439,6 +439,7 @@ def test_a_data_connection_that_does_not_read_its_answers_holds_up_nobody(
 # -- nothing grows
 
 
+@pytest.mark.slow
 def test_garbage_does_not_make_a_node_grow(cluster: Cluster, endpoint: str, kv: Client) -> None:
     node = psutil.Process(cluster["n0"].pid)
 

@@ -134,6 +134,7 @@ def test_a_value_is_read_to_its_end_while_its_bucket_moves(etcd: EtcdCluster) ->
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.slow
 def test_a_scan_during_moves_sees_what_is_there_throughout_once(
     etcd: EtcdCluster, kind: str
 ) -> None:
