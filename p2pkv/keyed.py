@@ -383,13 +383,16 @@ class _Run:
                     self.op.results[i] = out_of_reach(str(owner), absence.reason, name)
         self.pending = still
 
-    def _last_reason(self, item: int, table: Table) -> str:
+    def _at_deadline(self, item: int, table: Table) -> P2PKVError:
         """That a copy is not the owner does not hide why the owner did not answer."""
         owner = table.owner(self.op.buckets[item])
         absence = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
+        name, reason = name_of(self.op.keys[item]), self.why.get(item, DEADLINE)
         if absence is not None and absence.unconnected_ns is not None:
-            return f"{owner}: {absence.reason}"
-        return self.why.get(item, DEADLINE)
+            reason = f"{owner}: {absence.reason}"
+        elif absence is not None and self.op.of_copies:
+            name = f"{name} (its owner {owner}: {absence.reason})"
+        return self.ctx.gave_up(reason, name)
 
     def give_up(self, table: Table) -> None:
         """The deadline has passed."""
@@ -397,9 +400,7 @@ class _Run:
             cause = f" ({one.why})" if one.why else ""
             self._fail(one.items, f"no answer before the deadline from {one.request.to}{cause}")
         for i in self.pending:
-            self.op.results[i] = self.ctx.gave_up(
-                self._last_reason(i, table), name_of(self.op.keys[i])
-            )
+            self.op.results[i] = self._at_deadline(i, table)
 
     def end(self, error: P2PKVError) -> None:
         """There is no going on."""

@@ -346,7 +346,7 @@ def test_a_node_refuses_what_a_client_with_larger_limits_sends(small: Cluster, k
     """Soon and by name, not by trying until the deadline."""
     with client_of(kind, small, timeout_s=30.0) as kv:
         kv.put("there", b"1")
-        with pytest.raises(ProtocolError, match="17 bytes, limit 16"):
+        with pytest.raises(ProtocolError, match="17 bytes, limit key_bytes_max = 16 of the node"):
             kv.put("k" * 17, b"")
         with pytest.raises(ProtocolError, match="limit value_bytes_max"):
             kv.put("large", bytes(3 * MiB + 1))
