@@ -19,7 +19,17 @@ FOUND_SOON = {
     "noepoch": 200, "dropstaged": 50, "eagershrink": 20, "lateexpand": 60, "nolease": 200,
 }  # fmt: skip
 """Mutants, and within how many schedules they have to be found; the page on testing has all."""
-LINK_MUTANTS = ["primarywins", "bothyield", "noanswer", "nosettle", "noping", "nodetour", "untried"]
+LINK_MUTANTS = [
+    "primarywins",
+    "bothyield",
+    "noanswer",
+    "nosettle",
+    "noping",
+    "nodetour",
+    "untried",
+    "refusalfirst",
+    "comeback",
+]
 
 
 @pytest.fixture(scope="module")

@@ -178,7 +178,7 @@ class Life:
         self.ownership.on_news = lambda news: self.replicas.adopt(news, self.now)
         self.ownership.proposed = self.replicas.proposed
         self.ownership.begin()
-        self.hearing.adopt(self.view)
+        self._adopt_links()
         self.world.after(self.world.rng.random() * measures.TICK_NS, self._ticking)
         self.world.after(self.network.delay_ns(), self._watching)
         self.flush()
@@ -231,6 +231,10 @@ class Life:
         self.flush()
         if not self.node.around.plan.short or self.world.rng.random() < 0.1:
             self.auditor.check(self)
+
+    def _adopt_links(self) -> None:
+        if self.node.number >= self.node.around.plan.older:
+            self.hearing.adopt(self.view)
 
     def _probe(self, now: int) -> None:
         for member in self.hearing.tick(now):
@@ -441,7 +445,7 @@ class Life:
     def _take_delta(self, delta: Delta) -> None:
         self.ownership.take_delta(delta)
         if delta.nodes or delta.links:
-            self.hearing.adopt(self.view)
+            self._adopt_links()
         boots = self.view.boots
         self.replicas.forget(
             [m for m in self.replicas.remembered if boots.get(m.node, m.boot) > m.boot]

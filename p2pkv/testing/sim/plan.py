@@ -59,6 +59,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     round_trips: bool
     """Whether messages go through their encoding."""
     rebuild_ns: int
+    older: int = 0
+    """So many nodes are of a version that answers probes, and knows nothing else of links."""
     short: bool = False
     """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
     nodes are looked at after a tenth of their ticks."""
@@ -74,6 +76,7 @@ def draw(rng: Random, seed: int) -> Plan:
         fault_gap_ns=rng.choice([120, 250, 500]) * MILLISECOND_NS,
         round_trips=seed % 16 == 0,
         rebuild_ns=rng.choice([400, 10_000]) * MILLISECOND_NS,
+        older=rng.choice([0, 2, 5]),
     )
 
 
