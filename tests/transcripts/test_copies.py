@@ -76,6 +76,15 @@ def test_a_copy_waits_for_the_learner_to_know_that_it_was_put_out() -> None:
     assert b.replicas.may_learn(BUCKET, copy.session, a.me)
 
 
+def test_a_copy_waits_for_the_learner_to_know_the_record_that_it_goes_by(cluster: Cluster) -> None:
+    cluster.set_record()
+    cluster["a"].learns_record()
+    a, b, copy = begin(cluster)
+    assert not b.replicas.may_learn(BUCKET, copy.session, a.me)
+    b.learns_record()
+    assert b.replicas.may_learn(BUCKET, copy.session, a.me)
+
+
 def test_a_complete_copy_stays_though_the_planner_now_wants_others(cluster: Cluster) -> None:
     """Its primary may have missed that, and count it."""
     a, b, copy = begin(cluster)
