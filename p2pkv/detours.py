@@ -65,7 +65,9 @@ class Detours:
         # A detour gives no copy up: which one goes, if any must, is for ``links`` to say.
         in_sync = dict.fromkeys(source + [m.node for m in record.in_sync] if record else [])
         present = [node for node in in_sync if node in takers][: len(planned)]
-        return tuple(max(chosen, present, key=len) or source or planned)
+        if len(present) > len(chosen):
+            return tuple(present)
+        return tuple(chosen or source or planned)
 
     def _fits(self, node: NodeId, others: Sequence[NodeId], holders: Set[NodeId]) -> bool:
         if node not in holders and self._links.is_cut_off(node):

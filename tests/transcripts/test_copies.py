@@ -77,9 +77,10 @@ def test_a_copy_waits_for_the_learner_to_know_that_it_was_put_out() -> None:
 
 
 def test_a_copy_waits_for_the_learner_to_know_the_record_that_it_goes_by(cluster: Cluster) -> None:
-    cluster.set_record()
-    cluster["a"].learns_record()
-    a, b, copy = begin(cluster)
+    a, b, first = begin(cluster)
+    a.replicas.copy_failed(BUCKET, first.session, cluster.now)
+    a.learns_record(cluster.set_record())
+    _, _, copy = begin(cluster)
     assert not b.replicas.may_learn(BUCKET, copy.session, a.me)
     b.learns_record()
     assert b.replicas.may_learn(BUCKET, copy.session, a.me)
