@@ -13,7 +13,7 @@ from p2pkv.histories import brought_back, following, is_ahead
 from p2pkv.instructions import Entry
 from p2pkv.leading import Settings, Timing
 from p2pkv.ownership import Ownership
-from p2pkv.records import BucketChange, Delta, History, Versioned, View, difference
+from p2pkv.records import BucketChange, Delta, History, LinkReport, Versioned, View, difference
 from p2pkv.replicas import Batch, Pace, Replicas
 from p2pkv.replicated import Op, OpKind, Prepare, PrepareAck, Talk
 from p2pkv.types import BucketId, Member, NodeId, Revision
@@ -168,6 +168,7 @@ class Life:
         self.born = self._data = self.etcd.data
         self.newcomer = bool(self.etcd.backed_up)
         """Which of etcd's data that is a history of."""
+        self._reported_ns = 0
         self._looking = False
         self._returning: set[BucketId] = set()
         """Buckets whose records are being written back."""
@@ -241,7 +242,13 @@ class Life:
             self.send(member, "take_ping", self.me, member)
         if self.hearing.is_report_due():
             report = self.hearing.report
-            self.ask_etcd(lambda: self.etcd.report_links(self.me, report), lambda _: None)
+            self.ask_etcd(lambda: self._write_report(report, now), lambda _: None)
+
+    def _write_report(self, report: LinkReport | None, sent_ns: int) -> None:
+        """A node writes one at a time: none overtakes another while etcd is prompt."""
+        if sent_ns >= self._reported_ns or not self.node.around.plan.short:
+            self._reported_ns = sent_ns
+            self.etcd.report_links(self.me, report)
 
     def take_ping(self, sender: Member, to: Member) -> None:
         if to == self.me:
