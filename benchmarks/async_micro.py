@@ -19,9 +19,10 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from p2pkv import AsyncClient, async_path
+from p2pkv import AsyncClient
+from p2pkv.drivers import async_path
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.hosted import new_event_loop
+from p2pkv.node_thread import new_event_loop
 from p2pkv.testing.cluster import Cluster
 
 KIB, MIB = 1 << 10, 1 << 20

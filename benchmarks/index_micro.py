@@ -21,7 +21,7 @@ from contextlib import ExitStack
 import numpy as np
 
 from p2pkv.client import Client
-from p2pkv.routing import THERE
+from p2pkv.operations.routing import THERE
 from p2pkv.testing.cluster import Cluster
 
 KIB, MIB = 1 << 10, 1 << 20

@@ -16,11 +16,11 @@ from collections.abc import Callable
 
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.arena import Arena
-from p2pkv.eviction import LRU
-from p2pkv.objects import Object
-from p2pkv.store import Store
-from p2pkv.wire import PutOptions
+from p2pkv.protocol.wire import PutOptions
+from p2pkv.store.arena import Arena
+from p2pkv.store.eviction import LRU
+from p2pkv.store.objects import Object
+from p2pkv.store.store import Store
 
 BATCH, VALUE_BYTES, BUCKETS, BATCHES, RUNS = 128, 4096, 64, 256, 7
 OPTIONS = PutOptions()

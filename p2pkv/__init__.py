@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from p2pkv.async_client import AsyncClient
     from p2pkv.client import Client
     from p2pkv.config import ClientConfig, EtcdConfig, Limits, NodeConfig
-    from p2pkv.hosted import NodeThread
     from p2pkv.node import Node
+    from p2pkv.node_thread import NodeThread
 
 __all__ = [
     "AsyncClient",
@@ -82,7 +82,7 @@ _HOMES = {
     "Limits": "p2pkv.config",
     "Node": "p2pkv.node",
     "NodeConfig": "p2pkv.config",
-    "NodeThread": "p2pkv.hosted",
+    "NodeThread": "p2pkv.node_thread",
 }
 """Imported when they are first used: the command line and a client need not load the node."""
 

@@ -11,17 +11,18 @@ from types import TracebackType
 from typing import Any, Self, overload
 from weakref import finalize
 
-from p2pkv import clock, wire
-from p2pkv.arguments import put_options
-from p2pkv.async_driver import AsyncDriver
-from p2pkv.buffers import copy
+from p2pkv import clock
 from p2pkv.client import CHECKSUMS, CLUSTER, PATH, TIMEOUT_S, client_config, scan_cursor
 from p2pkv.config import ClientConfig, EtcdConfig
-from p2pkv.dropped import watch
-from p2pkv.near_cache import NearCache, near_batch_get
-from p2pkv.operations import Key, Operations, encode_key
-from p2pkv.routing import Location, Router
-from p2pkv.tensors import AsyncTensorCalls
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.host.finalizers import watch
+from p2pkv.operations.arguments import put_options
+from p2pkv.operations.calls import Key, Operations, encode_key
+from p2pkv.operations.near_cache import NearCache, near_batch_get
+from p2pkv.operations.routing import Location, Router
+from p2pkv.protocol import wire
+from p2pkv.protocol.buffers import copy
+from p2pkv.tensors.calls import AsyncTensorCalls
 
 
 class AsyncClient(AsyncTensorCalls):

@@ -1,6 +1,6 @@
 """The blocking client: one instance for all threads of a process.
 
-Each call runs its operation (see ``operations.py``) in the calling thread, with sockets of its
+Each call runs its operation (see ``operations/calls.py``) in the calling thread, with sockets of its
 own while it runs: no thread hand-over, no lock held while bytes move. There is no background
 thread; the ring is kept current by the answers of the nodes.
 """
@@ -16,19 +16,20 @@ from weakref import finalize
 
 import msgspec
 
-from p2pkv import clock, wire
-from p2pkv.arguments import put_options
-from p2pkv.blocking_driver import Driver, SocketDriver
-from p2pkv.buffers import copy
+from p2pkv import clock
 from p2pkv.config import ClientConfig, EtcdConfig, load
-from p2pkv.dropped import aside, watch
+from p2pkv.drivers.blocking_driver import Driver, SocketDriver
+from p2pkv.drivers.direct_reads import Reads
+from p2pkv.drivers.parallel_reads import reads_of
 from p2pkv.errors import ConfigError, Conflict, InvalidArgument, Miss
-from p2pkv.lanes import reads_of
-from p2pkv.near_cache import NearCache, near_batch_get
-from p2pkv.operations import Key, Operations, ScanCursor, encode_key, encode_prefix
-from p2pkv.quick_reads import Reads
-from p2pkv.routing import Location, Router
-from p2pkv.tensors import TensorCalls
+from p2pkv.host.finalizers import aside, watch
+from p2pkv.operations.arguments import put_options
+from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_key, encode_prefix
+from p2pkv.operations.near_cache import NearCache, near_batch_get
+from p2pkv.operations.routing import Location, Router
+from p2pkv.protocol import wire
+from p2pkv.protocol.buffers import copy
+from p2pkv.tensors.calls import TensorCalls
 
 
 class _LeftOutText(str):

@@ -22,9 +22,10 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta as Limit
 
-from p2pkv import local_state, settings, texts, types
+from p2pkv import config_sources, config_syntax, types
+from p2pkv.config_sources import Given, Source, refusal
 from p2pkv.errors import ConfigError
-from p2pkv.settings import Given, Source, refusal
+from p2pkv.host import local_state
 
 KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 
@@ -117,7 +118,9 @@ class EtcdConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """A node that is silent for so long is taken off the list of nodes."""
 
     def __repr__(self) -> str:
-        values = (f"{n}={settings.shown(n, getattr(self, n))}" for n in self.__struct_fields__)
+        values = (
+            f"{n}={config_sources.shown(n, getattr(self, n))}" for n in self.__struct_fields__
+        )
         return f"EtcdConfig({', '.join(values)})"
 
 
@@ -459,7 +462,7 @@ def check_addresses(field: str, urls: Sequence[str], schemes: Sequence[str]) -> 
     if any("@" in url for url in urls):  # shown as one: a comma may have split a password
         raise _error(field, ",".join(urls), f"{form}; a login goes in etcd.user and etcd.password")
     for url in urls:
-        if texts.scheme_of_address(url) not in schemes:
+        if config_syntax.scheme_of_address(url) not in schemes:
             raise _error(field, url, form)
 
 
@@ -492,15 +495,15 @@ def _compose(
 ) -> S:
     known = _known()
     sources = [
-        settings.from_tree(kind, given),
-        settings.from_environment(kind, environ, known),
+        config_sources.from_tree(kind, given),
+        config_sources.from_environment(kind, environ, known),
     ]
     if file is not None:
-        sources.append(settings.from_file(kind, file, known))
+        sources.append(config_sources.from_file(kind, file, known))
     elif environ.get(FILE_VARIABLE):
-        sources.append(settings.from_file(kind, environ[FILE_VARIABLE], known, FILE_VARIABLE))
-    sources.append(settings.from_tree(kind, preset))
-    fields = settings.fields(kind)
+        sources.append(config_sources.from_file(kind, environ[FILE_VARIABLE], known, FILE_VARIABLE))
+    sources.append(config_sources.from_tree(kind, preset))
+    fields = config_sources.fields(kind)
     if "seeds" in fields:
         sources = _one_way(sources)
     merged: Source = {}
@@ -508,7 +511,7 @@ def _compose(
         merged |= source
     if "etcd.endpoints" in fields and not {"etcd.endpoints", "etcd", "seeds"} & merged.keys():
         merged["etcd.endpoints"] = _usual_etcd(merged, environ)
-    return settings.convert(kind, merged)
+    return config_sources.convert(kind, merged)
 
 
 def _one_way(sources: Sequence[Source]) -> list[Source]:
@@ -540,19 +543,21 @@ def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> Given:
 def _known() -> frozenset[str]:
     """The names of all fields that a file, or the environment, may hold."""
     kinds = (NodeConfig, ClientConfig, CacheConfig)
-    return frozenset(name for kind in kinds for name in settings.fields(kind))
+    return frozenset(name for kind in kinds for name in config_sources.fields(kind))
 
 
 def build(kind: type[S], tree: Mapping[str, Any]) -> S:
     """Validate a tree of plain values (or of configurations), and nothing else: neither environment
     nor file are looked at. Raises ConfigError."""
-    return settings.convert(kind, settings.from_tree(kind, tree))
+    return config_sources.convert(kind, config_sources.from_tree(kind, tree))
 
 
 def replace(config: S, **changes: Any) -> S:
     """A copy with other values, validated."""
     kind = type(config)
-    return settings.convert(kind, settings.given(config) | settings.from_tree(kind, changes))
+    return config_sources.convert(
+        kind, config_sources.given(config) | config_sources.from_tree(kind, changes)
+    )
 
 
 def default(kind: type[msgspec.Struct], name: str) -> Any:
@@ -565,7 +570,7 @@ def parse_size(text: str, field: str = "size") -> int:
 
     Raises ConfigError.
     """
-    found = texts.size(text)
+    found = config_syntax.size(text)
     if found is None:
         raise _error(field, text, "a number of bytes, such as 4096, 64MiB or 1g")
     return found

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.orphans import OwnedDirectory, dying_with_parent
+from p2pkv.host.orphans import OwnedDirectory, dying_with_parent
 
 ENVIRONMENT = "P2PKV_ETCD"
 VERSION_MIN = (3, 4)

@@ -10,8 +10,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.instructions import Apply, Changed, Discard, Drop, Entry, Instruction, Open, Tell
-from p2pkv.records import BucketRecord
-from p2pkv.replicated import LOG_ENTRIES_MAX, NewEpoch, NewEpochAck, Prepare, PrepareAck, Session
+from p2pkv.placement.records import BucketRecord
+from p2pkv.protocol.replica_messages import (
+    LOG_ENTRIES_MAX,
+    NewEpoch,
+    NewEpochAck,
+    Prepare,
+    PrepareAck,
+    Session,
+)
 from p2pkv.types import BucketId, Member, Revision
 
 

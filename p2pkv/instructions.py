@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.records import BucketChange
-from p2pkv.replicated import NewEpoch, NewEpochAck, Session, SteppedDown
+from p2pkv.placement.records import BucketChange
+from p2pkv.protocol.replica_messages import NewEpoch, NewEpochAck, Session, SteppedDown
 from p2pkv.types import BucketId, Member
 
 

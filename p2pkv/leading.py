@@ -14,9 +14,9 @@ import msgspec
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.following import Following
 from p2pkv.instructions import Abandon, Changed, Entry, Instruction, Open, Tell
-from p2pkv.leases import Leases
-from p2pkv.records import BucketChange, BucketRecord
-from p2pkv.replicated import NewEpoch, NewEpochAck, PrepareAck, Session, SteppedDown
+from p2pkv.membership.read_leases import Leases
+from p2pkv.placement.records import BucketChange, BucketRecord
+from p2pkv.protocol.replica_messages import NewEpoch, NewEpochAck, PrepareAck, Session, SteppedDown
 from p2pkv.types import BucketId, Member
 
 

@@ -1,8 +1,8 @@
 """A node: puts the parts together, feeds them with events, and owns every task.
 
 Nothing is decided here. How a request comes is in ``frontend``, what it does in ``handlers``, what
-a record means in ``ownership``, where buckets belong in ``planner``, who may be trusted to be alive
-in ``membership``; this module builds them, and carries their words between sockets and etcd.
+a record means in ``cluster_view``, where buckets belong in ``planner``, who may be trusted to be alive
+in ``fencing``; this module builds them, and carries their words between sockets and etcd.
 """
 
 from __future__ import annotations
@@ -16,53 +16,55 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Self
 
-from p2pkv import _native, clock, discovery, joining, ring, wire
+from p2pkv import _native, clock, ring
 from p2pkv._native.index import Writer
-from p2pkv.affirming import Affirming
-from p2pkv.arena import Arena
 from p2pkv.async_client import AsyncClient
-from p2pkv.async_driver import AsyncDriver
-from p2pkv.authority import Authority, EtcdAuthority
-from p2pkv.checksums import ARRIVING
 from p2pkv.client import TIMEOUT_S
-from p2pkv.comparing import Comparing
 from p2pkv.config import ClientConfig, NodeConfig, build
-from p2pkv.draining import Draining
+from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import Conflict, P2PKVError
-from p2pkv.fabric import Fabric, OneSided
-from p2pkv.forked import leave_memory
-from p2pkv.frontend import Frontend
-from p2pkv.handlers import Handlers
-from p2pkv.hearing import Hearing, Patience
-from p2pkv.heartbeats import Heartbeats
-from p2pkv.hostlock import HostLock
-from p2pkv.journal import Journal
+from p2pkv.host.forks import leave_memory
+from p2pkv.host.node_lock import HostLock
 from p2pkv.leading import Settings, Timing
-from p2pkv.learning import Learning
-from p2pkv.listeners import Listeners
-from p2pkv.liveness import PACKET, Liveness
-from p2pkv.load import Load
-from p2pkv.membership import HEARTBEAT, Contacts
-from p2pkv.mover import Mover
-from p2pkv.ownership import News, Ownership
-from p2pkv.paths import Ability
-from p2pkv.planner import PlannerLimits
-from p2pkv.planning import Planning
-from p2pkv.prober import Prober
-from p2pkv.records import Meta, View
-from p2pkv.replicas import BATCH_BYTES, Pace, Replicas
-from p2pkv.replicated import TALK
-from p2pkv.replicator import Replicator
-from p2pkv.resets import Resets
-from p2pkv.roster import Event, Left
-from p2pkv.routing import Router
-from p2pkv.scrub import Scrub
-from p2pkv.sessions import Response, Session, Sessions
-from p2pkv.store import Store
-from p2pkv.swim import Swim
-from p2pkv.swim_messages import Digest, Status
+from p2pkv.membership.failure_detector import PACKET, Liveness
+from p2pkv.membership.fencing import HEARTBEAT, Contacts
+from p2pkv.membership.heartbeats import Heartbeats
+from p2pkv.membership.members import Event, Left
+from p2pkv.membership.messages import Digest, Status
+from p2pkv.membership.swim import Swim
+from p2pkv.operations.routing import Router
+from p2pkv.placement import discovery, joining
+from p2pkv.placement.authority import Authority, EtcdAuthority
+from p2pkv.placement.cluster_view import News, Ownership
+from p2pkv.placement.elected_planner import Planning
+from p2pkv.placement.link_monitor import Hearing, Patience
+from p2pkv.placement.planner import PlannerLimits
+from p2pkv.placement.records import Meta, View
+from p2pkv.placement.resets import Resets
+from p2pkv.placement.write_back import Affirming
+from p2pkv.protocol import wire
+from p2pkv.protocol.checksums import ARRIVING
+from p2pkv.protocol.replica_messages import TALK
+from p2pkv.protocol.wire import Checksums, Kind
+from p2pkv.replicas.anti_entropy import Comparing
+from p2pkv.replicas.copier import Mover
+from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.link_prober import Prober
+from p2pkv.replicas.local_replicas import BATCH_BYTES, Pace, Replicas
+from p2pkv.replicas.replicator import Replicator
+from p2pkv.replicas.state_machine import Journal
+from p2pkv.server.draining import Draining
+from p2pkv.server.frontend import Frontend
+from p2pkv.server.handlers import Handlers
+from p2pkv.server.listeners import Listeners
+from p2pkv.server.load import Load
+from p2pkv.server.one_sided import Fabric, OneSided
+from p2pkv.server.scrub import Scrub
+from p2pkv.server.sessions import Response, Session, Sessions
+from p2pkv.store.arena import Arena
+from p2pkv.store.store import Store
+from p2pkv.transport.paths import Ability
 from p2pkv.types import Member, NodeId
-from p2pkv.wire import Checksums, Kind
 
 log = logging.getLogger("p2pkv.node")
 
@@ -525,7 +527,7 @@ class Node:
 
     def stats(self) -> wire.NodeStats:
         """Labels and figures of this node; units end the names, counters end in ``_total``."""
-        from p2pkv.figures import collect
+        from p2pkv.server.metrics import collect
 
         assert self.member is not None
         return collect(self)

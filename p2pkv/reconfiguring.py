@@ -12,10 +12,10 @@ import msgspec
 
 from p2pkv.instructions import Changed, Copy, Instruction, Propose
 from p2pkv.leading import Copying, Follower, Leading, Settings
-from p2pkv.leases import Leases
-from p2pkv.links import ALL_WELL, Verdict, Verdicts, goes_on_without
-from p2pkv.records import BucketChange, BucketRecord
-from p2pkv.replicated import NONCE_BITS, Session
+from p2pkv.membership.read_leases import Leases
+from p2pkv.placement.links import ALL_WELL, Verdict, Verdicts, goes_on_without
+from p2pkv.placement.records import BucketChange, BucketRecord
+from p2pkv.protocol.replica_messages import NONCE_BITS, Session
 from p2pkv.types import BucketId, Epoch, Member, NodeId
 
 

@@ -23,11 +23,11 @@ import msgspec
 
 from p2pkv.instructions import Changed, Instruction, Tell
 from p2pkv.leading import Settings
-from p2pkv.leases import Leases
-from p2pkv.links import ALL_WELL, Verdicts, goes_on_without
+from p2pkv.membership.read_leases import Leases
+from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
+from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
+from p2pkv.protocol.replica_messages import Session, SteppedDown
 from p2pkv.reconfiguring import Reconfiguring
-from p2pkv.records import BucketChange, BucketRecord, Versioned
-from p2pkv.replicated import Session, SteppedDown
 from p2pkv.types import BucketId, Epoch, Member, NodeId
 
 HEAD_START_STEPS = 2

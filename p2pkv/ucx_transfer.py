@@ -47,8 +47,8 @@ from p2pkv.errors import (
     Stalled,
     TooLarge,
 )
-from p2pkv.ucx_handles import ADDRESS_BYTES_MAX, pack_address, unpack_address
-from p2pkv.ucx_library import (
+from p2pkv.transport.ucx_handles import ADDRESS_BYTES_MAX, pack_address, unpack_address
+from p2pkv.transport.ucx_library import (
     UcxFacts,
     UcxUnavailable,
     available,
@@ -60,8 +60,16 @@ from p2pkv.ucx_library import (
     say,
     transports_of,
 )
-from p2pkv.ucx_memory import Region, Regions
-from p2pkv.ucx_peers import VERBS, Link, Peer, PeerLost, RemoteRegion, Transfer, TransferTimeout
+from p2pkv.transport.ucx_memory import Region, Regions
+from p2pkv.transport.ucx_peers import (
+    VERBS,
+    Link,
+    Peer,
+    PeerLost,
+    RemoteRegion,
+    Transfer,
+    TransferTimeout,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer

@@ -87,7 +87,7 @@ check_library() {
     "$python" - <<'END'
 import sys
 
-from p2pkv.ucx_library import doctor
+from p2pkv.transport.ucx_library import doctor
 
 facts = doctor()
 if not facts.usable:

@@ -76,7 +76,7 @@ def test_what_was_published_before_the_host_slept_is_not_read_afterwards(tmp_pat
         open_all(writer, soon(1000))
         for preload, seen in (("", "False [b'old'] []"), (str(library), "True [None] [0]")):
             done = subprocess.run(
-                [sys.executable, "-c", READ, spot.path, str(HERE)],
+                [sys.executable, "-c", READ, spot.path, str(HERE / "helpers")],
                 env={**os.environ, "LD_PRELOAD": preload},
                 capture_output=True,
                 text=True,

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pkv import local_state, settings
+from p2pkv import config_sources
 from p2pkv.config import (
     CacheConfig,
     ClientConfig,
@@ -28,6 +28,7 @@ from p2pkv.config import (
     replace,
 )
 from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.host import local_state
 
 SEEDS = {"seeds": ["tcp://a:1"]}
 
@@ -123,7 +124,7 @@ def test_a_program_s_own_configurations_read_the_environment(
     assert (client.timeout_s, client.seeds, client.etcd) == (0.2, ("tcp://a:1",), None)
     assert ClientConfig(etcd=EtcdConfig()).seeds == ()
     assert CacheConfig().lookup_timeout_s == 2
-    assert settings.origins(node) == {
+    assert config_sources.origins(node) == {
         "node_id": "", "weight": "P2PKV_WEIGHT", "zone": str(path),
         "etcd.endpoints": str(path), "etcd.user": str(path),
     }  # fmt: skip
@@ -131,9 +132,9 @@ def test_a_program_s_own_configurations_read_the_environment(
 
 def test_a_copy_knows_where_its_values_are_from() -> None:
     config = replace(load(NodeConfig, {}, None, {"P2PKV_WEIGHT": "3"}), zone="z")
-    assert settings.origins(config)["weight"] == "P2PKV_WEIGHT"
-    assert "bucket_count" not in settings.origins(config)
-    assert "bucket_count" in settings.origins(pickle.loads(pickle.dumps(config)))
+    assert config_sources.origins(config)["weight"] == "P2PKV_WEIGHT"
+    assert "bucket_count" not in config_sources.origins(config)
+    assert "bucket_count" in config_sources.origins(pickle.loads(pickle.dumps(config)))
 
 
 def test_a_file_that_the_environment_names_must_be_there() -> None:
@@ -168,7 +169,7 @@ def test_the_cluster_that_runs_here_is_the_usual_one(
     for config in (ClientConfig(cluster="c"), NodeConfig(cluster="c")):
         assert config.etcd is not None
         assert config.etcd.endpoints == ("http://127.0.0.1:4",)
-        assert "p2pkv up" in settings.origins(config)["etcd.endpoints"]
+        assert "p2pkv up" in config_sources.origins(config)["etcd.endpoints"]
     assert NodeConfig().etcd == EtcdConfig()
     lock.release()
     assert NodeConfig(cluster="c").etcd == EtcdConfig()

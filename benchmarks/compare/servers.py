@@ -11,10 +11,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pkv import Client, ucx_library
+from p2pkv import Client
 from p2pkv.config import ClientConfig, build
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.transport import ucx_library
 
 from .processes import Servers, Spec, StoreFailed, free_port
 from .work import MIB

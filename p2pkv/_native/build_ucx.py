@@ -2,7 +2,7 @@
 
 They are looked for in ``P2PKV_UCX_PREFIX`` (the directory that has ``include/ucp``), by
 ``pkg-config ucx``, and in the wheel ``libucx-cu12`` or ``libucx-cu13`` of this environment. Only
-headers are needed: libucp itself is found at run time, by ``p2pkv.ucx_library``.
+headers are needed: libucp itself is found at run time, by ``p2pkv.transport.ucx_library``.
 
 The package's build makes the extension if it finds headers. A build in isolation does not see the
 wheels of the environment; where the headers are a wheel's, or came later, run

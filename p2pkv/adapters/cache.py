@@ -29,11 +29,8 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.probing import TROUBLE, Guard, NotAsked
 from p2pkv.adapters.workers import Job, Workers
-from p2pkv.arguments import OFFSET_MAX, Key
-from p2pkv.buffers import bytes_of
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
-from p2pkv.dropped import aside, watch
 from p2pkv.errors import (
     BatchError,
     DeadlineExceeded,
@@ -42,7 +39,10 @@ from p2pkv.errors import (
     P2PKVError,
     Unreachable,
 )
-from p2pkv.memory import is_place
+from p2pkv.host.finalizers import aside, watch
+from p2pkv.operations.arguments import OFFSET_MAX, Key
+from p2pkv.operations.registered_memory import is_place
+from p2pkv.protocol.buffers import bytes_of
 
 log = logs.logger(__name__)
 

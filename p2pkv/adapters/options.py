@@ -8,7 +8,7 @@ from typing import Any, Self
 
 import msgspec
 
-from p2pkv import settings
+from p2pkv import config_sources
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.client import Client
@@ -60,7 +60,7 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         for name in map(str, extra):
             if name == SECTION or name.endswith((".module_path", ".class_name")):
                 continue
-            if name in ours or SECTION in name.lower() or settings.nearest(name, [SECTION]):
+            if name in ours or SECTION in name.lower() or config_sources.nearest(name, [SECTION]):
                 log.warning('`%s` is not looked at: options belong into "%s": {...}', name, SECTION)
         return options
 
@@ -97,8 +97,10 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 def described(config: ClientConfig) -> str:
     """Which cluster, where, and who said so; without secrets."""
     field = "etcd.endpoints" if config.etcd else "seeds"
-    place = settings.shown(field, ",".join(config.etcd.endpoints if config.etcd else config.seeds))
-    origin = settings.origins(config).get(field) or "the engine's options"
+    place = config_sources.shown(
+        field, ",".join(config.etcd.endpoints if config.etcd else config.seeds)
+    )
+    origin = config_sources.origins(config).get(field) or "the engine's options"
     return f"cluster {config.cluster!r} at {place} (from {origin})"
 
 
@@ -106,9 +108,9 @@ def _place_of(name: str) -> str:
     """Where a field of another configuration is set; empty if it is none."""
     if name in CacheConfig.__struct_fields__:
         return 'in "cache": {...}'
-    for field in settings.fields(ClientConfig):
+    for field in config_sources.fields(ClientConfig):
         if name in (field, field.replace(".", "_"), *field.split(".")):
-            return f"by {settings.variable_of(field)}, or in the file that P2PKV_CONFIG names"
+            return f"by {config_sources.variable_of(field)}, or in the file that P2PKV_CONFIG names"
     return ""
 
 

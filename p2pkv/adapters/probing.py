@@ -25,7 +25,7 @@ from p2pkv.errors import (
     TooManyOpenFiles,
     Unreachable,
 )
-from p2pkv.routing import Location
+from p2pkv.operations.routing import Location
 from p2pkv.types import Member
 
 log = logs.logger(__name__)

@@ -42,7 +42,7 @@ def bench(
     "batch", "clients", "path", "ops_per_s", "gb_per_s", "p50_us", "p99_us", "errors"}]}. Exit code
     1 if there were errors.
     """
-    from p2pkv.bench import SIZES, WORKLOADS, run
+    from p2pkv.commands.bench_load import SIZES, WORKLOADS, run
 
     rows = run(
         config,

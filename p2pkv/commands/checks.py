@@ -18,7 +18,7 @@ from p2pkv.commands.survey import Said
 from p2pkv.config import ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
-from p2pkv.records import View
+from p2pkv.placement.records import View
 
 ETCD_RECOMMENDED = (3, 6, 14)
 FILES_NEEDED = 8192
@@ -89,7 +89,7 @@ def _native() -> Check:
 
 
 def _ucx() -> Check:
-    from p2pkv import ucx_library
+    from p2pkv.transport import ucx_library
 
     facts = ucx_library.doctor()
     if not facts.usable:
@@ -103,7 +103,7 @@ def _ucx() -> Check:
 
 
 def _gpu() -> Check:
-    from p2pkv import gpu_arena
+    from p2pkv.tensors import gpu_arena
 
     try:
         gpu_arena.trial()
@@ -147,7 +147,7 @@ def _limit(number: int) -> str:
 
 
 def _huge_pages() -> Check:
-    from p2pkv.arena import THP_SWITCH, huge_pages_enabled
+    from p2pkv.store.arena import THP_SWITCH, huge_pages_enabled
 
     if huge_pages_enabled():
         return Check("huge pages", "ok", "available to shared memory")
@@ -179,7 +179,7 @@ def cluster(config: ClientConfig) -> Iterator[Check]:
 
 
 async def _etcd(config: EtcdConfig, endpoint: str) -> Check:
-    from p2pkv.etcd import EtcdClient
+    from p2pkv.etcd.client import EtcdClient
 
     name = f"etcd {endpoint}"
     try:

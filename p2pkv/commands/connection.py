@@ -6,8 +6,8 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from p2pkv import local_state
 from p2pkv.config import ClientConfig, load, replace
+from p2pkv.host import local_state
 
 
 def client_config(given: Mapping[str, Any]) -> ClientConfig:

@@ -13,7 +13,7 @@ from p2pkv.commands.output import FAILED, MISS, Failure, print_json, say
 from p2pkv.commands.parameters import Json, Limit, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded, Indeterminate, Unreachable
-from p2pkv.records import View
+from p2pkv.placement.records import View
 from p2pkv.types import NodeId
 
 POLL_S = 0.2

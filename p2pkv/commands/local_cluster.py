@@ -11,15 +11,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pkv import local_state, settings
+from p2pkv import config_sources
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
 from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, NodeConfig, replace
-from p2pkv.orphans import dying_with_parent
-from p2pkv.processes import start_time
+from p2pkv.host import local_state
+from p2pkv.host.orphans import dying_with_parent
+from p2pkv.host.processes import start_time
 
 if TYPE_CHECKING:
     from p2pkv.etcd_server import EtcdCluster, EtcdServer
-    from p2pkv.records import View
+    from p2pkv.placement.records import View
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
@@ -35,7 +36,7 @@ class NodeProcess:
         self.log = log
         self.reported = False
         # By the environment, since everybody may read a password on a command line.
-        environ = settings.as_environment(config, os.environ)
+        environ = config_sources.as_environment(config, os.environ)
         with log.open("wb") as file:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "p2pkv.cli", "node", f"--node-id={self.node_id}"],
@@ -112,13 +113,13 @@ class LocalCluster:
 
     def unused_settings(self) -> Iterator[str]:
         """A sentence for each thing that is set, and that these nodes do not take."""
-        origins = settings.origins(self.config)
+        origins = config_sources.origins(self.config)
         if origins.get("node_id"):
-            yield f"{settings.told(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
+            yield f"{config_sources.told(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
         # Nodes on trial would become members of whatever cluster of this name is there.
         if not self.endpoints and origins["etcd.endpoints"] not in (BY_DEFAULT, RUNS_HERE):
             yield (
-                f"{settings.told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
+                f"{config_sources.told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
                 "clients that have this setting will look there, and miss this cluster"
             )
 
@@ -148,13 +149,13 @@ class LocalCluster:
     def _view(self) -> View:
         import asyncio
 
-        from p2pkv.authority import discover
+        from p2pkv.placement.authority import discover
 
         return asyncio.run(discover(self.config.etcd, self.cluster))
 
     def missing(self, view: View) -> str:
         """What still has to happen until the ring is complete; empty if nothing."""
-        from p2pkv.planner import registered
+        from p2pkv.placement.planner import registered
 
         absent = [n.node_id for n in self.nodes if n.node_id not in view.nodes]
         if absent:

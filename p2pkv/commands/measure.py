@@ -11,17 +11,18 @@ from typing import Any
 
 import msgspec
 
-from p2pkv import ring, ucx_library
-from p2pkv.blocking_driver import SocketDriver
+from p2pkv import ring
 from p2pkv.client import Client
 from p2pkv.commands.checks import Check
 from p2pkv.commands.output import size
 from p2pkv.config import ClientConfig, replace
+from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import P2PKVError
-from p2pkv.paths import Ability, choose
-from p2pkv.shared_memory import ON_THIS_HOST, why_not_mapped
+from p2pkv.protocol.wire import NodeStats, Welcome
+from p2pkv.transport import ucx_library
+from p2pkv.transport.paths import Ability, choose
+from p2pkv.transport.shared_memory import ON_THIS_HOST, why_not_mapped
 from p2pkv.types import Member
-from p2pkv.wire import NodeStats, Welcome
 
 VALUES = 16
 VALUE_BYTES = 1 << 20

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from p2pkv import settings
+from p2pkv import config_sources
 from p2pkv.commands.output import USAGE, Failure
 from p2pkv.commands.parameters import with_connection
 from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig
@@ -36,7 +36,7 @@ def mooncake_shim(
     """
     environ = {**os.environ, **environment(config)}
     if config.etcd is not None:  # else seeds of the environment would put the option aside
-        environ.pop(settings.variable_of("seeds"), None)
+        environ.pop(config_sources.variable_of("seeds"), None)
     environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SHIM), os.environ.get("PYTHONPATH"))))
     try:
         os.execvpe(program[0], program, environ)
@@ -46,5 +46,7 @@ def mooncake_shim(
 
 def environment(config: ClientConfig) -> dict[str, str]:
     """The variables for what was set. What was only found, the program looks for by itself."""
-    given = settings.given(config).items()
-    return settings.variables({n: g for n, g in given if g.origin not in (RUNS_HERE, BY_DEFAULT)})
+    given = config_sources.given(config).items()
+    return config_sources.variables(
+        {n: g for n, g in given if g.origin not in (RUNS_HERE, BY_DEFAULT)}
+    )

@@ -41,7 +41,7 @@ def node(config: NodeConfig, *, log_level: LogLevel = "info", as_json: Json = Fa
     import asyncio
 
     from p2pkv.commands.serving import End, serve
-    from p2pkv.hosted import new_event_loop
+    from p2pkv.node_thread import new_event_loop
 
     start_logging(log_level)
     faulthandler.enable(file=STDERR)  # should native code crash, it says where

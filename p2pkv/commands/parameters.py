@@ -15,8 +15,8 @@ from typing import Annotated, Any
 import typer
 
 from p2pkv.config import DEFAULT_CLUSTER, ClientConfig, EtcdConfig, default
+from p2pkv.config_sources import variable_of
 from p2pkv.errors import ConfigError
-from p2pkv.settings import variable_of
 
 Json = Annotated[bool, typer.Option("--json", help="Machine-readable output on stdout.")]
 Limit = Annotated[float, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")]

@@ -10,7 +10,7 @@ import typer
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure, print_json, progress
 from p2pkv.commands.parameters import Json, Limit, whole, with_connection
 from p2pkv.config import ClientConfig
-from p2pkv.records import View
+from p2pkv.placement.records import View
 from p2pkv.types import COPIES_MAX
 
 POLL_S = 0.5

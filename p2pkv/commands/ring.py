@@ -15,7 +15,7 @@ from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 
 if TYPE_CHECKING:
-    from p2pkv.records import View
+    from p2pkv.placement.records import View
 
 group = typer.Typer(no_args_is_help=True, help="Which node owns which buckets.")
 

@@ -17,7 +17,7 @@ from p2pkv.config import ClientConfig, parse_size
 
 if TYPE_CHECKING:
     from p2pkv.client import Client
-    from p2pkv.wire import Scrubbed
+    from p2pkv.protocol.wire import Scrubbed
 
 POLL_S = 0.5
 RATE = "256MiB"

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from p2pkv import local_state
 from p2pkv.commands.output import (
     UNREACHABLE,
     error_json,
@@ -20,10 +19,11 @@ from p2pkv.commands.output import (
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import AuthorityUnavailable
+from p2pkv.host import local_state
 
 if TYPE_CHECKING:
     from p2pkv.commands.survey import Said
-    from p2pkv.records import View
+    from p2pkv.placement.records import View
 
 NEARLY_FULL = 0.9
 _FIGURES = (

@@ -9,19 +9,19 @@ from typing import TypeVar
 
 import msgspec
 
-from p2pkv import clock, settings
-from p2pkv.authority import EtcdAuthority, clusters, discover
-from p2pkv.blocking_driver import SocketDriver
+from p2pkv import clock, config_sources
 from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import ClientConfig
-from p2pkv.discovery import no_such_cluster
+from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.links import Links
-from p2pkv.planner import copies, registered
-from p2pkv.records import BucketRecord, View
-from p2pkv.routing import Answer, Exchange, Operation, Reply, Request, Router
+from p2pkv.operations.routing import Answer, Exchange, Operation, Reply, Request, Router
+from p2pkv.placement.authority import EtcdAuthority, clusters, discover
+from p2pkv.placement.discovery import no_such_cluster
+from p2pkv.placement.links import Links
+from p2pkv.placement.planner import copies, registered
+from p2pkv.placement.records import BucketRecord, View
+from p2pkv.protocol.wire import Empty, Kind, NodeStats
 from p2pkv.types import BucketId, Member, NodeId
-from p2pkv.wire import Empty, Kind, NodeStats
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ def read_view(config: ClientConfig) -> View:
     """The cluster's records. Raises AuthorityUnavailable, and Failure without etcd or cluster."""
     if config.etcd is None:
         raise Failure("this needs etcd: give --etcd-endpoints instead of --seeds", USAGE)
-    origin = settings.origins(config).get("etcd.endpoints", "")
+    origin = config_sources.origins(config).get("etcd.endpoints", "")
     try:
         view = asyncio.run(discover(config.etcd, config.cluster))
     except (AuthorityUnavailable, ConfigError) as e:

@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from p2pkv import local_state, settings
+from p2pkv import config_sources
 from p2pkv.commands.local_cluster import READY_TIMEOUT_S, LocalCluster, tail
 from p2pkv.commands.output import FAILED, MISS, OK, USAGE, Failure, print_json, progress, say, size
 from p2pkv.commands.parameters import File, Json, LocalName, whole
@@ -27,6 +27,7 @@ from p2pkv.config import (
     default_copies,
     load,
 )
+from p2pkv.host import local_state
 
 CHECK_INTERVAL_S = 0.2
 DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S
@@ -122,12 +123,12 @@ def _is_given(context: typer.Context, option: str) -> bool:
 
 def _check_fit(config: NodeConfig, nodes: int) -> None:
     if config.replication_factor > nodes:
-        told = settings.told(config, "replication_factor")
+        told = config_sources.told(config, "replication_factor")
         raise Failure(f"{told}: --replicas must be at most --nodes, which is {nodes}", USAGE)
     free = shutil.disk_usage(SHM).free
     if config.memory_limit_bytes * nodes > free:
         raise Failure(
-            f"{settings.told(config, 'memory_limit_bytes')}: --memory must be at most "
+            f"{config_sources.told(config, 'memory_limit_bytes')}: --memory must be at most "
             f"{size(free // nodes)} for each of {nodes} nodes, since {SHM} has {size(free)} free "
             "(a container gets more by --shm-size)",
             USAGE,

@@ -32,14 +32,14 @@ from typing import Any, Self
 import msgspec
 
 from p2pkv import ring
-from p2pkv.arena import SHM_DIRECTORY, remove_stale
 from p2pkv.async_client import AsyncClient
-from p2pkv.authority import discover
 from p2pkv.client import Client
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, replace
 from p2pkv.errors import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.records import View
+from p2pkv.placement.authority import discover
+from p2pkv.placement.records import View
+from p2pkv.store.arena import SHM_DIRECTORY, remove_stale
 from p2pkv.types import Member, NodeId
 
 TIMEOUT_S = 60.0

@@ -18,9 +18,9 @@ from typing import Any
 
 import numpy as np
 
-from p2pkv.buffers import address_of
-from p2pkv.cuda import Run
 from p2pkv.errors import DeviceError
+from p2pkv.protocol.buffers import address_of
+from p2pkv.tensors.cuda import Run
 
 
 class FakeCuda:

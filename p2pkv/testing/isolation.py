@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 
 from p2pkv.errors import ConfigError
-from p2pkv.orphans import dying_with_parent
+from p2pkv.host.orphans import dying_with_parent
 
 SCRATCH = "/dev/shm/tmp"
 """The temporary directory of an isolated process."""

@@ -9,10 +9,10 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Self
 
-from p2pkv.authority import EtcdAuthority
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.records import View, apply
+from p2pkv.placement.authority import EtcdAuthority
+from p2pkv.placement.records import View, apply
 from p2pkv.testing.recording import LoopThread
 from p2pkv.types import BucketId, Member
 

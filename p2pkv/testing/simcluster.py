@@ -13,12 +13,11 @@ from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Any, TypeVar
 
-from p2pkv import ring, wire
-from p2pkv.abandoned import Abandoned, in_order
+from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.config import Limits
-from p2pkv.parts import flat
-from p2pkv.routing import (
+from p2pkv.operations.abandoned_writes import Abandoned, in_order
+from p2pkv.operations.routing import (
     Answer,
     Exchange,
     Lost,
@@ -30,8 +29,10 @@ from p2pkv.routing import (
     Router,
     note_lost,
 )
+from p2pkv.protocol import wire
+from p2pkv.protocol.scatter_gather import flat
+from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import BootId, Member, NodeId
-from p2pkv.wire import Fault, Kind, Status
 
 T = TypeVar("T")
 

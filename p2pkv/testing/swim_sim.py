@@ -19,9 +19,9 @@ from typing import Any
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
 from p2pkv.config import SwimConfig
-from p2pkv.roster import PRESENT, Dead, Event
-from p2pkv.swim import Action, Send, Swim
-from p2pkv.swim_messages import decode, encode
+from p2pkv.membership.members import PRESENT, Dead, Event
+from p2pkv.membership.messages import decode, encode
+from p2pkv.membership.swim import Action, Send, Swim
 from p2pkv.types import BootId, Member, NodeId
 
 LATENCY_NS = 200_000
@@ -265,7 +265,7 @@ def figures(sim: Simulation, duration_s: float, slow: int) -> dict[str, Any]:
 
 def detection(nodes: int, *, notice: bool, seed: int, config: SwimConfig) -> dict[str, Any]:
     """How long it takes until all others know of a death."""
-    from p2pkv.roster import Suspect
+    from p2pkv.membership.members import Suspect
 
     sim = Simulation(nodes, config=config, seed=seed)
     sim.run(10 * sim.config.probe_interval_s)

@@ -13,10 +13,11 @@ from typing import Any, Self
 
 import zmq
 
-from p2pkv import AsyncClient, Client, ClientConfig, Node, wire
+from p2pkv import AsyncClient, Client, ClientConfig, Node
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
-from p2pkv.transport import receive_frames
-from p2pkv.wire import Kind
+from p2pkv.transport.zeromq import receive_frames
 
 
 class LoopThread:

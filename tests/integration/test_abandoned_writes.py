@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 from support import KINDS, RawPeer, client_of
 
-from p2pkv import P2PKVError, wire
+from p2pkv import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind, PutOptions
 from p2pkv.testing.cluster import Cluster
-from p2pkv.wire import Kind, PutOptions
 
 WRITES: dict[str, Callable[[Any, str], Any]] = {
     "put": lambda kv, key: kv.put(key, b"old", timeout=0.15),

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.planner import holders
-from p2pkv.stream import parse_endpoint
+from p2pkv.placement.planner import holders
 from p2pkv.testing.cluster import Cluster
+from p2pkv.transport.stream import parse_endpoint
 from p2pkv.types import NodeId
 
 pytestmark = pytest.mark.isolated

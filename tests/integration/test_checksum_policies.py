@@ -13,10 +13,11 @@ from flipping import PROXY, FlippingProxy, damage, value_of
 from support import KINDS, client_of
 from typer.testing import CliRunner
 
-from p2pkv import BatchError, NodeThread, ring, wire
+from p2pkv import BatchError, NodeThread, ring
 from p2pkv.cli import app
 from p2pkv.errors import CorruptValue, InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol import wire
 from p2pkv.testing.cluster import Cluster
 from p2pkv.types import NodeId
 

@@ -15,20 +15,13 @@ from typing import Any
 import pytest
 from support import KINDS, RawPeer, client_of, figure
 
-from p2pkv import (
-    AsyncClient,
-    Client,
-    ClosedClient,
-    ConfigError,
-    DeadlineExceeded,
-    Unreachable,
-    wire,
-)
-from p2pkv.data_path import DataPath
+from p2pkv import AsyncClient, Client, ClosedClient, ConfigError, DeadlineExceeded, Unreachable
+from p2pkv.drivers.blocking_path import DataPath
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
-from p2pkv.transport import Link
-from p2pkv.wire import Kind
+from p2pkv.transport.zeromq import Link
 
 AT_REST = 2 * 3
 """Sessions of two nodes: each has its own, that of the other, and that of who asks."""

@@ -11,8 +11,8 @@ import pytest
 from support import KINDS, client_of, configured, embedded_node
 
 from p2pkv import Client, ClientConfig, ClusterMismatch
-from p2pkv.arena import SHM_DIRECTORY
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.store.arena import SHM_DIRECTORY
 from p2pkv.testing.cluster import Cluster
 
 

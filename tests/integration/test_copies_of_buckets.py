@@ -16,7 +16,7 @@ from support import Traffic, client_of, figure, new_seed
 
 from p2pkv import NotEnoughReplicas, P2PKVError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.records import View
+from p2pkv.placement.records import View
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import survives_kills
 from p2pkv.testing.observer import lacking

@@ -16,18 +16,11 @@ from typing import Any
 import pytest
 from support import KINDS, RawPeer, client_of, configured
 
-from p2pkv import (
-    BatchError,
-    DeadlineExceeded,
-    Indeterminate,
-    Stalled,
-    Unreachable,
-    ring,
-    wire,
-)
+from p2pkv import BatchError, DeadlineExceeded, Indeterminate, Stalled, Unreachable, ring
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind, Status
 from p2pkv.testing.cluster import FAST, Cluster, wait_for
-from p2pkv.wire import Kind, Status
 
 
 @pytest.fixture

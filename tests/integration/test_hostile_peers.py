@@ -18,13 +18,15 @@ import pytest
 import zmq
 from support import RawPeer, Traffic, figure, new_seed
 
-from p2pkv import Client, stream, wire
+from p2pkv import Client
 from p2pkv.clock import monotonic
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.sessions import OWNER_BYTES
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import PREFIX, VERSION, Fault, Kind, Status
+from p2pkv.server.sessions import OWNER_BYTES
 from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.transport import stream
 from p2pkv.types import Member, NodeId
-from p2pkv.wire import PREFIX, VERSION, Fault, Kind, Status
 
 KiB, MiB = 1 << 10, 1 << 20
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import ConfigError
-from p2pkv.processes import start_time
+from p2pkv.host.processes import start_time
 from p2pkv.testing import isolation
 from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.namespaces import Namespaces

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from p2pkv.commands.survey import ask_nodes
+from p2pkv.protocol.wire import NodeStats
 from p2pkv.testing.cluster import Cluster
-from p2pkv.wire import NodeStats
 
 KNOWN_WITHIN_S = 3.0
 """The bound of the preset is 0.4 s; the rest is for the machine that runs the tests."""

@@ -30,9 +30,9 @@ from p2pkv.adapters.mooncake import (
     SoftPinAction,
 )
 from p2pkv.adapters.mooncake.pointers import VLLM_WORKER
-from p2pkv.buffers import address_of
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.cluster import Cluster, wait_for
 
 INVALID, MISSING = int(ErrorCode.INVALID_PARAMS), int(ErrorCode.OBJECT_NOT_FOUND)

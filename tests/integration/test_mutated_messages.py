@@ -21,14 +21,15 @@ import zmq
 from mutated import GOSSIP, Mutations
 from support import Traffic, figure, new_seed
 
-from p2pkv import stream, wire
 from p2pkv.errors import ProtocolError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.records import View
+from p2pkv.placement.records import View
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
-from p2pkv.transport import new_client_id, new_session
+from p2pkv.transport import stream
+from p2pkv.transport.zeromq import new_client_id, new_session
 from p2pkv.types import Member, NodeId
-from p2pkv.wire import Kind
 
 MESSAGES = int(os.environ.get("P2PKV_MUTATED", "1000"))
 PER_SESSION = 200

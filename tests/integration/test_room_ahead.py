@@ -22,8 +22,8 @@ KIB, MIB = 1 << 10, 1 << 20
 WRITER = """
 import sys
 from p2pkv import Client
-from p2pkv.ahead import Ahead
-from p2pkv.shared_memory import SharedArena
+from p2pkv.drivers.preallocation import Ahead
+from p2pkv.transport.shared_memory import SharedArena
 
 endpoint, cluster = sys.argv[1:]
 with Client([endpoint], cluster=cluster, timeout=60.0) as kv:

@@ -17,10 +17,11 @@ from typing import Any
 import pytest
 from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
 
-from p2pkv import ConfigError, DeadlineExceeded, P2PKVError, ucx_client
+from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
+from p2pkv.drivers import blocking_ucx
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
-from p2pkv.ucx_library import doctor
+from p2pkv.transport.ucx_library import doctor
 
 FACTS = doctor({"TLS": "tcp"})
 pytestmark = pytest.mark.skipif(not FACTS.usable, reason=f"no UCX here: {FACTS.why_not}")
@@ -286,14 +287,14 @@ def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
     ):
         connected(kv, cluster)
         kv.put("before", b"b" * MiB)
-        node, store = cluster["n0"], ucx_client.RemoteArena.store
+        node, store = cluster["n0"], blocking_ucx.RemoteArena.store
 
         def stopped_store(*arguments: Any) -> None:
             node.pause()
             store(*arguments)
 
         with monkeypatch.context() as patch:
-            patch.setattr(ucx_client.RemoteArena, "store", stopped_store)
+            patch.setattr(blocking_ucx.RemoteArena, "store", stopped_store)
             with pytest.raises(DeadlineExceeded):
                 kv.put("late", b"l" * (4 * MiB), timeout=0.5)
         node.resume()
@@ -311,7 +312,7 @@ def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
 
 CHILD = """
 import sys, time
-from p2pkv import Client, ucx_client
+from p2pkv import Client; from p2pkv.drivers import blocking_ucx as ucx_client
 from p2pkv.config import ClientConfig, build
 
 def never(*arguments):

@@ -6,7 +6,7 @@ import pytest
 from replicated import BUCKET, Cluster, Node, session
 
 from p2pkv.instructions import Copy
-from p2pkv.replicated import NewEpochAck
+from p2pkv.protocol.replica_messages import NewEpochAck
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster
 
-from p2pkv.replicated import SteppedDown
+from p2pkv.protocol.replica_messages import SteppedDown
 from p2pkv.replication import Role
 
 

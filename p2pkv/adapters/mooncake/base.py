@@ -10,10 +10,10 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.codes import InvalidKey, NotSetUp
 from p2pkv.adapters.mooncake.types import ReplicateConfig
 from p2pkv.adapters.notices import Notices
-from p2pkv.buffers import bytes_of
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, P2PKVError
-from p2pkv.memory import RegisteredMemory
+from p2pkv.operations.registered_memory import RegisteredMemory
+from p2pkv.protocol.buffers import bytes_of
 
 log = logs.logger("p2pkv.adapters.mooncake")
 

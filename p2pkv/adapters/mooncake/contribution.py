@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
-from p2pkv import settings
+from p2pkv import config_sources
 from p2pkv.adapters import logs
-from p2pkv.authority import discover
 from p2pkv.config import ClientConfig, GiB, NodeConfig, load
 from p2pkv.errors import ConfigError
-from p2pkv.hosted import NodeThread
-from p2pkv.hostlock import NodeIdInUse
+from p2pkv.host.node_lock import NodeIdInUse
+from p2pkv.node_thread import NodeThread
+from p2pkv.placement.authority import discover
 
 log = logs.logger("p2pkv.adapters.mooncake")
 
@@ -58,9 +58,9 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
     if count is not None:
         flags["bucket_count"] = count
     defaults = load(NodeConfig, flags)
-    if "weight" not in settings.origins(defaults):
+    if "weight" not in config_sources.origins(defaults):
         flags["weight"] = min(1000.0, size / GiB)
-    if "drain_timeout_s" not in settings.origins(defaults):
+    if "drain_timeout_s" not in config_sources.origins(defaults):
         flags["drain_timeout_s"] = DRAIN_TIMEOUT_S
     for slot in range(SLOTS_MAX):
         config = load(NodeConfig, {**flags, "node_id": f"{defaults.node_id[:48]}-engine-{slot}"})

@@ -6,8 +6,8 @@ import ctypes
 import mmap
 import threading
 
-from p2pkv.buffers import address_of
-from p2pkv.memory import check_mapped
+from p2pkv.operations.registered_memory import check_mapped
+from p2pkv.protocol.buffers import address_of
 
 
 class BufferHandle(bytearray):

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from p2pkv import settings
+from p2pkv import config_sources
 from p2pkv.adapters import logs
 from p2pkv.adapters.options import described
 from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, load, parse_size
@@ -63,14 +63,14 @@ def read(fields: Mapping[str, Any]) -> Options:
     """Raises ConfigError, which names field, value and what is allowed."""
     for name in ("local_hostname", "metadata_server"):
         if not isinstance(fields.get(name), str) or not fields[name]:
-            raise settings.refusal(name, fields.get(name), "must be given")
+            raise config_sources.refusal(name, fields.get(name), "must be given")
     _size_of_field(fields, "local_buffer_size")
     tenant = fields.get("tenant_id") or "default"
     if not isinstance(tenant, str) or not TENANT.fullmatch(tenant):
         raise ConfigError(f"tenant_id = {tenant!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -")
     master = fields.get("master_server_addr") or ""
     if not isinstance(master, str):
-        raise settings.refusal("master_server_addr", master, "must be a text")
+        raise config_sources.refusal("master_server_addr", master, "must be a text")
     _tell_unused(fields)
     addresses = (master, fields["metadata_server"])
     return Options(
@@ -81,7 +81,7 @@ def read(fields: Mapping[str, Any]) -> Options:
 def _tell_unused(fields: Mapping[str, Any]) -> None:
     known = {*FIELDS, *DICT_ONLY}
     for name in sorted(map(str, fields.keys() - known)):
-        near = settings.nearest(name, known)
+        near = config_sources.nearest(name, known)
         hint = f": did you mean `{near}`?" if near else ""
         log.warning("setup: the field `%s` is unknown, and is not looked at%s", name, hint)
     if without := [name for name in WITHOUT_EFFECT if fields.get(name)]:
@@ -110,12 +110,12 @@ def find(options: Options) -> ClientConfig:
     config = load(ClientConfig, {})
     unused = [address for address in options.addresses if address not in ("", NO_ADDRESS)]
     address = next(filter(_place, unused), "")
-    if address and settings.origins(config).get("etcd.endpoints") in (RUNS_HERE, BY_DEFAULT):
+    if address and config_sources.origins(config).get("etcd.endpoints") in (RUNS_HERE, BY_DEFAULT):
         config = load(ClientConfig, _place(address))
         unused = [other for other in unused if other != address]
     for other in unused:
         level = logging.WARNING if _place(other) else logging.INFO
-        shown = settings.shown("address", other.rpartition("@")[2])
+        shown = config_sources.shown("address", other.rpartition("@")[2])
         log.log(level, "setup: the address %s gives way to %s", shown, described(config))
     return config
 

@@ -10,7 +10,7 @@ from p2pkv.adapters.mooncake.codes import codes, put_codes, sizes
 from p2pkv.adapters.mooncake.types import ReplicateConfig
 from p2pkv.adapters.mooncake.values import ValueCalls
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
-from p2pkv.memory import check_mapped
+from p2pkv.operations.registered_memory import check_mapped
 
 Addresses = Sequence[int]
 

@@ -10,8 +10,8 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.codes import ErrorCode, codes
 from p2pkv.adapters.mooncake.pointers import Addresses, PointerCalls
 from p2pkv.adapters.mooncake.types import ReplicateConfig
-from p2pkv.buffers import copy
 from p2pkv.errors import Conflict, InvalidArgument, Miss, OutOfMemory
+from p2pkv.protocol.buffers import copy
 
 STAGED_BYTES_MAX = 1 << 30
 """Values that are being written, of all sessions of a store."""

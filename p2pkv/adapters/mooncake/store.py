@@ -19,9 +19,9 @@ from p2pkv.adapters.mooncake.replicas import ReplicaCalls
 from p2pkv.adapters.options import described
 from p2pkv.client import Client
 from p2pkv.config import ClientConfig
-from p2pkv.dropped import aside, watch
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
-from p2pkv.memory import RegisteredMemory
+from p2pkv.host.finalizers import aside, watch
+from p2pkv.operations.registered_memory import RegisteredMemory
 
 log = logs.logger("p2pkv.adapters.mooncake")
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from p2pkv import arrays
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.base import NOTHING
 from p2pkv.adapters.mooncake.codes import codes, put_codes
 from p2pkv.adapters.mooncake.sessions import SessionCalls
 from p2pkv.adapters.mooncake.types import ReplicateConfig
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
-from p2pkv.tensor_header import decode
+from p2pkv.tensors import arrays
+from p2pkv.tensors.header import decode
 
 
 class TensorCalls(SessionCalls):

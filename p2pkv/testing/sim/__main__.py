@@ -10,9 +10,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from .mutants import MUTANTS, planted
-from .running import Order, make_replayable, run_many
-from .simulation import Verdict
+from p2pkv.testing.sim.mutants import MUTANTS, planted
+from p2pkv.testing.sim.running import Order, make_replayable, run_many
+from p2pkv.testing.sim.simulation import Verdict
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from p2pkv.instructions import Entry
-from p2pkv.records import BucketRecord, Versioned
+from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.replication import Replica
 from p2pkv.types import BucketId, Member
 
 if TYPE_CHECKING:
-    from .etcd_model import EtcdModel
-    from .node import Life
+    from p2pkv.testing.sim.etcd_model import EtcdModel
+    from p2pkv.testing.sim.node import Life
 
 Operation = tuple[int, Any, Any]
 """Origin, operation, value. With its place in the history it is one of its kind."""

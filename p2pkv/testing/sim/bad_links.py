@@ -1,6 +1,6 @@
 """Short schedules in which links fail, and what is promised for them is checked with its time.
 
-etcd and the links that work are prompt here, as the promises of ``p2pkv.links`` ask; that nothing
+etcd and the links that work are prompt here, as the promises of ``p2pkv.placement.links`` ask; that nothing
 is unsafe when they are not is for the long schedules to show.
 """
 
@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import combinations
 
-from p2pkv.planner import copies
-from p2pkv.records import BucketRecord
-
-from . import plan as measures
-from .audit import Violation
-from .clients import check_histories
-from .node import SimNode
-from .simulation import Simulation
-from .world import REQUESTS, TALKS, WAYS, Wire
+from p2pkv.placement.planner import copies
+from p2pkv.placement.records import BucketRecord
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Violation
+from p2pkv.testing.sim.clients import check_histories
+from p2pkv.testing.sim.node import SimNode
+from p2pkv.testing.sim.simulation import Simulation
+from p2pkv.testing.sim.world import REQUESTS, TALKS, WAYS, Wire
 
 GIVE_WAY_NS = 2 * measures.SLOW_NS
 """From the last link's failure until others serve."""

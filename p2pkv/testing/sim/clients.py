@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from p2pkv.replicated import Op, OpKind
+from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.testing.linearizability import Kind, Operation
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Violation
 from p2pkv.types import BucketId
 
-from . import plan as measures
-from .audit import Violation
-
 if TYPE_CHECKING:
-    from .node import Life, SimNode, Surroundings
+    from p2pkv.testing.sim.node import Life, SimNode, Surroundings
 
 NOT_HERE = "not here"
 

@@ -7,13 +7,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from p2pkv.instructions import Copy
-from p2pkv.replicated import Session
+from p2pkv.protocol.replica_messages import Session
+from p2pkv.testing.sim import plan as measures
 from p2pkv.types import Member
 
-from . import plan as measures
-
 if TYPE_CHECKING:
-    from .node import Life
+    from p2pkv.testing.sim.node import Life
 
 ROUNDS_MAX = 3
 """Rounds of objects that changed meanwhile, before the rest is cut."""

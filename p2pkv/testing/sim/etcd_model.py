@@ -1,7 +1,7 @@
 """etcd as the nodes see it: guarded transactions, sessions, and a history that can be followed.
 
 Its data may be replaced by older ones, or by none. Revisions in ``view`` are etcd's own; the nodes
-see them by the history that was declared last (``p2pkv.histories``).
+see them by the history that was declared last (``p2pkv.placement.histories``).
 """
 
 from __future__ import annotations
@@ -11,12 +11,19 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.histories import counts, replaces
-from p2pkv.records import BucketChange, History, LinkReport, Meta, NodeRecord, Versioned, View
+from p2pkv.placement.histories import counts, replaces
+from p2pkv.placement.records import (
+    BucketChange,
+    History,
+    LinkReport,
+    Meta,
+    NodeRecord,
+    Versioned,
+    View,
+)
+from p2pkv.testing.sim.plan import BUCKETS, RESET_NS, SESSION_NS, Plan
+from p2pkv.testing.sim.world import World
 from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
-
-from .plan import BUCKETS, RESET_NS, SESSION_NS, Plan
-from .world import World
 
 Event = tuple[Revision, str, Any, Any]
 """Revision, field of a View, key in it, value or None."""

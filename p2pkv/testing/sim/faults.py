@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from p2pkv.clock import MILLISECOND_NS
-
-from .world import REPLIES, REQUESTS, TALKS, WAYS, Wire
+from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, WAYS, Wire
 
 if TYPE_CHECKING:
-    from .node import SimNode, Surroundings
+    from p2pkv.testing.sim.node import SimNode, Surroundings
 
 WEIGHTS = {
     "partition": 5, "bridge": 1, "one_way": 3, "etcd_cut": 4, "etcd_down": 1, "pause": 5,

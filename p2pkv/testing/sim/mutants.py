@@ -12,25 +12,24 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pkv import ownership
-from p2pkv.detours import Detours
 from p2pkv.following import Following
-from p2pkv.hearing import Hearing
-from p2pkv.histories import counts
 from p2pkv.instructions import Changed, Discard
 from p2pkv.leading import Copying, Follower, Leading
-from p2pkv.leases import Leases
-from p2pkv.links import Links, Verdict
-from p2pkv.planner import Planner
+from p2pkv.membership.read_leases import Leases
+from p2pkv.placement import cluster_view
+from p2pkv.placement.detours import Detours
+from p2pkv.placement.histories import counts
+from p2pkv.placement.link_monitor import Hearing
+from p2pkv.placement.links import Links, Verdict
+from p2pkv.placement.planner import Planner
+from p2pkv.protocol.replica_messages import Session
 from p2pkv.reconfiguring import Reconfiguring
-from p2pkv.replicas import Replicas
-from p2pkv.replicated import Session
+from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
 from p2pkv.testing.linearizability import Kind
-
-from . import etcd_model, node
-from .clients import NOT_HERE, Served
-from .etcd_model import EtcdModel
+from p2pkv.testing.sim import etcd_model, node
+from p2pkv.testing.sim.clients import NOT_HERE, Served
+from p2pkv.testing.sim.etcd_model import EtcdModel
 
 Patch = tuple[Any, str, Any]
 """A class or module, and what to put in place of one of its names."""
@@ -414,7 +413,7 @@ def anymemory() -> list[Patch]:
     def replaces(found: Any, known: Any, history: Any) -> bool:
         return counts(found, history) and found.mod_revision > known.mod_revision
 
-    return [(ownership, "replaces", replaces)]
+    return [(cluster_view, "replaces", replaces)]
 
 
 @mutant("what a backup brought back counts")
@@ -422,17 +421,17 @@ def backupcounts() -> list[Patch]:
     def replaces(found: Any, known: Any, history: Any) -> bool:
         return bool(found.mod_revision > known.mod_revision)
 
-    return [(ownership, "replaces", replaces)]
+    return [(cluster_view, "replaces", replaces)]
 
 
 @mutant("a record is written back with the epoch that it had")
 def sameepoch() -> list[Patch]:
-    return [(ownership, "written_back", lambda known: known.record)]
+    return [(cluster_view, "written_back", lambda known: known.record)]
 
 
 @mutant("who writes back forgets what it has proposed and had no answer to")
 def forgetproposed() -> list[Patch]:
-    return [(ownership, "with_proposed", lambda known, proposed: known)]
+    return [(cluster_view, "with_proposed", lambda known, proposed: known)]
 
 
 @mutant("a restored etcd counts the lives of a node on from the backup")

@@ -8,23 +8,30 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2pkv.hearing import Hearing, Patience
-from p2pkv.histories import brought_back, following, is_ahead
 from p2pkv.instructions import Entry
 from p2pkv.leading import Settings, Timing
-from p2pkv.ownership import Ownership
-from p2pkv.records import BucketChange, Delta, History, LinkReport, Versioned, View, difference
-from p2pkv.replicas import Batch, Pace, Replicas
-from p2pkv.replicated import Op, OpKind, Prepare, PrepareAck, Talk
+from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.histories import brought_back, following, is_ahead
+from p2pkv.placement.link_monitor import Hearing, Patience
+from p2pkv.placement.records import (
+    BucketChange,
+    Delta,
+    History,
+    LinkReport,
+    Versioned,
+    View,
+    difference,
+)
+from p2pkv.protocol.replica_messages import Op, OpKind, Prepare, PrepareAck, Talk
+from p2pkv.protocol.wire import Status
+from p2pkv.replicas.local_replicas import Batch, Pace, Replicas
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Auditor
+from p2pkv.testing.sim.copying import Copier, Piece, Student
+from p2pkv.testing.sim.etcd_model import EtcdModel
+from p2pkv.testing.sim.objects import SimObjects, Ticket
+from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, Network, World
 from p2pkv.types import BucketId, Member, NodeId, Revision
-from p2pkv.wire import Status
-
-from . import plan as measures
-from .audit import Auditor
-from .copying import Copier, Piece, Student
-from .etcd_model import EtcdModel
-from .objects import SimObjects, Ticket
-from .world import REPLIES, REQUESTS, TALKS, Network, World
 
 SENDS_MAX = 32
 """Batches for one member that follow on each other at once."""
@@ -459,7 +466,7 @@ class Life:
         )
         self._count_contacts()
 
-    # -- when etcd's data are replaced; see p2pkv.etcd_following
+    # -- when etcd's data are replaced; see p2pkv.placement.etcd_follower
 
     def _declared(self) -> None:
         """Another history was declared while we followed this one without a break."""

@@ -6,11 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pkv.instructions import Entry
-from p2pkv.replicas import Committed
-from p2pkv.replicated import Op, OpKind
+from p2pkv.protocol.replica_messages import Op, OpKind
+from p2pkv.replicas.local_replicas import Committed
+from p2pkv.testing.sim.audit import Auditor
 from p2pkv.types import BucketId
-
-from .audit import Auditor
 
 Store = dict[bytes, tuple[Any, int]]
 """Value and time to live by key."""
@@ -59,7 +58,7 @@ def change(store: Store, op: Op, value: Any) -> list[bytes]:
 
 
 class SimObjects:
-    """See ``p2pkv.replicas.Objects``."""
+    """See ``p2pkv.replicas.local_replicas.Objects``."""
 
     def __init__(self, life: Any, auditor: Auditor) -> None:
         self.life = life

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from p2pkv.planner import Planner, PlannerLimits, registered
-
-from . import plan as measures
-from .etcd_model import EtcdModel
-from .node import Life, SimNode
-from .world import World
+from p2pkv.placement.planner import Planner, PlannerLimits, registered
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.etcd_model import EtcdModel
+from p2pkv.testing.sim.node import Life, SimNode
+from p2pkv.testing.sim.world import World
 
 
 class Planning:

@@ -8,11 +8,10 @@ from multiprocessing import get_context
 from multiprocessing.pool import Pool
 from typing import NamedTuple
 
+from p2pkv.testing.sim.bad_links import BadLinks
+from p2pkv.testing.sim.mutants import planted
+from p2pkv.testing.sim.simulation import Simulation, Verdict
 from p2pkv.types import Member
-
-from .bad_links import BadLinks
-from .mutants import planted
-from .simulation import Simulation, Verdict
 
 
 class Order(NamedTuple):

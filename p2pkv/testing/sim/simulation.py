@@ -6,16 +6,15 @@ from dataclasses import dataclass
 from traceback import extract_tb
 
 from p2pkv.replication import Role
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Auditor, Violation
+from p2pkv.testing.sim.clients import Client, Records, Served, check_histories
+from p2pkv.testing.sim.etcd_model import EtcdModel
+from p2pkv.testing.sim.faults import Faults
+from p2pkv.testing.sim.node import Life, SimNode, Surroundings
+from p2pkv.testing.sim.planning import Planning
+from p2pkv.testing.sim.world import Network, World
 from p2pkv.types import BucketId
-
-from . import plan as measures
-from .audit import Auditor, Violation
-from .clients import Client, Records, Served, check_histories
-from .etcd_model import EtcdModel
-from .faults import Faults
-from .node import Life, SimNode, Surroundings
-from .planning import Planning
-from .world import Network, World
 
 
 @dataclass(frozen=True)

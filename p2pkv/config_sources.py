@@ -1,0 +1,340 @@
+"""Where the values of a configuration come from, and errors that say so.
+
+A *source* holds what one place says: arguments, the environment, a file. Its names are dotted, as
+in ``etcd.endpoints``. Sources are put on top of each other by whoever knows their order
+(``config``), and ``convert`` makes a configuration of the result.
+"""
+
+from __future__ import annotations
+
+import difflib
+import logging
+import numbers
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping
+from functools import cache
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from p2pkv import config_syntax, types
+from p2pkv.errors import ConfigError
+
+log = logging.getLogger("p2pkv.config")
+
+PREFIX = "P2PKV_"
+NO_FIELDS = frozenset(
+    {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
+    | {"UCX_PREFIX", "WITHOUT_NATIVE", "MUTATED", "SCHEDULES"}
+)
+"""Variables with our prefix that stand for no field: of commands, scripts and tests."""
+OF_SCRIPTS = ("TEST_", "RDMA_", "BENCH_")
+"""What the names of more of them begin with."""
+_OF_A_SERVICE = re.compile(
+    r"_SERVICE_HOST$|_SERVICE_PORT(_\w+)?$|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?$"
+)
+_ADDRESS_OF_A_SERVICE = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
+_SECRETS = frozenset({"password"})
+_CREDENTIALS = re.compile(r"""^([(\[]?['"](?:\w+://)?).*@""")
+_ORIGINS = "origins"
+
+S = TypeVar("S", bound=msgspec.Struct)
+
+
+class Given(NamedTuple):
+    """A value, and who gave it; nobody is named where the caller did."""
+
+    value: Any
+    origin: str = ""
+
+
+Source = dict[str, Given]
+
+
+# -- the fields of a configuration ----------------------------------------------------------------
+
+
+@cache
+def fields(kind: type[msgspec.Struct]) -> Mapping[str, Any]:
+    """The type of each field, also of those in the structs within it, by dotted name."""
+    found: dict[str, Any] = {}
+    for name, hint in get_type_hints(kind, include_extras=True).items():
+        inner = struct_in(hint)
+        found |= {f"{name}.{n}": h for n, h in fields(inner).items()} if inner else {name: hint}
+    return found
+
+
+def struct_in(hint: Any) -> type[msgspec.Struct] | None:
+    """The struct that a field holds, if it holds one."""
+    options = get_args(hint) if get_origin(hint) is not None else (hint,)
+    return next((k for k in options if isinstance(k, type) and issubclass(k, msgspec.Struct)), None)
+
+
+def nearest(name: str, known: Collection[str]) -> str:
+    """The known name that is probably meant; empty if none is near."""
+    bare = {_bare(k): k for k in sorted(known, reverse=True)}
+    wanted = _bare(name)
+    longer = [b for b in bare if len(wanted) > 3 and (b.startswith(wanted) or b.endswith(wanted))]
+    close = difflib.get_close_matches(wanted, longer or list(bare), 1, 0.0 if longer else 0.7)
+    return bare[wanted] if wanted in bare else bare[close[0]] if close else ""
+
+
+def _bare(name: str) -> str:
+    return re.sub(r"[^a-z0-9]", "", name.lower())
+
+
+# -- sources --------------------------------------------------------------------------------------
+
+
+def from_tree(
+    kind: type[msgspec.Struct],
+    tree: Any,
+    origin: str = "",
+    others: Collection[str] = (),
+) -> Source:
+    """Plain values, or configurations, in tables or under dotted names.
+
+    ``others``: fields of other configurations, which are passed over. Raises ConfigError.
+    """
+    try:
+        tree = msgspec.to_builtins(tree, enc_hook=_plain)
+    except TypeError as e:
+        raise ConfigError(f"not a configuration: {e}") from None
+    found: Source = {}
+    for name, value in _leaves(kind, tree, "", origin):
+        if name in fields(kind):
+            found[name] = Given(_read(name, fields(kind)[name], value, origin), origin)
+        elif name not in others:
+            raise _unknown(name, {*fields(kind), *others}, origin)
+    return found
+
+
+def _plain(value: Any) -> Any:
+    """Paths, and numbers such as numpy's."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, numbers.Real):
+        return int(value) if isinstance(value, numbers.Integral) else float(value)
+    raise TypeError(f"no field takes a {type(value).__name__}")
+
+
+def _leaves(kind: Any, tree: Any, place: str, origin: str) -> Iterator[tuple[str, Any]]:
+    if not isinstance(tree, Mapping):
+        raise refusal(place[:-1] or "the configuration", tree, "must be a table", origin)
+    hints = get_type_hints(kind, include_extras=True) if kind else {}
+    for name, value in tree.items():
+        inner = struct_in(hints.get(name))
+        if inner is not None and value is not None:
+            yield from _leaves(inner, value, f"{place}{name}.", origin)
+        elif inner is None and isinstance(value, Mapping) and value and name not in hints:
+            yield from _leaves(None, value, f"{place}{name}.", origin)
+        elif inner is None:
+            yield f"{place}{name}", value
+
+
+def _unknown(name: str, known: Collection[str], origin: str) -> ConfigError:
+    near = nearest(name, known)
+    hint = f": did you mean `{near}`?" if near else ""
+    return ConfigError(f"unknown field `{name}`{_from(origin)}{hint}", name)
+
+
+def from_environment(
+    kind: type[msgspec.Struct], environ: Mapping[str, str], known: Collection[str]
+) -> Source:
+    """``P2PKV_ETCD__ENDPOINTS`` is the field ``etcd.endpoints``.
+
+    What names no ``known`` field is reported, save for what Kubernetes sets for a Service.
+    """
+    found: Source = {}
+    for variable, value in environ.items():
+        if not variable.upper().startswith(PREFIX) or _of_a_service(variable, value):
+            continue
+        name = variable[len(PREFIX) :].lower().replace("__", ".")
+        if variable.startswith(PREFIX) and name in fields(kind):
+            text = value if _secret(name) else value.strip()
+            found[name] = Given(_read(name, fields(kind)[name], text, variable), variable)
+        elif not variable.startswith(PREFIX) or name not in known:
+            _report(variable, frozenset(known))
+    return found
+
+
+def _of_a_service(variable: str, value: str) -> bool:
+    if _OF_A_SERVICE.search(variable):
+        return True
+    return variable.endswith("_PORT") and _ADDRESS_OF_A_SERVICE.fullmatch(value) is not None
+
+
+@cache
+def _report(variable: str, known: frozenset[str]) -> None:
+    """Once in a process."""
+    name = variable[len(PREFIX) :]
+    if variable.startswith(PREFIX) and (name in NO_FIELDS or name.startswith(OF_SCRIPTS)):
+        return
+    near = nearest(name, known | {"config"})
+    hint = f": did you mean {variable_of(near)}?" if near else ""
+    log.warning("the variable %s names no field, and is not looked at%s", variable, hint)
+
+
+def variable_of(name: str) -> str:
+    """The environment variable of a field."""
+    return PREFIX + name.replace(".", "__").upper()
+
+
+def from_file(
+    kind: type[msgspec.Struct], path: Any, others: Collection[str], named_by: str = ""
+) -> Source:
+    """The fields in a TOML file. Raises ConfigError."""
+    try:
+        tree = config_syntax.read_toml(path)
+    except ConfigError as e:
+        raise ConfigError(f"{e}{_from(named_by)}") from None
+    return from_tree(kind, tree, str(path), others)
+
+
+def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
+    """A text becomes what the field holds, where that is written in a way of its own."""
+    if not isinstance(value, str):
+        return value
+    last = name.rpartition(".")[2]
+    base = get_args(hint)[0] if get_origin(hint) is not None else hint
+    read: Any = None
+    if get_origin(hint) is tuple:
+        read = config_syntax.items(value)
+    elif "bytes" in last:
+        read = config_syntax.size(value.removesuffix("/s") if last.endswith("_s") else value)
+        if read is None:
+            allowed = "must be a number of bytes, such as 4096, 64MiB or 1g"
+            raise refusal(name, value, allowed, origin)
+    elif last.endswith("_s"):
+        read = config_syntax.duration(value)
+    elif base is bool:
+        read = config_syntax.flag(value)
+    return value if read is None else read
+
+
+# -- a configuration ------------------------------------------------------------------------------
+
+
+def convert(kind: type[S], source: Source) -> S:
+    """Raises ConfigError: field, value, what is allowed, and where the value is from."""
+    tree: dict[str, Any] = {}
+    for name, (value, _) in source.items():
+        _put(tree, name.split("."), value)
+    try:
+        made = msgspec.convert(tree, kind, strict=False)
+    except TypeError as e:
+        raise ConfigError(f"not a configuration: {e}") from None
+    except msgspec.ValidationError as e:
+        raise _explained(e, source) from None
+    if hasattr(made, "__dict__"):
+        made.__dict__[_ORIGINS] = {name: origin for name, (_, origin) in source.items()}
+    return made
+
+
+def _put(tree: dict[str, Any], path: list[str], value: Any) -> None:
+    for name in path[:-1]:
+        tree = tree.setdefault(name, {})
+    tree[path[-1]] = value
+
+
+def _explained(error: msgspec.ValidationError, source: Source) -> ConfigError:
+    cause = error.__cause__
+    if isinstance(cause, ConfigError):
+        origin = source.get(cause.field, Given(None)).origin
+        return ConfigError(f"{cause}{_from(origin)}", cause.field)
+    text, _, place = str(error).partition(" - at `$.")
+    name = place.rstrip("`").split("[")[0]
+    value, origin = source.get(name, Given(None))
+    return refusal(name, value, _in_words(text), origin)
+
+
+def _in_words(complaint: str) -> str:
+    """msgspec's, without regular expressions."""
+    if types.NAME in complaint:
+        return f"must be {types.NAME_IN_WORDS}"
+    if choices := re.search(r"\^\(([\w|]+)\)\$", complaint):
+        return f"must be one of {choices[1]}"
+    return complaint[0].lower() + complaint[1:]
+
+
+def refusal(name: str, value: Any, allowed: str, origin: str = "") -> ConfigError:
+    """Names the field, its value unless that is a secret, what is allowed, and who gave it."""
+    return ConfigError(f"{name} = {shown(name, value)}: {allowed}{_from(origin)}", name)
+
+
+def _from(origin: str) -> str:
+    return f" (from {origin})" if origin else ""
+
+
+def shown(name: str, value: Any) -> str:
+    """A value for messages and logs, without what must not be read there."""
+    if _secret(name):
+        return "'***'"
+    if isinstance(value, Mapping):
+        return "{...}"
+    if isinstance(value, list | tuple) and any(isinstance(v, Mapping | list) for v in value):
+        return "[...]"
+    return _CREDENTIALS.sub(r"\1***@", repr(value))
+
+
+def _secret(name: str) -> bool:
+    return name.rpartition(".")[2] in _SECRETS
+
+
+def origins(config: msgspec.Struct) -> Mapping[str, str]:
+    """Who gave each field that is not left at its default: a variable, a file; empty: the caller.
+
+    Of a configuration that came from another process, all fields count as given.
+    """
+    found: Mapping[str, str] | None = getattr(config, "__dict__", {}).get(_ORIGINS)
+    return dict.fromkeys(fields(type(config)), "") if found is None else found
+
+
+def told(config: msgspec.Struct, name: str) -> str:
+    """``name = value (from where)``, for messages."""
+    value = attrgetter(name)(config)
+    return f"{name} = {shown(name, value)}{_from(origins(config).get(name, ''))}"
+
+
+def given(config: msgspec.Struct) -> Source:
+    """The source that would make the same configuration."""
+    known = origins(config)
+    source = from_tree(type(config), config)
+    return {name: Given(g.value, known[name]) for name, g in source.items() if name in known}
+
+
+def as_environment(config: msgspec.Struct, environ: Mapping[str, str]) -> dict[str, str]:
+    """``environ`` for another process, which is to make the same configuration."""
+    kept = {PREFIX + name for name in NO_FIELDS - {"CONFIG"}}
+    made = {k: v for k, v in environ.items() if k in kept or not k.startswith(PREFIX)}
+    return made | variables(given(config))
+
+
+def variables(source: Source) -> dict[str, str]:
+    """The environment that says the same."""
+    return {
+        variable_of(name): ",".join(value) if isinstance(value, list | tuple) else str(value)
+        for name, (value, _) in source.items()
+    }
+
+
+__all__ = [
+    "Given",
+    "Source",
+    "as_environment",
+    "convert",
+    "fields",
+    "from_environment",
+    "from_file",
+    "from_tree",
+    "given",
+    "nearest",
+    "origins",
+    "refusal",
+    "shown",
+    "told",
+    "variable_of",
+    "variables",
+]

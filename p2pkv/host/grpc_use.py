@@ -1,0 +1,50 @@
+"""What gRPC needs before it is used, as it does not say so itself.
+
+It ends the process where it gets no descriptor. In a process that was forked while it was in use,
+it takes what is meant for the parent, whose session in etcd ends by that; and its own handlers of
+forks may end the child.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+from weakref import WeakSet
+
+from p2pkv.errors import ForkedClient
+from p2pkv.host import descriptors
+
+DESCRIPTORS: Final = 16
+"""Its own 7, sockets for each address of an endpoint, and some for other threads meanwhile."""
+
+FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
+"""Read when the first channel is made. Python's part of gRPC takes it for 0 unless it is set, the
+core for 1, and both together start threads in a child that was only forked."""
+
+_users: WeakSet[object] = WeakSet()
+_inherited = False
+
+
+def begin(user: object) -> None:
+    """``user`` is about to make channels. Raises TooManyOpenFiles, ForkedClient."""
+    if _inherited:
+        raise ForkedClient(
+            "etcd cannot be asked in this process: it was forked from one that was connected to "
+            "etcd; start it by multiprocessing's 'spawn' or 'forkserver', or give a client seeds"
+        )
+    descriptors.require(DESCRIPTORS, "a connection to etcd")
+    os.environ.setdefault(FORK_SUPPORT, "0")
+    _users.add(user)
+
+
+def end(user: object) -> None:
+    """Its channels are closed."""
+    _users.discard(user)
+
+
+def _in_child() -> None:
+    global _inherited
+    _inherited = _inherited or bool(_users)
+
+
+os.register_at_fork(after_in_child=_in_child)

@@ -1,0 +1,194 @@
+"""What is known on this machine of a cluster that ``p2pkv up`` runs here.
+
+Under ``$XDG_STATE_HOME/p2pkv/<cluster>`` (default ``~/.local/state``): ``lock``, held by the
+process that runs the cluster for as long as it lives; ``state.json``; and a log of each process.
+Whether the cluster runs is told by the lock alone: a file left by a crash misleads nobody.
+``nodes.json`` has the nodes that a command saw last, of any cluster, for when etcd is away.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import IO
+
+import msgspec
+
+from p2pkv.errors import ConfigError
+from p2pkv.host.processes import start_time
+from p2pkv.types import NAME, NAME_IN_WORDS
+
+LOOKING_S = 0.5
+"""Who looks whether a cluster runs holds its lock for a moment: so long the lock is tried for."""
+
+
+class Process(msgspec.Struct, frozen=True):
+    """A process, and when it started (clock ticks since boot), since process ids come again."""
+
+    name: str
+    pid: int
+    started: int
+    log: str
+
+    @property
+    def alive(self) -> bool:
+        return start_time(self.pid) == self.started
+
+
+class State(msgspec.Struct, frozen=True):
+    """The content of ``state.json``."""
+
+    cluster: str
+    pid: int
+    endpoints: tuple[str, ...]
+    processes: tuple[Process, ...] = ()
+    ready: bool = False
+
+
+def directory(cluster: str) -> Path:
+    """Where the cluster's files are. Raises ConfigError for a bad name."""
+    if not re.fullmatch(NAME, cluster) or cluster in (".", ".."):
+        raise ConfigError(f"cluster = {cluster!r}: must be {NAME_IN_WORDS}", "cluster")
+    found = _root(os.environ)
+    if found is None:
+        raise ConfigError("this user has no home for the cluster's state: set XDG_STATE_HOME")
+    return found / cluster
+
+
+def create(cluster: str, name: str, mode: str) -> IO[bytes]:
+    """One of the cluster's files, opened for writing. Raises ConfigError."""
+    path = directory(cluster) / name
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        return path.open(mode)
+    except OSError as e:
+        raise ConfigError(
+            f"cannot write {path}: {e.strerror}; set XDG_STATE_HOME to a folder of this user's"
+        ) from None
+
+
+def _root(environ: Mapping[str, str]) -> Path | None:
+    home = environ.get("XDG_STATE_HOME")
+    if home:
+        return Path(home) / "p2pkv"
+    home = environ.get("HOME") or os.path.expanduser("~")
+    return Path(home) / ".local" / "state" / "p2pkv" if home != "~" else None
+
+
+class Lock:
+    """The right to run a cluster here. Held until the process ends or ``release`` is called."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+
+    @classmethod
+    def take(cls, cluster: str) -> Lock | None:
+        """None if another process has it."""
+        file = create(cluster, "lock", "ab")
+        deadline = time.monotonic() + LOOKING_S
+        while not _locked(file, fcntl.LOCK_EX):
+            if time.monotonic() > deadline:
+                file.close()
+                return None
+            time.sleep(0.01)
+        return cls(file)
+
+    def release(self) -> None:
+        self._file.close()
+
+
+def read(cluster: str) -> State | None:
+    """What was written last, whether or not it runs; None if there is nothing readable."""
+    return _read(directory(cluster))
+
+
+def _read(path: Path) -> State | None:
+    try:
+        return msgspec.json.decode((path / "state.json").read_bytes(), type=State)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def write(state: State) -> None:
+    """Replace the file as a whole."""
+    path = directory(state.cluster) / "state.json"
+    fresh = path.with_suffix(".new")
+    fresh.write_bytes(msgspec.json.encode(state))
+    fresh.replace(path)
+
+
+def remove(cluster: str) -> None:
+    (directory(cluster) / "state.json").unlink(missing_ok=True)
+
+
+def running(cluster: str) -> State | None:
+    """The state of a cluster that runs here now."""
+    path = directory(cluster)
+    return _read(path) if _held(path / "lock") else None
+
+
+def endpoints(cluster: str, environ: Mapping[str, str]) -> tuple[str, ...]:
+    """The etcd of a cluster that runs here now; empty if there is none, or none can be seen."""
+    root = _root(environ)
+    if root is None or not re.fullmatch(NAME, cluster) or not _held(root / cluster / "lock"):
+        return ()
+    state = _read(root / cluster)
+    return state.endpoints if state else ()
+
+
+def clusters() -> list[str]:
+    """The names of those that run here now."""
+    root = _root(os.environ)
+    try:
+        found = sorted(path.parent.name for path in root.glob("*/lock")) if root else []
+    except OSError:
+        return []
+    return [name for name in found if root and _held(root / name / "lock")]
+
+
+def _held(lock: Path) -> bool:
+    """Whether the process that runs the cluster lives."""
+    try:
+        with lock.open("rb") as file:
+            return not _locked(file, fcntl.LOCK_SH)
+    except OSError:
+        return False
+
+
+def _locked(file: IO[bytes], how: int) -> bool:
+    try:
+        fcntl.flock(file, how | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def left_behind(cluster: str) -> list[Process]:
+    """Processes that live although the one that ran them was killed."""
+    state = read(cluster)
+    return [p for p in state.processes if p.alive] if state else []
+
+
+class _Seen(msgspec.Struct):
+    etcd: tuple[str, ...]
+    nodes: list[str]
+
+
+def note_nodes(cluster: str, etcd: tuple[str, ...], nodes: list[str]) -> None:
+    """Keep these control endpoints, if this user has a place for them."""
+    with contextlib.suppress(ConfigError, OSError), create(cluster, "nodes.json", "wb") as file:
+        file.write(msgspec.json.encode(_Seen(etcd, nodes)))
+
+
+def noted_nodes(cluster: str, etcd: tuple[str, ...]) -> list[str]:
+    """What was noted last of the cluster in this etcd."""
+    try:
+        seen = msgspec.json.decode((directory(cluster) / "nodes.json").read_bytes(), type=_Seen)
+    except (ConfigError, OSError, msgspec.DecodeError):
+        return []
+    return seen.nodes if seen.etcd == etcd else []

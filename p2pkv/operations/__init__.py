@@ -1,0 +1,1 @@
+"""What a client's calls mean: checks, routing, retries. Generators, without sockets."""

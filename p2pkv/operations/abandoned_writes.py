@@ -1,0 +1,162 @@
+"""Writes that their callers gave up: they take effect before later ones, or never. Pure.
+
+A node that was paused, or is slow, carries out what was sent to it long ago; and what comes by
+another connection may overtake that. So before a client writes to a node again, it tells the node
+which of its writes are not to be run any more (CANCEL). What the node has begun by then comes
+before whatever is sent afterwards.
+
+Drivers send what follows a CANCEL in an exchange behind it on one connection, the control link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
+
+from p2pkv.errors import P2PKVError
+from p2pkv.operations.routing import (
+    Answer,
+    Effect,
+    Exchange,
+    Lost,
+    Operation,
+    Peer,
+    Request,
+    Router,
+)
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Fault, Kind
+
+T = TypeVar("T")
+
+
+class Abandoned(dict[tuple[Peer, bytes, int], None]):
+    """Those of one client, by node, session, and number in that.
+
+    Whatever is done here is made of single steps on a dict, so that any thread may do it.
+    """
+
+    def __init__(self, router: Router) -> None:
+        super().__init__()
+        self._router = router
+
+    def add(self, effect: Effect, session: bytes) -> None:
+        """Nobody waits for the answers of this effect any more. ``session``: of its requests."""
+        if type(effect) is Exchange:
+            for request in effect.requests:
+                if request.id and request.kind in wire.MUTATING:
+                    self[request.to, session, request.id] = None
+
+    def cancels(self, peers: set[Peer]) -> list[Request]:
+        """What these nodes have to be told. Those that are gone from the ring run nothing more."""
+        numbers: dict[tuple[Peer, bytes], list[int]] = {}
+        table = self._router.table
+        for peer, session, number in list(self):
+            if peer in peers:
+                numbers.setdefault((peer, session), []).append(number)
+            elif table is not None and peer not in table.endpoints:
+                self.pop((peer, session, number), None)
+        return [
+            Request(peer, Kind.CANCEL, wire.Cancel(session, of_one[i : i + wire.CANCELS_MAX]))
+            for (peer, session), of_one in numbers.items()
+            for i in range(0, len(of_one), wire.CANCELS_MAX)
+        ]
+
+    def take(self, cancels: Sequence[Request], answers: Sequence[Answer]) -> dict[Peer, Lost]:
+        """What came of that. Returns the nodes that may not have been told."""
+        deaf: dict[Peer, Lost] = {}
+        for cancel, answer in zip(cancels, answers, strict=True):
+            if isinstance(answer, Lost):
+                deaf[cancel.to] = answer
+            elif answer.kind == Kind.ERROR and answer.body.fault != Fault.BAD_REQUEST:
+                deaf[cancel.to] = Lost(answer.body.message)
+            else:  # a node of an earlier version does not know the message
+                body: Any = cancel.body
+                for number in body.requests:
+                    self.pop((cancel.to, body.session, number), None)
+        return deaf
+
+
+def in_order(
+    operation: Operation[T],
+    session: bytes,
+    abandoned: Abandoned,
+    effect: Effect,
+    answers: Sequence[Answer] | None = None,
+) -> Operation[T]:
+    """For drivers: an operation from this effect on, with its writes in order.
+
+    Needed once there are abandoned writes, or one of its own got no answer: then with all
+    ``answers`` to that effect. To be closed when it is not run to its end.
+    """
+    unsure: dict[Request, None] = {}
+    try:
+        if answers is not None and type(effect) is Exchange:
+            _note(unsure, dict(zip(effect.requests, answers, strict=True)))
+            effect = operation.send(answers)
+        while True:
+            try:
+                if type(effect) is Exchange and _changes(effect.requests):
+                    result: Any = yield from _write(effect, abandoned, unsure)
+                else:
+                    result = yield effect
+            except P2PKVError as e:
+                effect = operation.throw(e)
+            else:
+                effect = operation.send(result)
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
+    finally:
+        operation.close()
+        abandoned.add(Exchange(list(unsure), 0), session)
+
+
+def _changes(requests: Sequence[Request]) -> bool:
+    return any(request.kind in wire.MUTATING for request in requests)
+
+
+def _write(
+    effect: Exchange, abandoned: Abandoned, unsure: dict[Request, None]
+) -> Operation[Sequence[Answer]]:
+    """The answers of an exchange, whose requests follow what their nodes have to be told.
+
+    A node that would have to be told too much must have answered before it gets any more.
+    """
+    requests, deadline = effect.requests, effect.deadline_ns
+    cancels = abandoned.cancels({request.to for request in requests})
+    full = {cancel.to for cancel in cancels if _is_full(cancel)}
+    answers: dict[Request, Answer] = {}
+    for wave in (
+        [request for request in requests if request.to not in full],
+        [request for request in requests if request.to in full],
+    ):
+        wave = [request for request in wave if request not in answers]
+        if not wave and not cancels:
+            continue
+        unsure.update(dict.fromkeys(wave))
+        got: Sequence[Answer] = yield Exchange([*cancels, *wave], deadline)
+        told = dict(zip(wave, got[len(cancels) :], strict=True))
+        _note(unsure, told)
+        answers |= told
+        deaf = abandoned.take(cancels, got[: len(cancels)])
+        answers |= {r: deaf[r.to] for r in requests if r.to in deaf and r not in answers}
+        cancels = []
+    return [answers[request] for request in requests]
+
+
+def _is_full(cancel: Request) -> bool:
+    body: Any = cancel.body
+    return len(body.requests) == wire.CANCELS_MAX
+
+
+def _note(unsure: dict[Request, None], answers: Mapping[Request, Answer]) -> None:
+    """Which of them may have run, or may still run, without an answer."""
+    for request, answer in answers.items():
+        if isinstance(answer, Lost):
+            may_run = request.sent
+        else:  # what is refused now may have been sent before
+            may_run = answer.kind == Kind.ERROR and request.unsure
+        if may_run:
+            unsure[request] = None
+        else:
+            unsure.pop(request, None)

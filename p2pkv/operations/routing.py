@@ -1,0 +1,667 @@
+"""The client's view: which node owns a key, and how to ask it. Pure.
+
+An operation is a generator. It yields *effects* (``Exchange``, ``Pause``, ``Rediscover``), gets
+their results sent back, and returns the operation's result. The drivers in ``client.py`` and
+``async_client.py`` carry the effects out; neither knows what an operation does, and no operation
+knows a socket. (The pattern is "sans I/O": https://sans-io.readthedocs.io.)
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
+from random import Random
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.config import Limits
+from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
+from p2pkv.operations.node_health import Absence, Absences, Usual
+from p2pkv.operations.node_limits import Welcomes
+from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
+from p2pkv.protocol import wire
+from p2pkv.protocol.scatter_gather import Parts
+from p2pkv.protocol.wire import Kind
+from p2pkv.types import Member
+
+log = logging.getLogger("p2pkv.client")
+
+Peer = Member | str
+"""Whom to send to: a member of the ring, or an endpoint (before the ring is known)."""
+
+BACKOFF_FIRST_NS = 1 * MILLISECOND_NS
+BACKOFF_LAST_NS = 200 * MILLISECOND_NS
+ROUTES_TIMEOUT_NS = 1 * SECOND_NS
+PATIENCE_FIRST_NS = 5 * SECOND_NS
+"""So long an owner may be silent before the ring is looked at; doubled each time, since what is
+asked for may be large and the way slow."""
+PATIENCE_WITH_COPIES_NS = 1 * SECOND_NS
+"""The same where a copy could answer, or take over."""
+PATIENCE_PARTS = 3
+"""A read that a copy may answer gives its owner at most this part of the time that is left, so that
+the copy gets its chance."""
+ROUTES_PEERS_MAX = 3
+"""Members that are asked for the ring before the seeds, or etcd, are."""
+SEARCH_NS = 1200 * MILLISECOND_NS
+"""So long a client looks for its cluster before it says why there is none."""
+
+NOBODY: Mapping[Peer, bool] = {}
+
+ABSENT, THERE, ASK = range(3)
+"""Whether a key is there, as far as it is known without asking; see ``Reads.exists``."""
+
+T = TypeVar("T")
+
+
+# --- effects
+
+
+Sink = Callable[[wire.Values], Sequence[Parts]]
+"""Tells where the values of an answer go: for each memory of exactly its size."""
+
+
+class Source(Protocol):
+    """The values of a request that are not in host memory."""
+
+    def part(self, items: Sequence[int]) -> Source:
+        """Those of these numbers. Raises DeviceError if they could not be read before."""
+
+    def staged(self) -> Sequence[memoryview]:
+        """They, brought to host memory. Raises DeviceError."""
+
+    def write(self, memory: Any, made: Sequence[int], offsets: Sequence[int]) -> None:
+        """Copy those of these numbers to where a node on this host made room in its memory.
+
+        All has arrived when it returns. Raises DeviceError.
+        """
+
+
+class Request:
+    """A message to be sent.
+
+    The driver gives ``id`` at the first sending and keeps it, and sets ``sent`` once the message
+    may have reached the peer. Until then the operation has certainly not run.
+    """
+
+    __slots__ = (
+        "body", "direct", "id", "kind", "payload", "seal", "sent", "sink", "source", "to", "unsure",
+    )  # fmt: skip
+
+    def __init__(
+        self, to: Peer, kind: Kind, body: wire.Body, payload: Sequence[wire.Buffer] = ()
+    ) -> None:
+        self.to = to
+        self.kind = kind
+        self.body = body
+        self.payload = payload
+        self.id = 0
+        self.sent = False
+        self.unsure = False
+        """An earlier sending of it got no answer: it may have run. It keeps its ``id`` for ever."""
+        self.sink: Sink | None = None
+        self.seal: Callable[[], None] | None = None
+        """To be called by the driver before the payload is sent: it puts the values' checksums into
+        the body. Not called where the driver finds them while it copies."""
+        self.direct = False
+        """A read that only the owner itself can answer: its published index did not."""
+        self.source: Source | None = None
+        """Where the payload is to come from, as long as it is not there."""
+
+    def prepare(self) -> None:
+        """To be called by the driver before it sends the payload."""
+        if self.source is not None and not self.payload:
+            self.payload = self.source.staged()
+        if self.seal is not None:
+            self.seal()
+
+
+class Reply(msgspec.Struct, frozen=True, gc=False):
+    """A peer's answer."""
+
+    kind: int
+    body: Any
+    frames: Sequence[wire.Buffer]
+    revision: int = 0
+    values: Sequence[Any] | None = None
+    """The values of the answer, each an object of its own, where the driver made them so."""
+    delivered: bool = False
+    """The values are where the request's sink wanted them."""
+    sums: Sequence[int] = ()
+    """Checksums of the values, where the driver found them on the way (0: not of this one)."""
+
+
+class Lost(msgspec.Struct, frozen=True):
+    """No answer came."""
+
+    reason: str
+    deadline: bool = False
+    """Whether it was the deadline that ended the waiting."""
+    unconnected: bool = False
+    """Whether no connection came about: it was refused, or the network did not let it through."""
+    stands_still: bool = False
+    """Whether a connection was accepted, and nothing said on it."""
+
+
+Answer = Reply | Lost
+
+
+def note_lost(requests: Sequence[Request], answers: Sequence[Answer]) -> bool:
+    """For drivers, after each exchange: which requests may have run without our knowing. Returns
+    whether a write is among them."""
+    writes = False
+    for request, answer in zip(requests, answers, strict=True):
+        if isinstance(answer, Lost) and request.sent:
+            request.unsure = True
+            writes = writes or request.kind in wire.MUTATING
+    return writes
+
+
+class Exchange(msgspec.Struct, frozen=True):
+    """Send all requests at once; answers in their order. Waits until ``deadline_ns`` at most."""
+
+    requests: Sequence[Request]
+    deadline_ns: int
+
+
+class Pause(msgspec.Struct, frozen=True):
+    """Wait."""
+
+    duration_ns: int
+
+
+class Rediscover(msgspec.Struct, frozen=True):
+    """Find endpoints of nodes anew (seeds, etcd). Answer: ``Found``."""
+
+    deadline_ns: int
+
+
+class Nowhere(msgspec.Struct, frozen=True):
+    """Why no node was found, or none gave the ring."""
+
+    why: str
+    passing: bool = False
+    """Whether it looks like a cluster that is starting, failing over, or slow."""
+
+
+Found = list[str] | Nowhere
+
+
+Effect = Exchange | Pause | Rediscover
+Operation = Generator[Effect, Any, T]
+
+
+def reason_of(answer: Answer) -> str:
+    """Why a request has to be sent again. Raises P2PKVError if that would change nothing."""
+    if isinstance(answer, Lost):
+        return DEADLINE if answer.deadline else answer.reason
+    if answer.body.fault not in PASSING_FAULTS:
+        raise refusal(answer.body, "the request")
+    return str(answer.body.message)
+
+
+# --- the ring, as the client knows it
+
+
+class Location(NamedTuple):
+    """Where a key lies, as far as the client knows."""
+
+    member: Member
+    bucket: int
+    generation: int
+    """Rises when the bucket is started anew, empty."""
+
+
+class Table:
+    """One state of the ring."""
+
+    __slots__ = ("backups", "bucket_count", "endpoints", "fingerprint", "generations", "members",
+                 "owners", "revision")  # fmt: skip
+
+    def __init__(self, body: wire.Table) -> None:
+        if len(body.owners) != body.bucket_count or len(body.generations) != body.bucket_count:
+            raise ProtocolError(f"a table of {len(body.owners)} for {body.bucket_count} buckets")
+        if body.bucket_count & (body.bucket_count - 1) or not body.bucket_count:
+            raise ProtocolError(f"bucket_count {body.bucket_count} is not a power of two")
+        if len(body.members) != len(body.endpoints):
+            raise ProtocolError("members and endpoints differ in number")
+        if any(not -1 <= i < len(body.members) for i in body.owners):
+            raise ProtocolError("a bucket's owner is not in the table")
+        if len(body.backups) not in (0, body.bucket_count):
+            raise ProtocolError(f"backups of {len(body.backups)} of {body.bucket_count} buckets")
+        if any(not 0 <= i < len(body.members) for backups in body.backups for i in backups):
+            raise ProtocolError("a bucket's backup is not in the table")
+        self.fingerprint = body.fingerprint
+        self.revision = body.revision
+        self.bucket_count = body.bucket_count
+        self.members = body.members
+        self.endpoints = dict(zip(body.members, body.endpoints, strict=True))
+        self.owners = body.owners
+        self.generations = body.generations
+        self.backups = body.backups
+        """By bucket the other members in sync, as indices; empty if no bucket has any."""
+
+    def owner(self, bucket: int) -> Member | None:
+        index = self.owners[bucket]
+        return self.members[index] if index >= 0 else None
+
+    def locate(self, buckets: Sequence[int]) -> list[Location | None]:
+        """The place of each bucket; None where it has no owner."""
+        return [
+            Location(owner, bucket, self.generations[bucket])
+            if (owner := self.owner(bucket)) is not None
+            else None
+            for bucket in buckets
+        ]
+
+    def reachable(self) -> list[Member]:
+        return [m for m in self.members if self.endpoints[m]]
+
+    def patience(self, any_copy: bool) -> tuple[int, int]:
+        """How long an owner may take to answer a read: nanoseconds, and which part of the time that
+        is left."""
+        if not self.backups:
+            return PATIENCE_FIRST_NS, 1
+        return PATIENCE_WITH_COPIES_NS, PATIENCE_PARTS if any_copy else 1
+
+    def split(self, buckets: Sequence[int], items: Sequence[int]) -> dict[int, list[int]]:
+        """Items by index of their bucket's owner; -1: no owner."""
+        owners = self.owners
+        if len(items) == len(buckets):
+            of_all = set(map(owners.__getitem__, buckets))
+        else:
+            of_all = {owners[buckets[item]] for item in items}
+        if len(of_all) == 1:
+            return {of_all.pop(): list(items)}
+        groups: dict[int, list[int]] = {}
+        for item in items:
+            owner = owners[buckets[item]]
+            group = groups.get(owner)
+            if group is None:
+                groups[owner] = [item]
+            else:
+                group.append(item)
+        return groups
+
+    def split_around(
+        self, buckets: Sequence[int], items: Sequence[int], avoided: Container[Peer]
+    ) -> dict[int, list[int]]:
+        """As ``split``, but what an avoided member owns goes to a backup that is not, if any."""
+        members = self.members
+        groups: dict[int, list[int]] = {}
+        for owner, group in self.split(buckets, items).items():
+            if owner < 0 or members[owner] not in avoided:
+                groups.setdefault(owner, []).extend(group)
+                continue
+            for item in group:
+                others = [i for i in self.backups[buckets[item]] if members[i] not in avoided]
+                groups.setdefault(others[0] if others else owner, []).append(item)
+        for group in groups.values():
+            group.sort()
+        return groups
+
+
+class Place(NamedTuple):
+    """Where a value lies in the memory of a node on this host."""
+
+    memory: Any
+    offset: int
+    size: int
+    version: int
+    """The value's bytes are those that were copied if it is of this version still afterwards."""
+
+
+Known = tuple[list[Any], Sequence[int]]
+"""What is known of some keys without asking: a result for each, None if it is not there or not
+known, and the numbers of those whose owners are to be asked, in order."""
+
+
+def unknown(keys: int) -> Known:
+    """All are to be asked for."""
+    return [None] * keys, range(keys)
+
+
+class Reads(Protocol):
+    """What can be told without asking owners: of keys of nodes on this host."""
+
+    def exists(self, keys: list[Any]) -> bytes:
+        """For each key, str or bytes, ABSENT, THERE or ASK. Empty: nothing is known."""
+
+    def get(self, keys: list[bytes]) -> Known:
+        """The values."""
+
+    def get_into(self, keys: list[Any], targets: list[Any]) -> Known:
+        """The size of each value that is now in its target."""
+
+    def places(self, keys: list[bytes]) -> list[Place | None]:
+        """Where the values lie; None: ask."""
+
+    def memory_of(self, peer: Peer) -> Any:
+        """The memory of this node, where it is on this host; else None."""
+
+
+class Router:
+    """The newest table that was seen. Shared by all operations of a client."""
+
+    def __init__(self) -> None:
+        self.published: Reads | None = None
+        """What can be read without asking."""
+        self.table: Table | None = None
+        self.silent: frozenset[Peer] = frozenset()
+        """Those that did not answer, since others were asked for the ring: it may have changed
+        without anybody who could have said so."""
+        self.absences = Absences()
+        self.heard: Peer | None = None
+        """Who has answered since somebody went missing: others may be out of reach as well."""
+        self.usual = Usual()
+        self.welcomes = Welcomes()
+        self.nowhere: Nowhere | None = None
+        """Why nobody gave the ring, if nobody did when it was last asked for."""
+        self.warned = False
+        """Whether the log has been told that the cluster is waited for."""
+
+    def welcomed(self, welcome: wire.Welcome) -> None:
+        """For drivers: a session has begun."""
+        self.welcomes.add(welcome, self.table.endpoints if self.table else ())
+
+    def absence(self, peer: Peer, now: int) -> Absence | None:
+        """What is known of a peer that did not answer when it was last asked."""
+        return self.absences.of(self.endpoint(peer) or "", now)
+
+    def resting(self, now: int) -> list[Member]:
+        """Members whose copies are better asked first."""
+        members = self.table.members if self.table else ()
+        return [m for m in members if (absence := self.absence(m, now)) and absence.rests(now)]
+
+    def note(self, peer: Peer, answer: Answer, began: int, now: int) -> None:
+        """What came of asking a peer."""
+        endpoint = self.endpoint(peer)
+        if isinstance(answer, Reply):
+            self.absences.pop(endpoint or "", None)
+            self.heard = peer if self.absences else None
+        else:
+            self.silent = self.silent.union((peer,))
+            if endpoint not in self.absences:
+                self.heard = None
+            if endpoint is not None:
+                self.absences.note(endpoint, answer.reason, answer.unconnected, began, now)
+        self.absences.prune(now)
+
+    def moved(self, peer: Peer, endpoint: str) -> bool:
+        """Whether a peer is elsewhere now: a cluster that is made anew uses its names again."""
+        return self.endpoint(peer) not in (endpoint, None)
+
+    def endpoint(self, peer: Peer) -> str | None:
+        """Where a peer is reached, if that is known."""
+        if isinstance(peer, str):
+            return peer
+        endpoints = self.table.endpoints.get(peer) if self.table else None
+        return endpoints[0] if endpoints else None
+
+    def install(self, body: wire.Table) -> bool:
+        """Take a table unless ours is as new. A new fingerprint is another cluster: always.
+
+        Raises ProtocolError for a table that makes no sense.
+        """
+        table, old = Table(body), self.table
+        if old and old.fingerprint == table.fingerprint and old.revision >= table.revision:
+            return False
+        if old and old.fingerprint != table.fingerprint:
+            log.warning("the cluster was made anew: what the former one held is gone")
+        self.table = table
+        return True
+
+
+class Context:
+    """What an operation needs: the ring, the time, the deadline, and its chance.
+
+    ``waits``: somebody chose the timeout, so it is used up also where there seems to be no cluster.
+    """
+
+    __slots__ = ("_limits", "attempt", "began", "brief", "bucket_count", "clock", "deadline",
+                 "mismatch", "patience", "random", "router", "waits")  # fmt: skip
+
+    def __init__(
+        self,
+        router: Router,
+        clock: Callable[[], int],
+        timeout_ns: int,
+        random: Random,
+        limits: Limits,
+        waits: bool,
+    ) -> None:
+        self.router = router
+        self.clock = clock
+        self.began = clock()
+        self.deadline = self.began + timeout_ns
+        self.random = random
+        self.waits = waits
+        self._limits = limits
+        self.attempt = 0
+        self.patience = PATIENCE_FIRST_NS
+        self.brief: int | None = None
+        """The time of the next exchange alone, if that is shorter; 0 once it has been."""
+        self.bucket_count = 0
+        """Of the ring by which the operation has put its keys into buckets."""
+        self.mismatch = ""
+        """What a node of another cluster said when it was asked for the ring."""
+
+    @property
+    def limits(self) -> Limits:
+        """What may be sent: the client's limits, or lower ones of nodes."""
+        return self.router.welcomes.within(self._limits)
+
+    def gave_up(self, reason: str, what: str) -> P2PKVError:
+        """As ``outcomes.gave_up``, with what is known of the whole cluster."""
+        error, nowhere = gave_up(reason, what), self.router.nowhere
+        return error if nowhere is None else type(error)(f"{error}; {nowhere.why}")
+
+    def hurry(self, any_copy: bool) -> None:
+        """This one gets less time: somebody else could answer, now (``any_copy``) or soon."""
+        if self.router.table is None:
+            return
+        patience_ns, part = self.router.table.patience(any_copy)
+        self.patience = min(self.patience, patience_ns)
+        if part > 1:
+            left = max(0, self.deadline - self.clock())
+            self.patience = min(self.patience, left // part)
+
+    def hedge(self) -> None:
+        """A copy could answer: at first the owner has only the usual time of an answer."""
+        table = self.router.table
+        if self.brief is None and table is not None and table.backups:
+            self.brief = self.router.usual.overdue_ns(self.patience)
+
+    def cut_off(self, peer: Peer | None) -> Absence | None:
+        """The absence of a peer that is not waited for: others answer and still count on it, and
+        no connection to it has come about for longer than this call would wait."""
+        router, now = self.router, self.clock()
+        absence = None if peer is None or router.nowhere else router.absence(peer, now)
+        return absence if absence and absence.outlasts(self.deadline - self.began, now) else None
+
+    def try_again(self, owner: Member | None, answered: bool, what: str) -> Operation[None]:
+        """Wait, and look at the ring. Raises Unreachable if it leaves us with one cut off."""
+        yield from self.backoff()
+        newer = yield from self.refresh(NOBODY if owner is None else {owner: answered})
+        if not newer and (absence := self.cut_off(owner)):
+            raise out_of_reach(str(owner), absence.reason, what)
+
+    def expired(self) -> bool:
+        return self.clock() >= self.deadline
+
+    def exchange(self, requests: Sequence[Request]) -> Operation[list[Answer]]:
+        """Ask all at once. Who has not answered after a while is given up for this attempt."""
+        spared = self._spared(requests) if self.router.absences else None
+        asked = [r for r in requests if r.to not in spared] if spared else requests
+        began = self.clock()
+        answers: list[Answer] = yield Exchange(asked, self._until(began))
+        self._note(asked, answers, began)
+        if not spared:
+            return answers
+        got = iter(answers)
+        return [spared[r.to] if r.to in spared else next(got) for r in requests]
+
+    def ask(self, request: Request) -> Operation[Answer]:
+        """Ask one, as ``exchange``."""
+        if self.router.absences:
+            return (yield from self.exchange((request,)))[0]
+        began = self.clock()
+        answers: list[Answer] = yield Exchange((request,), self._until(began))
+        if self.brief or type(answers[0]) is Lost:
+            self._note((request,), answers, began)
+        return answers[0]
+
+    def _until(self, now: int) -> int:
+        return min(self.deadline, now + (self.brief or self.patience))
+
+    def _spared(self, requests: Sequence[Request]) -> dict[Peer, Lost]:
+        """Those that are cut off and were tried a moment ago, with what came of that."""
+        return {
+            request.to: Lost(absence.reason, unconnected=True)
+            for request in requests
+            if (absence := self.cut_off(request.to)) and absence.rests(self.clock())
+        }
+
+    def _note(self, requests: Sequence[Request], answers: Sequence[Answer], began: int) -> None:
+        lost = Lost in map(type, answers)
+        if lost or self.router.absences:
+            now = self.clock()
+            for peer, answer in {r.to: a for r, a in zip(requests, answers, strict=True)}.items():
+                self.router.note(peer, answer, began, now)
+        if lost and not self.hedged:
+            self.patience *= 2
+        if self.brief is not None:
+            self.brief = 0
+            if not lost:
+                self.router.usual.note(began, self.clock())
+
+    @property
+    def hedged(self) -> bool:
+        """Whether the next exchange is given less time than an owner has."""
+        return 0 < (self.brief or 0) < self.patience
+
+    def backoff(self) -> Operation[None]:
+        """Wait a little: exponential, full jitter, never past the deadline."""
+        cap = min(BACKOFF_LAST_NS, BACKOFF_FIRST_NS << min(self.attempt, 16))
+        self.attempt += 1
+        wait = min(self.random.randint(cap // 2, cap), self.deadline - self.clock())
+        if wait > 0:
+            yield Pause(wait)
+
+    def table(self) -> Operation[Table]:
+        """The ring; asks for it if it is not known. Raises Unreachable, ClusterMismatch."""
+        if self.router.silent and self.router.table is not None:
+            yield from self.refresh(dict.fromkeys(self.router.silent, False))
+        while self.router.table is None:
+            yield from self.refresh()
+            if self.router.table is None:
+                self._may_search_on()
+                yield from self.backoff()
+        return self.router.table
+
+    def _may_search_on(self) -> None:
+        """Raises why there is no ring, unless it is worth waiting for; then the log is told."""
+        if self.mismatch:
+            raise ClusterMismatch(self.mismatch)
+        router = self.router
+        nowhere = router.nowhere or Nowhere("there was no time to ask one", passing=True)
+        searched = self.clock() - self.began >= SEARCH_NS
+        if self.expired() or (searched and not (self.waits or nowhere.passing)):
+            raise Unreachable(f"no node gave the ring: {nowhere.why}")
+        if searched and not router.warned:
+            router.warned = True
+            log.warning("waiting for the p2pkv cluster: %s", nowhere.why)
+
+    def refresh(self, asked: Mapping[Peer, bool] = NOBODY) -> Operation[bool]:
+        """Ask nodes, one after the other, for the ring. Tells whether it got a newer one.
+
+        ``asked``: who was asked for something just now, and whether it answered. Those that did
+        come first: if they refused, they know more than we do. Those that did not come last.
+        """
+        table = self.router.table
+        peers: list[Peer] = list(table.reachable()) if table else []
+        self.random.shuffle(peers)
+        peers.sort(key=lambda peer: peer != self.router.heard)
+        peers.sort(key=lambda peer: -asked[peer] if peer in asked else -0.5)
+        peers.sort(key=self._last_missed)
+        failed = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
+        if failed is not None and not self.expired():
+            yield from self._search()
+        return self.router.table is not table
+
+    def _last_missed(self, peer: Peer) -> int:
+        absence = self.router.absence(peer, self.clock())
+        return absence.tried_ns if absence else 0
+
+    def _search(self) -> Operation[None]:
+        """Ask the seeds for the ring, or the nodes that etcd knows; note why that fails."""
+        began, until = self.clock(), self.deadline
+        if self.router.table is None and began < self.began + SEARCH_NS:
+            until = min(until, self.began + SEARCH_NS)
+        try:
+            found: Found = yield Rediscover(until)
+        except P2PKVError as e:
+            if self.router.table is None:  # nothing is under way yet; who asks learns what is wrong
+                raise
+            found = Nowhere(str(e))
+        if not isinstance(found, Nowhere):
+            found = list(found)  # other calls may have the same
+            self.random.shuffle(found)
+            found.sort(key=self._last_missed)
+            failed = yield from self._ask_for_routes(found)
+            if not failed:
+                return
+            reasons = "; ".join(sorted(one.why for one in failed)[:ROUTES_PEERS_MAX])
+            found = Nowhere(reasons, any(one.passing for one in failed))
+        cut_short = until - began < ROUTES_TIMEOUT_NS and 2 * self.clock() > began + until
+        if self.router.nowhere is None or not (found.passing and cut_short):
+            self.router.nowhere = found  # "too slow" of a search without time hides no cause
+
+    def _ask_for_routes(self, peers: Iterable[Peer]) -> Operation[list[Nowhere] | None]:
+        """None: one gave the ring. Else why each of those that were asked did not."""
+        failed: list[Nowhere] = []
+        for peer in peers:
+            if self.expired():
+                break
+            failure = self._take_routes(peer, (yield from self._routes_of(peer)))
+            if failure is None:
+                return None
+            failed.append(failure)
+        return failed
+
+    def _routes_of(self, peer: Peer, whole: bool = False) -> Operation[Answer]:
+        table = None if whole else self.router.table
+        request = Request(peer, Kind.ROUTES, wire.Routes(table.revision if table else 0))
+        began = self.clock()
+        until = min(self.deadline, began + ROUTES_TIMEOUT_NS)
+        answers: list[Answer] = yield Exchange((request,), until)
+        answer = answers[0]
+        self.router.note(peer, answer, began, self.clock())
+        if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:
+            anew = answer.body.fingerprint != table.fingerprint
+            if anew and not answer.body.members:  # its revisions have begun again, below ours
+                return (yield from self._routes_of(peer, whole=True))
+        return answer
+
+    def _take_routes(self, peer: Peer, answer: Answer) -> Nowhere | None:
+        if isinstance(answer, Lost):
+            named = str(peer) in answer.reason
+            why = answer.reason if named else f"{peer}: {answer.reason}"
+            return Nowhere(why, passing=answer.deadline or answer.stands_still)
+        if answer.kind == Kind.ERROR:
+            why = f"{peer}: {answer.body.message}"
+            if answer.body.fault == wire.Fault.CLUSTER:
+                self.mismatch = f"{why}: correct cluster, or seeds"
+            return Nowhere(why, passing=answer.body.fault in PASSING_FAULTS)
+        if answer.kind != Kind.TABLE:
+            return Nowhere(f"{peer}: an answer of kind {answer.kind} in place of the ring")
+        try:
+            if answer.body.members:
+                self.router.install(answer.body)
+        except ProtocolError as e:
+            return Nowhere(f"{peer}: {e}")
+        if self.router.table is None:
+            return Nowhere(f"{peer} knows of no members yet", passing=True)
+        self.router.silent, self.router.nowhere = frozenset(), None
+        return None

@@ -1,0 +1,1 @@
+"""Which node has which bucket, and the records in etcd that say so."""

@@ -1,0 +1,106 @@
+"""Where the copies of a bucket go while its planned nodes do not reach each other. Pure.
+
+The plan stays as it is, so buckets return to it when the links do. Copies are made by the primary:
+a bucket that cannot go straight to its planned primary goes by a node that reaches both. That ends,
+since each hand-over is to a node that stands earlier in the bucket's plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence, Set
+
+from xxhash import xxh3_64_intdigest
+
+from p2pkv.placement.links import Links
+from p2pkv.placement.records import BucketRecord, View
+from p2pkv.types import BucketId, NodeId
+
+
+class Detours:
+    """A link between two holders of a bucket has ``delay_ns`` to come back."""
+
+    def __init__(self, delay_ns: int) -> None:
+        self._delay_ns = delay_ns
+        self._view = View()
+        self._links = Links(self._view)
+        self._broken_ns: dict[frozenset[NodeId], int] = {}
+        self._now = 0
+
+    def adopt(self, view: View, now: int) -> None:
+        """Before each round of planning."""
+        self._view, self._links, self._now = view, Links(view), now
+        before = self._broken_ns
+        self._broken_ns = {p: before.get(p, now) for p in map(frozenset, self._links.broken)}
+
+    def blocks(self, record: BucketRecord, assigned: Sequence[NodeId]) -> bool:
+        """Whether the primary cannot bring the bucket to these nodes."""
+        return not self._links.apart_from(record.primary.node).isdisjoint(assigned)
+
+    def around(
+        self,
+        bucket: BucketId,
+        record: BucketRecord | None,
+        planned: tuple[NodeId, ...],
+        takers: Collection[NodeId],
+    ) -> tuple[NodeId, ...]:
+        """``planned``, with ``takers`` in the place of those that cannot be reached.
+
+        Without a ``record`` the bucket starts empty.
+        """
+        if not self._broken_ns or not planned:
+            return planned
+        source = [record.primary.node] if record else []
+        holders = _holders(record, len(planned)) if record else set()
+        chosen: list[NodeId] = []
+        for node in planned:
+            if self._fits(node, source + chosen, holders):
+                chosen.append(node)
+        while len(chosen) < len(planned):
+            spare = [
+                n for n in takers if n not in chosen and self._fits(n, source + chosen, holders)
+            ]
+            if not spare:
+                break
+            chosen.append(min(spare, key=lambda n: self._cost(bucket, n, chosen, source, holders)))
+        # A detour gives no copy up: which one goes, if any must, is for ``links`` to say.
+        in_sync = dict.fromkeys(source + [m.node for m in record.in_sync] if record else [])
+        present = [node for node in in_sync if node in takers][: len(planned)]
+        if len(present) > len(chosen):
+            return tuple(present)
+        return tuple(chosen or source or planned)
+
+    def _fits(self, node: NodeId, others: Sequence[NodeId], holders: Set[NodeId]) -> bool:
+        if node not in holders and self._links.is_cut_off(node):
+            return False
+        for other in others:
+            pair = frozenset((node, other))
+            since = self._broken_ns.get(pair)
+            if since is not None and (self._now - since >= self._delay_ns or not pair <= holders):
+                return False
+        return True
+
+    def _cost(
+        self,
+        bucket: BucketId,
+        node: NodeId,
+        chosen: Sequence[NodeId],
+        source: Sequence[NodeId],
+        holders: Set[NodeId],
+    ) -> tuple[int, ...]:
+        """Another host and zone come first, then who has the data, then chance."""
+        nodes = self._view.nodes
+        host, zone = nodes[node].host, nodes[node].zone
+        beside = [nodes[n] for n in chosen if n in nodes]
+        return (
+            sum(other.host == host for other in beside if host),
+            sum(other.zone == zone for other in beside if zone),
+            node not in source,
+            node not in holders,
+            xxh3_64_intdigest(node.encode(), bucket),
+        )
+
+
+def _holders(record: BucketRecord, copies: int) -> set[NodeId]:
+    """Who is in sync; and while those are too few, who is waited for."""
+    in_sync = {member.node for member in record.in_sync}
+    return in_sync if len(in_sync) >= copies else in_sync.union(record.assigned)

@@ -1,0 +1,161 @@
+"""Finding a first node: from seeds, or from the node records in etcd; or why there is none."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from p2pkv import config_sources
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.config import RUNS_HERE, ClientConfig, EtcdConfig
+from p2pkv.errors import AuthorityUnavailable, ConfigError, ForkedClient, P2PKVError
+from p2pkv.host import descriptors, grpc_use, local_state
+from p2pkv.operations.routing import Found, Nowhere
+
+LOOP_DESCRIPTORS = 3
+NAMES_MAX = 10
+"""Of clusters, in a message."""
+ETCD_SHARE = 0.9
+"""Of the time of a search: etcd's client has to give up first, since it knows why."""
+
+_START = "start one with `p2pkv node`"
+_SLOW = re.compile(r"deadline|leader|timed out|too many requests|no time|last: none", re.IGNORECASE)
+"""What is said of an etcd that may be there, and answer in a moment."""
+
+_known: dict[tuple[tuple[str, ...], str], list[str]] = {}
+"""What was found last, by etcd's endpoints and cluster: for forked processes that cannot ask."""
+
+
+def know(etcd: EtcdConfig, cluster: str, endpoints: list[str]) -> None:
+    """Nodes with these control endpoints are there."""
+    _known[etcd.endpoints, cluster] = endpoints
+
+
+async def find(config: ClientConfig, deadline_ns: int) -> Found:
+    """Control endpoints of nodes, or why none are known. Raises ConfigError if etcd refuses us."""
+    if config.etcd is None:
+        return list(config.seeds)
+    etcd, origin = _etcd_now(config, config.etcd)
+    whence = f"; etcd's address is from {origin}" if origin else ""
+    try:
+        return await _ask(etcd, origin, config.cluster, deadline_ns)
+    except AuthorityUnavailable as e:
+        why = f"{e}{whence}{_others_here(config.cluster, origin)}"
+        return Nowhere(why, passing=_SLOW.search(str(e)) is not None)
+    except TimeoutError:
+        return too_late(config)
+    except ConfigError as e:
+        raise ConfigError(f"{e}{whence}", e.field) from None
+    except ForkedClient:
+        if (etcd.endpoints, config.cluster) not in _known:
+            raise
+        return list(_known[etcd.endpoints, config.cluster])
+
+
+def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
+    """The same for callers without an event loop, also from inside of somebody else's loop."""
+    if config.etcd is None:
+        return list(config.seeds)
+    descriptors.require(LOOP_DESCRIPTORS + grpc_use.DESCRIPTORS, "a connection to etcd")
+    found: Future[Found] = Future()
+
+    def run() -> None:
+        try:
+            with asyncio.Runner() as runner:
+                runner.get_loop().set_exception_handler(_unless_of_grpc)
+                found.set_result(runner.run(find(config, deadline_ns)))
+        except P2PKVError as e:
+            found.set_exception(e)
+
+    thread = threading.Thread(target=run, name="p2pkv-discovery", daemon=True)
+    thread.start()
+    thread.join(seconds_until(deadline_ns) + 1.0)
+    return found.result() if found.done() else too_late(config)
+
+
+def _unless_of_grpc(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """gRPC wakes all loops of a process by one socket, and fails in those that come second."""
+    of_grpc = "PollerCompletionQueue" in context["message"]
+    if not (of_grpc and isinstance(context.get("exception"), OSError)):
+        loop.default_exception_handler(context)
+
+
+def too_late(config: ClientConfig) -> Found:
+    """What is known when a search has not ended in time."""
+    if config.etcd is None:
+        return list(config.seeds)
+    return Nowhere(f"{_name(*_etcd_now(config, config.etcd))} did not answer in time", passing=True)
+
+
+def seconds_until(deadline_ns: int) -> float:
+    """The time of a search; a moment at least."""
+    return max((deadline_ns - monotonic()) / SECOND_NS, 0.01)
+
+
+def _etcd_now(config: ClientConfig, etcd: EtcdConfig) -> tuple[EtcdConfig, str]:
+    """The etcd to ask, and who named it.
+
+    ``p2pkv up`` takes another port each time, and may be run after the client was made. Who has
+    found its cluster at the default address stays with that one.
+    """
+    origin = config_sources.origins(config).get("etcd.endpoints", "")
+    unsettled = origin == "the default" and (etcd.endpoints, config.cluster) not in _known
+    if origin == RUNS_HERE or unsettled:
+        endpoints = local_state.endpoints(config.cluster, os.environ)
+        if endpoints:
+            return msgspec.structs.replace(etcd, endpoints=endpoints), RUNS_HERE
+    return etcd, origin
+
+
+async def _ask(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) -> Found:
+    from p2pkv.placement import (
+        authority,  # gRPC takes long to load, and clients with seeds do without
+    )
+
+    left_s = seconds_until(deadline_ns)
+    each_once_s = etcd.attempt_timeout_s * (len(etcd.endpoints) + 1)
+    total_s = min(etcd.total_timeout_s, each_once_s, left_s * ETCD_SHARE)
+    etcd = msgspec.structs.replace(etcd, total_timeout_s=total_s)
+    view = await asyncio.wait_for(authority.discover(etcd, cluster), left_s)
+    found = [record.control[0] for record in view.nodes.values() if record.control]
+    if found:
+        know(etcd, cluster, found)
+        return found
+    if view.meta is not None:
+        return Nowhere(f"cluster {cluster!r} has no node in {_name(etcd, origin)}: {_START}", True)
+    names: list[str] = []
+    with suppress(P2PKVError, TimeoutError):
+        names = await asyncio.wait_for(authority.clusters(etcd), seconds_until(deadline_ns))
+    return no_such_cluster(cluster, etcd, origin, names)
+
+
+def no_such_cluster(cluster: str, etcd: EtcdConfig, origin: str, names: list[str]) -> Nowhere:
+    """Where etcd, whose address is from ``origin``, has only the clusters of these names."""
+    missing = f"there is no cluster {cluster!r} in {_name(etcd, origin)}"
+    if not names or cluster in names:
+        return Nowhere(f"{missing}: its first node makes it, so {_START}", passing=True)
+    return Nowhere(f"{missing}, which has {_listed(names)}: set cluster (P2PKV_CLUSTER)")
+
+
+def _name(etcd: EtcdConfig, origin: str) -> str:
+    endpoints = config_sources.shown("etcd.endpoints", ", ".join(etcd.endpoints)).strip("'")
+    return f"etcd at {endpoints}" + (f" (from {origin})" if origin else "")
+
+
+def _others_here(cluster: str, origin: str) -> str:
+    here = local_state.clusters() if origin in (RUNS_HERE, "the default") else []
+    if not here or cluster in here:
+        return ""
+    return f"; `p2pkv up` runs {_listed(here)} here, not {cluster!r}: set cluster (P2PKV_CLUSTER)"
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(map(repr, names[:NAMES_MAX])) + more

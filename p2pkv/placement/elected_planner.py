@@ -1,0 +1,91 @@
+"""Planning where buckets belong, on the one node that is elected to."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import msgspec
+
+from p2pkv import clock
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.membership.fencing import Contacts
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.link_monitor import Hearing
+from p2pkv.placement.planner import Planner, PlannerLimits, holders, registered
+from p2pkv.placement.records import BucketChange, View
+
+log = logging.getLogger("p2pkv.node")
+
+INTERVAL_S = 0.5
+PAUSE_S = 0.05
+"""Between two rounds of planning that follow each other."""
+
+
+class Planning:
+    """Gives the planner what it is to know, and carries its proposals to etcd."""
+
+    def __init__(
+        self,
+        authority: Authority,
+        ownership: Ownership,
+        contacts: Contacts,
+        hearing: Hearing,
+        limits: PlannerLimits,
+    ) -> None:
+        self._authority = authority
+        self._ownership = ownership
+        self._contacts = contacts
+        self._hearing = hearing
+        self._planner = Planner(limits)
+        self._wanted = asyncio.Event()
+        self._meta = ownership.view.meta
+        self._changed = False
+        """Whether etcd has other parameters of the cluster now."""
+
+    def wake(self) -> None:
+        """Something has changed."""
+        self._wanted.set()
+
+    async def run(self) -> None:
+        """Stand for election, and plan while elected, until cancelled."""
+        while True:
+            try:
+                if await self._authority.campaign(self._ownership.me):
+                    await self._propose(self._changes())
+            except (AuthorityUnavailable, Conflict) as e:
+                log.debug("planning waits for etcd: %s", e)
+            self._wanted.clear()
+            try:
+                async with asyncio.timeout(INTERVAL_S):
+                    await self._wanted.wait()
+            except TimeoutError:
+                continue
+            await asyncio.sleep(PAUSE_S)
+
+    def _changes(self) -> list[BucketChange]:
+        view = self._ownership.view
+        if not self._is_as_created(view):
+            return []
+        now = clock.monotonic()
+        lost = self._contacts.lost(now, holders(view))
+        return self._planner.step(view, registered(view), lost, now, self._hearing.untried)
+
+    def _is_as_created(self, view: View) -> bool:
+        """``meta`` is written once; without it, or by another one, there is nothing to plan."""
+        changed = view.meta != self._meta
+        if changed and not self._changed:
+            log.error(
+                "the cluster's parameters in etcd were changed or deleted: no bucket moves until "
+                "its key meta is again %s",
+                msgspec.json.encode(self._meta).decode(),
+            )
+        self._changed = changed
+        return not changed
+
+    async def _propose(self, changes: list[BucketChange]) -> None:
+        if not changes:
+            return
+        outcomes = await self._authority.update_buckets(changes)
+        self._ownership.take_records((o.bucket, o.current) for o in outcomes)

@@ -1,0 +1,272 @@
+"""Following one cluster's keys in etcd without a gap, also when etcd loses its data.
+
+``histories`` says what that means. Here is found out that it has happened, and declared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import secrets
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+
+import msgspec
+
+from p2pkv.clock import SECOND_NS, Clock
+from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.etcd import _etcd_pb2 as pb
+from p2pkv.etcd.client import Compacted, EtcdClient, Range, get, if_revision, put
+from p2pkv.placement.etcd_view import (
+    UNREVISED_MIN,
+    Declaration,
+    Declared,
+    Decoder,
+    Keys,
+    boot_of,
+    copy,
+    written_to,
+)
+from p2pkv.placement.histories import brought_back, continues, following, is_ahead, is_undone
+from p2pkv.placement.records import Delta, View, apply, difference
+from p2pkv.types import BootId, NodeId
+
+log = logging.getLogger(__name__)
+
+BOOTS_AT_ONCE = 100
+"""Below etcd's limit for the operations of a transaction."""
+NEW_NS = 60 * SECOND_NS
+"""So long after its start a node may be surprised by what others write back."""
+DOUBTS = 3
+"""A member of etcd that lags behind may look like one that was restored: it is asked again."""
+
+OnBoots = Callable[[Mapping[NodeId, BootId | None]], None]
+
+
+class Replaced(Exception):
+    """etcd does not go on from what was seen of it."""
+
+
+class Follower:
+    """Follows the changes after a view.
+
+    ``remembers()`` tells whether this is a node that lives in the cluster: only what such a node
+    knows is written back.
+    """
+
+    def __init__(
+        self,
+        client: EtcdClient,
+        keys: Keys,
+        decoder: Decoder,
+        clock: Clock,
+        rng: random.Random,
+        remembers: Callable[[], bool],
+    ) -> None:
+        self.breaks = 0
+        """How often the watch has ended."""
+        self.newcomer = False
+        """Whether etcd's data had been replaced before this node started, and not since."""
+        self._began_ns = 0
+        self._sure = asyncio.Event()
+        self._sure.set()
+        self._client = client
+        self._keys = keys
+        self._decoder = decoder
+        self._glance = Decoder(keys, quiet=True)
+        self._clock = clock
+        self._rng = rng
+        self._remembers = remembers
+        self._state = View()
+        self._raft_index = 0
+        self._answered = 0
+
+    async def run(self, view: View, on_boots: OnBoots) -> AsyncGenerator[Delta, None]:
+        """The changes after ``view``, for as long as it is iterated; ``view`` is left alone.
+
+        Where etcd no longer has all that happened since, everything is read again and the delta is
+        what differs.
+        """
+        self._state, self._began_ns = copy(view), self._clock()
+        self._sure.clear()
+        try:
+            async with aclosing(self._follow(on_boots)) as deltas:
+                async for delta in deltas:
+                    yield delta
+        finally:
+            self._sure.set()
+
+    async def _follow(self, on_boots: OnBoots) -> AsyncGenerator[Delta, None]:
+        while True:
+            replaced = False
+            try:
+                async with aclosing(self._watch()) as deltas:
+                    async for delta in deltas:
+                        on_boots(delta.boots)
+                        if delta:
+                            yield delta
+            except Compacted as e:
+                log.info("%s; reading everything again", e)
+            except Replaced:
+                replaced = True
+            except Declared as e:
+                log.info("%s; reading everything again", e)
+            for delta in await self._catch_up(replaced):
+                on_boots(delta.boots)
+                if delta:
+                    yield delta
+
+    async def _watch(self) -> AsyncGenerator[Delta, None]:
+        """The changes while etcd has them all. Raises Compacted, Replaced, Declared."""
+        state = self._state
+        start = state.revision - state.history.base + 1
+        async with aclosing(self._client.watch(self._keys.prefix, start, self)) as batches:
+            async for events in batches:
+                delta = self._decoder.delta(events, state.history)
+                if is_undone(delta) and self._remembers():
+                    raise Replaced
+                apply(state, delta)
+                yield delta
+
+    # -- whether it is the same history
+
+    async def is_sure(self, timeout_s: float) -> bool:
+        """Whether etcd has the history that we know.
+
+        That is open from when the watch ends, as it does when etcd's data are replaced, until it
+        was looked at. While nobody follows there is nothing to be sure of.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._sure.wait()
+        except TimeoutError:
+            return False
+        return True
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether etcd's data may have been replaced; see ``is_sure``."""
+        return not self._sure.is_set()
+
+    async def opened(self) -> None:
+        """The watch was opened, maybe again. Raises Replaced if etcd's data were replaced."""
+        for attempt in range(DOUBTS):
+            if attempt:
+                await asyncio.sleep(self._rng.uniform(0.05, 0.15))
+            found, index = await self._load()
+            fresh = self._glance.view(*found, self._state)
+            if not continues(self._state, fresh) or fresh.revision < self._answered:
+                raise Replaced
+            if index >= min(self._raft_index, found.revision + UNREVISED_MIN):
+                self._raft_index = index
+                self._sure.set()
+                return
+        raise Replaced
+
+    def note_answer(self, revision: int) -> None:
+        """etcd has answered a change of ours with this revision; the watch may tell it later."""
+        self._answered = max(self._answered, revision)
+
+    def broken(self) -> None:
+        """The watch has ended."""
+        self.breaks += 1
+        self._sure.clear()
+
+    async def _load(self) -> tuple[Range, int]:
+        """All of the cluster's keys, and how much was written to this etcd: by that, too, those
+        can tell a restored one who know nothing newer than the backup, but may be superseded."""
+        found = await self._client.get_prefix(self._keys.prefix)
+        written = await written_to(self._client)
+        return found, max(self._raft_index, found.revision) if written is None else written
+
+    async def _load_in_the_end(self) -> tuple[Range, int]:
+        """Outages end; whoever follows has nothing better to do than to wait, at a modest rate."""
+        while True:
+            try:
+                return await self._load()
+            except AuthorityUnavailable as e:
+                log.debug("could not read the cluster's state: %s", e)  # the client has told
+                await asyncio.sleep(self._rng.uniform(0.5, 1.0))
+
+    # -- reading everything again
+
+    async def _catch_up(self, replaced: bool) -> list[Delta]:
+        """From what is known to what stands in etcd: one step, or one for each history."""
+        known, decoder = self._state, self._decoder
+        found, index = await self._load_in_the_end()
+        fresh = decoder.view(*found, known)
+        if continues(known, fresh) and not replaced:
+            return [self._step(fresh)]
+        self._raft_index = self._answered = 0
+        if not self._remembers():
+            return [self._step(fresh)]
+        steps = []
+        if newer := brought_back(known, fresh, found.revision - index):
+            steps.append(Delta(revision=known.revision, buckets={**newer}))
+        while is_ahead(known, fresh):
+            self.newcomer = False
+            await self._declare(known, fresh)
+            found, _ = await self._load_in_the_end()
+            fresh = decoder.view(*found, known)
+        newcomer = self.newcomer and not replaced and self._clock() - self._began_ns < NEW_NS
+        self.newcomer = False
+        steps.append(msgspec.structs.replace(self._step(fresh), newcomer=newcomer))
+        return steps
+
+    def _step(self, fresh: View) -> Delta:
+        """Everything was read anew."""
+        delta = msgspec.structs.replace(difference(self._state, fresh), gap=True)
+        self._state = fresh
+        return delta
+
+    async def _declare(self, known: View, found: View) -> None:
+        """Begin another history, with the boots and parameters that are known."""
+        keys, declared = self._keys, following(known, secrets.token_hex(8))
+        try:
+            await self._restore_boots(known.boots)
+            reads = (await self._client.txn([], [get(keys.history), get(keys.meta)])).reads
+            history, meta = (kvs[0].mod_revision if kvs else 0 for kvs in reads)
+            if self._decoder.history(reads[0]).mark != found.history.mark:
+                return  # somebody has been faster
+            value = msgspec.json.encode(Declaration(declared.mark, declared.line, declared.base))
+            puts = [put(keys.history, value)]
+            if known.meta is not None and known.meta != found.meta:
+                puts.append(put(keys.meta, msgspec.json.encode(known.meta)))
+            if known.copies is not None and known.copies != found.copies:
+                puts.append(put(keys.copies, b"%d" % known.copies))
+            done = await self._client.txn(
+                [if_revision(keys.history, history), if_revision(keys.meta, meta)], puts
+            )
+        except AuthorityUnavailable as e:
+            log.warning("could not write back what etcd has lost: %s", e)
+            await asyncio.sleep(self._rng.uniform(0.1, 0.3))
+            return
+        if done.succeeded:
+            log.warning(
+                "etcd's data were replaced by older ones (restored from a backup, or emptied): the "
+                "nodes write back what they know, and nothing is to be done"
+            )
+
+    async def _restore_boots(self, known: Mapping[NodeId, BootId]) -> None:
+        """See to it that no number of a life is given twice."""
+        left = list(known)
+        while left:
+            part, left = left[:BOOTS_AT_ONCE], left[BOOTS_AT_ONCE:]
+            names = [self._keys.boot(node) for node in part]
+            reads = (await self._client.txn([], [get(name) for name in names])).reads
+            guards, puts = [], []
+            for node, name, kvs in zip(part, names, reads, strict=True):
+                if _boot(kvs) < known[node]:
+                    guards.append(if_revision(name, kvs[0].mod_revision if kvs else 0))
+                    puts.append(put(name, b"%d" % known[node]))
+            if puts and not (await self._client.txn(guards, puts)).succeeded:
+                left += part  # somebody else has written one of them
+
+
+def _boot(kvs: list[pb.KeyValue]) -> int:
+    """What stands there; 0: nothing that can be read."""
+    try:
+        return boot_of(kvs[0]) if kvs else 0
+    except ConfigError:
+        return 0

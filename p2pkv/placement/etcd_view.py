@@ -1,0 +1,255 @@
+"""One cluster's keys in etcd: their names, their decoding, and how to read them."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Any
+
+import msgspec
+
+from p2pkv import types
+from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.etcd import _etcd_pb2 as pb
+from p2pkv.etcd.client import EtcdClient
+from p2pkv.placement.records import (
+    BucketRecord,
+    Copies,
+    Delta,
+    History,
+    LinkReport,
+    Meta,
+    NodeRecord,
+    Versioned,
+    View,
+)
+from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
+
+log = logging.getLogger(__name__)
+
+NAME = re.compile(types.NAME)
+ROOT = b"/p2pkv/"
+_BUCKETS_MAX = 65536
+
+
+FIRST = History()
+
+
+class Declared(Exception):
+    """Somebody has declared another history (``histories``): everything has to be read again."""
+
+
+class Declaration(msgspec.Struct, frozen=True):
+    """The value of ``history``. Its revision is ``History.since``."""
+
+    mark: str
+    line: tuple[str, ...]
+    base: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class Keys:
+    """The names of one cluster's keys. Raises ConfigError for a bad cluster name."""
+
+    def __init__(self, cluster: str) -> None:
+        if not NAME.fullmatch(cluster):
+            raise ConfigError(f"cluster = {cluster!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -")
+        self.prefix = ROOT + f"{cluster}/".encode()
+        self.meta = self.prefix + b"meta"
+        self.planner = self.prefix + b"planner"
+        self.history = self.prefix + b"history"
+        self.copies = self.prefix + b"copies"
+
+    def node(self, node: NodeId) -> bytes:
+        return self.prefix + f"nodes/{node}".encode()
+
+    def boot(self, node: NodeId) -> bytes:
+        return self.prefix + f"boots/{node}".encode()
+
+    def links(self, node: NodeId) -> bytes:
+        return self.prefix + f"links/{node}".encode()
+
+    def bucket(self, bucket: BucketId) -> bytes:
+        return self.prefix + b"buckets/%d" % bucket
+
+
+class Decoder:
+    """From etcd's keys and events to a View and its Deltas.
+
+    A record that cannot be read, because it was written by hand or by another version, must not
+    stop the cluster: it is logged, counted in ``malformed``, and passed over, which leaves the
+    record before it in force. One that is ``quiet`` neither logs nor counts.
+    """
+
+    def __init__(self, keys: Keys, quiet: bool = False) -> None:
+        self._keys = keys
+        self._quiet = quiet
+        self.malformed = 0
+
+    def view(self, revision: int, kvs: Sequence[pb.KeyValue], before: View) -> View:
+        """All of ``kvs``; from ``before`` only what stands there for records passed over."""
+        history = self.history(kvs)
+        view = View(revision=Revision(history.base + revision), history=history)
+        for kv in kvs:
+            place = self._place(kv.key)
+            if place is not None:
+                _set(view, place, self._value(place[0], kv, _get(before, place), history))
+        return view
+
+    def delta(self, events: Iterable[pb.Event], history: History = FIRST) -> Delta:
+        """The last state of each key among ``events``, of which there is at least one.
+
+        Raises Declared if another history begins among them.
+        """
+        changes = _Changes()
+        for event in events:
+            if event.kv.key == self._keys.history:
+                raise Declared("another history was declared in etcd")
+            changes.revision = Revision(history.base + event.kv.mod_revision)
+            place = self._place(event.kv.key)
+            if place is None:
+                continue
+            changes.gap |= place[0] == "nodes" and place[1] in changes.nodes
+            if event.type == pb.Event.DELETE:
+                _set(changes, place, None)
+            elif (value := self._value(place[0], event.kv, None, history)) is not None:
+                _set(changes, place, value)
+        return changes.freeze()
+
+    def versioned(self, kvs: list[pb.KeyValue], history: History = FIRST) -> Versioned | None:
+        """The bucket record that a read found."""
+        return self._value("buckets", kvs[0], None, history) if kvs else None
+
+    def history(self, kvs: Iterable[pb.KeyValue]) -> History:
+        """The one that was declared last. A declaration that cannot be read is none."""
+        for kv in kvs:
+            if kv.key == self._keys.history:
+                try:
+                    declared = msgspec.json.decode(kv.value, type=Declaration)
+                except msgspec.DecodeError as e:
+                    self._pass_over(kv.key, str(e))
+                    continue
+                since = Revision(declared.base + kv.mod_revision)
+                return History(
+                    mark=declared.mark, line=declared.line, base=declared.base, since=since
+                )
+        return FIRST
+
+    def _place(self, key: bytes) -> tuple[str, Any] | None:
+        """The field of a View, and the key in it if it is a dictionary."""
+        kind, _, name = key.removeprefix(self._keys.prefix).decode(errors="replace").partition("/")
+        if kind in ("meta", "planner", "copies") and not name:
+            return kind, None
+        if key == self._keys.history:
+            return None
+        if kind in ("nodes", "boots", "links") and NAME.fullmatch(name):
+            return kind, NodeId(name)
+        if kind == "buckets" and name.isascii() and name.isdigit() and len(name) < 6:
+            bucket = int(name)
+            if bucket < _BUCKETS_MAX and str(bucket) == name:
+                return kind, BucketId(bucket)
+        self._pass_over(key, "not a key of p2pkv's")
+        return None
+
+    def _value(self, kind: str, kv: pb.KeyValue, otherwise: Any, history: History) -> Any:
+        try:
+            value = msgspec.json.decode(kv.value, type=_TYPES[kind])
+        except msgspec.DecodeError as e:
+            self._pass_over(kv.key, str(e))
+            return otherwise
+        if kind != "buckets":
+            return value
+        return Versioned(value, Revision(history.base + kv.mod_revision))
+
+    def _pass_over(self, key: bytes, reason: str) -> None:
+        if self._quiet:
+            return
+        self.malformed += 1
+        log.warning("passed over %r in etcd: %s", key, reason)
+
+
+_TYPES: dict[str, Any] = {
+    "meta": Meta,
+    "nodes": NodeRecord,
+    "boots": BootId,
+    "buckets": BucketRecord,
+    "links": LinkReport,
+    "planner": Member,
+    "copies": Copies,
+}
+
+
+class _Changes(msgspec.Struct):
+    """A Delta in the making."""
+
+    revision: Revision = Revision(0)
+    gap: bool = False
+    meta: Meta | msgspec.UnsetType | None = msgspec.UNSET
+    nodes: dict[NodeId, NodeRecord | None] = msgspec.field(default_factory=dict)
+    boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)
+    buckets: dict[BucketId, Versioned | None] = msgspec.field(default_factory=dict)
+    links: dict[NodeId, LinkReport | None] = msgspec.field(default_factory=dict)
+    planner: Member | msgspec.UnsetType | None = msgspec.UNSET
+    copies: int | msgspec.UnsetType | None = msgspec.UNSET
+
+    def freeze(self) -> Delta:
+        return Delta(**{name: getattr(self, name) for name in self.__struct_fields__})
+
+
+def _set(target: View | _Changes, place: tuple[str, Any], value: Any) -> None:
+    kind, name = place
+    if name is None:
+        setattr(target, kind, value)
+    elif value is not None or isinstance(target, _Changes):
+        getattr(target, kind)[name] = value
+
+
+def _get(view: View, place: tuple[str, Any]) -> Any:
+    kind, name = place
+    return getattr(view, kind) if name is None else getattr(view, kind).get(name)
+
+
+UNREVISED_MIN = 2
+"""What is written to each etcd, at least, without a revision: its members, and their leader."""
+
+
+async def written_to(client: EtcdClient) -> int | None:
+    """How much was written to this etcd; None: it does not tell.
+
+    That begins again when data are restored from a backup, while their revision does not: it is
+    below the revision and UNREVISED_MIN then, which it never is otherwise. Raises
+    AuthorityUnavailable.
+    """
+    try:
+        return (await client.status()).raft_index
+    except (ConfigError, InvalidArgument):
+        return None
+
+
+async def load(client: EtcdClient, keys: Keys, decoder: Decoder, before: View) -> View:
+    """Everything of the cluster at one revision. Raises AuthorityUnavailable."""
+    found = await client.get_prefix(keys.prefix)
+    return decoder.view(found.revision, found.kvs, before)
+
+
+def boot_of(kv: pb.KeyValue) -> BootId:
+    """The value of a ``boots/<id>``. Raises ConfigError if it is not a number."""
+    try:
+        return msgspec.json.decode(kv.value, type=BootId)
+    except msgspec.DecodeError:
+        raise ConfigError(f"{kv.key!r} in etcd is {kv.value!r}: must be a number") from None
+
+
+def copy(view: View) -> View:
+    """A view that can be changed without changing ``view``."""
+    return View(
+        revision=view.revision,
+        history=view.history,
+        meta=view.meta,
+        nodes=dict(view.nodes),
+        boots=dict(view.boots),
+        buckets=dict(view.buckets),
+        links=dict(view.links),
+        planner=view.planner,
+        copies=view.copies,
+    )

@@ -1,0 +1,141 @@
+"""What the nodes make of it when etcd's data are replaced by older ones. Pure.
+
+etcd was restored from a backup, or emptied: then its revisions, epochs and boots begin again below
+what the nodes have seen. What the nodes know is newer, so they write it back:
+
+1. Who finds that etcd does not go on from what it has seen (``continues``) *declares* another
+   history: the key ``history`` has the ``base`` that is added to all revisions from now on, above
+   every revision that it has seen. Nodes that have seen more declare one in turn (``is_ahead``).
+2. Bucket records of before count no more, neither what etcd brought back nor what nodes remember.
+   Each node writes back the records that it remembers (``written_back``), guarded by what stands
+   there, unless what stands there is as new (``replaces``).
+
+*Whose memory wins.* The revision at which a record was written orders all that was ever known of a
+bucket, also of two that both think that they are its primary. So it becomes the epoch of the record
+that is written back: the newest memory among the living has the highest epoch, whoever comes first,
+and no node takes a record that was made from an older memory than its own. No epoch is above the
+revision of its record, as both rise with each change, so the new epoch is above all that any member
+has seen, and begins like every epoch: each member in sync has to confirm it.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pkv.placement.records import BucketRecord, Delta, History, Versioned, View
+from p2pkv.types import BucketId, Epoch, Revision
+
+LINE_MAX = 16
+"""Histories that are remembered by their marks."""
+MARGIN = 1 << 20
+"""Others, and clients, may have seen so many revisions more than who declares a history."""
+
+
+def continues(known: View, found: View) -> bool:
+    """Whether what is found in etcd can have come from what was known of it.
+
+    Bucket records, boots and ``meta`` are never deleted, and no revision or boot goes back.
+    """
+    return (
+        found.history == known.history
+        and found.revision >= known.revision
+        and (known.meta is None or found.meta == known.meta)
+        and all(found.boots.get(node, 0) >= boot for node, boot in known.boots.items())
+        and all(
+            bucket in found.buckets and found.buckets[bucket].mod_revision >= record.mod_revision
+            for bucket, record in known.buckets.items()
+        )
+    )
+
+
+def brought_back(known: View, found: View, backed_up: int) -> dict[BucketId, Versioned]:
+    """Records of a backup that are newer than what we know of their buckets.
+
+    ``backed_up``: an etcd revision up to which all that is found comes from the backup. What was
+    written later is nobody's memory: its author did not know what had been lost.
+    """
+    if found.history != known.history:
+        return {}
+    limit, nothing = found.history.base + backed_up, Revision(0)
+    seen = {bucket: record.mod_revision for bucket, record in known.buckets.items()}
+    return {
+        bucket: record
+        for bucket, record in found.buckets.items()
+        if seen.get(bucket, nothing) < record.mod_revision <= limit
+    }
+
+
+def is_undone(delta: Delta) -> bool:
+    """Whether something was deleted that only goes with all of etcd's data."""
+    return delta.meta is None or None in delta.boots.values() or None in delta.buckets.values()
+
+
+def is_ahead(known: View, found: View) -> bool:
+    """Whether we have seen more than whoever declared the history that is found."""
+    return found.history == known.history or found.history.base < known.revision
+
+
+def following(known: View, mark: str) -> History:
+    """The history to declare, by one who has seen ``known``."""
+    before = known.history
+    line = (*before.line, before.mark)[-LINE_MAX:] if before.mark else ()
+    return History(mark=mark, line=line, base=known.revision + MARGIN)
+
+
+def recalled(known: Versioned, before: History, history: History) -> Versioned:
+    """What is known from ``before``, as it ranks among memories once ``history`` is declared.
+
+    Who has slept through a history that is lost as well may have declared one, for want of better
+    knowledge. What was written there ranks by its epoch, which is a revision of the time before.
+    """
+    if not before.mark or before.mark in history.line or is_remembered(known, before):
+        return known
+    return Versioned(known.record, Revision(known.record.epoch))
+
+
+def with_proposed(known: Versioned, proposed: BucketRecord) -> Versioned:
+    """What a primary knows, if a change that it proposed may be done and was not answered.
+
+    Others may know of it, and of members that it brought in: so they stay in sync here, too, until
+    that is settled. Those that it left out are still waited for anyway (invariant I3).
+    """
+    record = known.record
+    in_sync = tuple(dict.fromkeys((*record.in_sync, *proposed.in_sync)))
+    eligible = record.eligible
+    if len(in_sync) > len(record.in_sync):
+        eligible = tuple(member for member in eligible if member in proposed.eligible)
+    record = msgspec.structs.replace(record, in_sync=in_sync, eligible=eligible)
+    return Versioned(record, known.mod_revision)
+
+
+def forgotten(known: Versioned) -> Versioned:
+    """What a newcomer knows: it is nobody's memory, and whatever is written back is better."""
+    return Versioned(known.record, Revision(0))
+
+
+def is_remembered(record: Versioned, history: History) -> bool:
+    """Whether we know the record from an earlier history."""
+    return record.mod_revision <= history.base
+
+
+def counts(record: Versioned, history: History) -> bool:
+    """Whether the record was written, or written back, in this history."""
+    return record.mod_revision > history.since
+
+
+def replaces(found: Versioned, known: Versioned, history: History) -> bool:
+    """Whether what stands in etcd is newer than what is known of the bucket."""
+    if not is_remembered(known, history):
+        return found.mod_revision > known.mod_revision
+    return counts(found, history) and found.record.epoch >= known.mod_revision
+
+
+def written_back(known: Versioned) -> BucketRecord:
+    """The record to write for one that is remembered."""
+    return msgspec.structs.replace(known.record, epoch=Epoch(known.mod_revision))
+
+
+def next_epoch(known: Versioned, history: History) -> Epoch:
+    """Of a bucket that starts anew: above every memory of a record that nobody wrote back."""
+    before = known.record.epoch if counts(known, history) else known.mod_revision
+    return Epoch(max(known.record.epoch, before) + 1)

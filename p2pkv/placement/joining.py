@@ -1,0 +1,64 @@
+"""What a node that joins has to say about its configuration, given the cluster. Pure.
+
+These are warnings: a node whose file differs must still start, or no cluster could be changed one
+node at a time.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from urllib.parse import urlsplit
+
+from p2pkv import config_sources
+from p2pkv.config import NodeConfig
+from p2pkv.placement.records import View
+
+
+def warnings(config: NodeConfig, view: View) -> Iterator[str]:
+    """A sentence for each setting that does not do what its author expects."""
+    given = config_sources.origins(config)
+    if "replication_factor" in given and config.replication_factor != view.replication_factor:
+        yield (
+            f"{config_sources.told(config, 'replication_factor')} has no effect: in force is "
+            f"{view.replication_factor}; `p2pkv replicas {config.replication_factor}` changes that"
+        )
+    if view.meta and "min_in_sync" in given and config.min_in_sync != view.meta.min_in_sync:
+        yield (
+            f"{config_sources.told(config, 'min_in_sync')} has no effect: in force is "
+            f"{view.meta.min_in_sync}, which was fixed when the cluster was created"
+        )
+    if is_loopback(config.bind) and not is_loopback(config.advertised):
+        yield (
+            f"{config_sources.told(config, 'advertise')}, but this node listens on {config.bind} only: "
+            "set bind, too"
+        )
+    if is_loopback(config.advertised) and (other := _on_another_host(config, view)):
+        yield (
+            f"this node advertises the loopback address {config.advertised}, but {other} seems "
+            "to be on another host, from where nobody reaches it: set bind to an address of this "
+            "host (--bind ADDRESS --insecure)"
+        )
+
+
+def _on_another_host(config: NodeConfig, view: View) -> str:
+    """Some part of the cluster that is not on this host; empty if none is known."""
+    named_by_system = "host" not in config_sources.origins(config)  # else it is only a label
+    for node, record in view.nodes.items():
+        if any(map(_is_remote, record.control)) or (named_by_system and record.host != config.host):
+            return f"node {node}"
+    return next((f"etcd at {url}" for url in config.etcd.endpoints if _is_remote(url)), "")
+
+
+def _is_remote(url: str) -> bool:
+    try:
+        return not is_loopback(urlsplit(url).hostname or "localhost")
+    except ValueError:  # a record that was written by hand
+        return False
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

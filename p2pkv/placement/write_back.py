@@ -1,0 +1,70 @@
+"""Writing again what this node knows, after etcd has lost its session or its data."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+
+from p2pkv import clock
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.records import BucketChange
+
+log = logging.getLogger("p2pkv.node")
+
+
+class Affirming:
+    """``wanted`` is set when the session was renewed, or etcd's data replaced by older ones."""
+
+    def __init__(
+        self,
+        authority: Authority,
+        ownership: Ownership,
+        wanted: asyncio.Event,
+        chance: random.Random,
+    ) -> None:
+        self._authority = authority
+        self._ownership = ownership
+        self._wanted = wanted
+        self._random = chance
+
+    async def run(self) -> None:
+        """Write it all each time that it is wanted, until cancelled."""
+        wanted = self._wanted
+        while True:
+            await wanted.wait()
+            wanted.clear()
+            asked_ns = clock.monotonic()
+            try:
+                await self._authority.update_node()
+                await self._write_back()
+                await self._write(self._ownership.affirmations())
+            except (AuthorityUnavailable, Conflict) as e:
+                log.warning("what this node owns is to be written again, and waits: %s", e)
+                wanted.set()
+                await self._pause(0.5)
+            if not wanted.is_set():
+                self._authority.affirm(asked_ns)
+
+    async def _write_back(self) -> None:
+        """The bucket records that etcd has lost (``histories``), until all are there again.
+
+        All nodes do so at once: whoever knows a newer one must not be late.
+        """
+        while changes := self._ownership.memories():
+            await self._write(changes)
+
+    async def _write(self, changes: list[BucketChange]) -> None:
+        """Until each outcome is definite."""
+        while changes:
+            outcomes = await self._authority.update_buckets(changes)
+            self._ownership.take_records((o.bucket, o.current) for o in outcomes)
+            unknown = {o.bucket for o in outcomes if o.unknown}
+            changes = [c for c in changes if c.bucket in unknown]
+            if changes:
+                await self._pause(0.1)
+
+    async def _pause(self, about_s: float) -> None:
+        await asyncio.sleep(self._random.uniform(0.5, 1.0) * about_s)

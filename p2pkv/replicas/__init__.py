@@ -1,0 +1,1 @@
+"""All replicas of one node at work: writes, snapshots, anti-entropy."""

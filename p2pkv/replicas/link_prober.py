@@ -1,0 +1,127 @@
+"""Carries the PINGs of ``hearing`` to peers and its report to etcd, and tells the log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+import msgspec
+
+from p2pkv import clock
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.drivers.async_path import Posted
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.operations.routing import Answer, Reply, Request
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.link_monitor import Hearing
+from p2pkv.placement.links import Verdicts
+from p2pkv.placement.records import View
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
+from p2pkv.types import Member, NodeId
+
+log = logging.getLogger("p2pkv.node")
+
+PING_TIMEOUT_NS = 5 * clock.SECOND_NS
+
+
+class _Ping(msgspec.Struct):
+    """One that is under way. ``arrived``: bytes of its connection that the peer had last."""
+
+    posted: Posted
+    moved_ns: int
+    arrived: int = 0
+
+
+class Prober:
+    """See the module."""
+
+    def __init__(
+        self, me: Member, hearing: Hearing, driver: AsyncDriver, authority: Authority, rng: Random
+    ) -> None:
+        self._me = me
+        self._hearing = hearing
+        self._driver = driver
+        self._authority = authority
+        self._random = rng
+        self._pings: dict[Member, _Ping] = {}
+        self._due = asyncio.Event()
+        self._told: set[NodeId] = set()
+        """Those of whom the log says that we do not reach each other."""
+        self._cut_off = False
+
+    def tick(self, now: int) -> Verdicts:
+        """Probe who is due; what the replicas are to go by."""
+        hearing = self._hearing
+        self._pings = {m: ping for m, ping in self._pings.items() if not ping.posted.ended}
+        for member, ping in self._pings.items():
+            self._follow(member, ping, now)
+        for member in hearing.tick(now):
+            if member not in self._pings:
+                request = Request(member, Kind.PING, wire.Empty())
+                posted = self._driver.post(request, partial(self._take_answer, member))
+                self._pings[member] = _Ping(posted, now)
+        if hearing.is_report_due():
+            self._due.set()
+        return hearing.verdicts
+
+    def _take_answer(self, member: Member, answer: Answer) -> None:
+        if isinstance(answer, Reply):
+            self._hearing.take_pong(member)
+
+    def _follow(self, member: Member, ping: _Ping, now: int) -> None:
+        """A slow way is not a broken one: bytes that get on are as good as an answer."""
+        moved = self._driver.heard_ns(member) > ping.moved_ns
+        with suppress(OSError):  # the connection's own events tell
+            queued, arrived = self._driver.sent_to(member)
+            moved |= 0 < ping.arrived < arrived < queued
+            ping.arrived = arrived
+        if moved:
+            ping.moved_ns = now
+            self._hearing.take_pong(member)
+        elif now - ping.moved_ns > PING_TIMEOUT_NS:
+            self._driver.give_up(ping.posted)
+
+    async def run(self) -> None:
+        """Keep our report in etcd as it should be, until cancelled."""
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            try:
+                await self._authority.report_links(self._hearing.report)
+            except (AuthorityUnavailable, Conflict) as e:
+                log.debug("the report on links waits for etcd: %s", e)
+                await asyncio.sleep(self._random.uniform(0.05, 0.15))
+
+    def adopt(self, view: View) -> None:
+        """Nodes or their reports have changed."""
+        self._hearing.adopt(view)
+        me, links = self._me.node, self._hearing.links
+        apart = links.apart_from(me)
+        # Who writes no report has died, most likely: no reason to send people to the network.
+        news = (apart & links.reports.keys()) - self._told
+        for node in sorted(news):
+            log.warning(
+                "%s (this node, at %s) and %s (at %s) both run, but do not reach each other: look "
+                "at the network, the firewall, and their bind and advertise",
+                me, _ports(view, me), node, _ports(view, node),
+            )  # fmt: skip
+        for node in sorted(self._told - apart):
+            if node in view.nodes and me in view.nodes:
+                log.info("%s and %s reach each other again", me, node)
+        self._told = (self._told | news) & apart
+        was_cut_off, self._cut_off = self._cut_off, links.is_cut_off(me)
+        if self._cut_off and not was_cut_off:
+            log.warning(
+                "this node is cut off from most others (%s): it gives way to those that run, and "
+                "gets no buckets until it is reached",
+                ", ".join(sorted(apart)),
+            )
+
+
+def _ports(view: View, node: NodeId) -> str:
+    record = view.nodes[node]
+    return " ".join((*record.control, *record.data, *record.replication))

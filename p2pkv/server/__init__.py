@@ -1,0 +1,1 @@
+"""What a node listens on, and what it does with a request."""

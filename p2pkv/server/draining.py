@@ -1,0 +1,154 @@
+"""Giving everything away before a node leaves, asked by its own program or by an administrator."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Mapping
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.membership.failure_detector import Liveness
+from p2pkv.membership.members import PRESENT, Event, Left
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.planner import holders
+from p2pkv.placement.records import NodeRecord
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.sessions import Response, Session, Sessions
+from p2pkv.types import Member, NodeId
+
+log = logging.getLogger("p2pkv.node")
+
+QUIET_NS = 200 * MILLISECOND_NS
+"""A node that has given everything away goes when no client has asked it for so long."""
+FORGOTTEN_MAX_NS = 2 * SECOND_NS
+"""Then it goes all the same."""
+
+
+class Draining:
+    """Says in the node's record that it wants to leave; the planner and the mover do the rest."""
+
+    def __init__(
+        self,
+        authority: Authority,
+        ownership: Ownership,
+        sessions: Sessions,
+        liveness: Liveness,
+        chance: random.Random,
+    ) -> None:
+        self._authority = authority
+        self._ownership = ownership
+        self._sessions = sessions
+        self._liveness = liveness
+        self._random = chance
+        self._asked = asyncio.Event()
+        self._wanted = False
+        self._published = False
+        """What our record says."""
+        self._running = False
+        self._left: dict[NodeId, Member] = {}
+        """The last life of each node that said good-bye."""
+        liveness.subscribe(self._on_member)
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        """What administrators ask."""
+        return {Kind.DRAIN: self._on_drain}
+
+    def _on_drain(self, session: Session, body: wire.Drain, frames: Frames, now: int) -> Response:
+        self._ask(body.draining)
+        return Kind.PONG, wire.Empty(), ()
+
+    def _ask(self, draining: bool) -> None:
+        self._wanted = draining
+        self._asked.set()
+
+    def _on_member(self, event: Event) -> None:
+        if isinstance(event, Left):
+            self._left[event.member.node] = event.member
+
+    async def run(self) -> None:
+        """Write into our record what was asked for, until cancelled."""
+        self._running = True
+        try:
+            while True:
+                await self._asked.wait()
+                self._asked.clear()
+                wanted = self._wanted
+                try:
+                    await self._authority.update_node(draining=wanted)
+                    self._published = wanted
+                except (AuthorityUnavailable, Conflict) as e:
+                    log.debug("draining waits for etcd: %s", e)
+                    self._asked.set()
+                    await asyncio.sleep(self._random.uniform(0.5, 1.0))
+        finally:
+            self._running = False
+
+    async def drain(self, limit_s: float) -> bool:
+        """Whether all buckets were given away in time. False also if nobody can take them."""
+        self._ask(True)
+        waits = False
+        try:
+            async with asyncio.timeout(limit_s):
+                while self._ownership.held or self._is_awaited() or not self._published:
+                    absent = self._absent()
+                    if not self._running or not (absent or self._others()):
+                        return not self._ownership.held
+                    if absent and not waits:
+                        waits = True
+                        names = ", ".join(sorted(map(str, absent)))
+                        log.warning("waits for %s to be back and take the buckets", names)
+                    await asyncio.sleep(0.05)
+                await self._until_forgotten()
+        except TimeoutError:
+            return not self._ownership.held
+        return True
+
+    async def _until_forgotten(self) -> None:
+        """Wait until no client comes any more that does not know the new owners: of what it asks a
+        node that is ending, it could not tell whether it was done."""
+        end = monotonic() + FORGOTTEN_MAX_NS
+        while True:
+            rest_ns = min(end, self._sessions.asked_ns + QUIET_NS) - monotonic()
+            if rest_ns <= 0:
+                return
+            await asyncio.sleep(rest_ns / SECOND_NS)
+
+    def _is_awaited(self) -> bool:
+        """Whether a copy may be on its way here. Its old holder would let go of it as we end."""
+        me, member_of = self._ownership.me.node, self._ownership.member_of
+        records = (versioned.record for versioned in self._ownership.view.buckets.values())
+        return any(me in r.assigned and member_of(r.primary.node) == r.primary for r in records)
+
+    def _others(self) -> bool:
+        """Whether somebody is there that takes buckets."""
+        me = self._ownership.me.node
+        return any(n != me and _takes(r) for n, r in self._ownership.view.nodes.items())
+
+    def _absent(self) -> set[Member]:
+        """If nobody is there: those that may be back in a moment.
+
+        When etcd's leader stalls all sessions are lost at once, while every node lives. So whoever
+        is heard by gossip, or holds buckets, is waited for, unless it left in order.
+        """
+        if self._others():
+            return set()
+        view, me = self._ownership.view, self._ownership.me.node
+        heard = {e.member for e in self._liveness.entries() if e.status in PRESENT}
+        absent = set()
+        for member in (holders(view) | heard).difference(self._left.values()):
+            last = self._ownership.address_of(member)
+            gone = view.boots.get(member.node, member.boot) > member.boot
+            there = member.node == me or member.node in view.nodes
+            if not gone and not there and (last is None or _takes(last)):
+                absent.add(member)
+        return absent
+
+
+def _takes(record: NodeRecord) -> bool:
+    return record.weight > 0 and not record.draining

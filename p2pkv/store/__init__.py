@@ -1,0 +1,1 @@
+"""The objects of one node: memory, index, eviction. No network."""

@@ -1,0 +1,1 @@
+"""Tensors in and out, in host and GPU memory."""

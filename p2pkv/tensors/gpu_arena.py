@@ -1,0 +1,164 @@
+"""The memory of a node on this host, as GPUs reach it: a copy between both is one DMA.
+
+CUDA does that with memory that is registered, which pins its pages. So a mapping is registered in
+chunks, each when the first copy touches it, once in a process, and only as far as the node has
+taken the pages: others would be taken by this process, and be charged to it. Where CUDA refuses
+(some containers and hypervisors let nobody pin shared memory) everything goes through ``staging``.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import threading
+import weakref
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from tempfile import TemporaryFile
+from typing import Protocol
+
+from p2pkv.errors import DeviceError
+from p2pkv.protocol.buffers import address_of
+from p2pkv.store.arena import SHM_DIRECTORY
+from p2pkv.tensors import cuda
+from p2pkv.tensors.cuda import Driver, Run
+
+log = logging.getLogger(__name__)
+
+CHUNK_BYTES = 256 << 20
+"""To pin that much takes some tens of milliseconds."""
+
+
+TRIAL_BYTES = 2 << 20
+
+
+class Mapped(Protocol):
+    """A mapping. It is hashable, and can be referred to weakly."""
+
+    view: memoryview
+
+    @property
+    def taken(self) -> Callable[[], int]:
+        """Tells how many bytes from the start have pages. Does not refer to the mapping."""
+
+
+class GpuArena:
+    """A mapping that is registered with CUDA as far as it is used. For any thread."""
+
+    def __init__(self, view: memoryview, driver: Driver, taken: Callable[[], int]) -> None:
+        self.driver = driver
+        self.address = address_of(view)
+        self.refused = ""
+        """Why CUDA does not register the memory."""
+        self._view = view
+        self._taken = taken
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._ends: dict[int, int] = {}
+        """How far each chunk is registered, from its start on."""
+        self._parts: dict[int, Callable[[], None]] = {}
+        """What ends each registration, by where it begins."""
+        self._starts: list[int] = []
+
+    def reach(self, places: Iterable[tuple[int, int]]) -> bool:
+        """Register what lies at these (offset, bytes). False: CUDA refuses."""
+        wanted: dict[int, int] = {}
+        for offset, size in places:
+            for chunk in _chunks_of(offset, size):
+                wanted[chunk] = max(wanted.get(chunk, 0), offset + size)
+        with self._lock:
+            for chunk, end in sorted(wanted.items()):
+                if self.refused or not self._register(chunk, end):
+                    return False
+        return not self.refused
+
+    def _register(self, chunk: int, needed: int) -> bool:
+        """Have a chunk registered up to ``needed``, and further as far as there are pages."""
+        limit = min((chunk + 1) * CHUNK_BYTES, len(self._view))
+        start = self._ends.get(chunk, chunk * CHUNK_BYTES)
+        if start >= min(needed, limit):
+            return True
+        taken = self._taken()  # less than needed: this node takes pages in no order
+        end = min(taken, limit) if taken >= min(needed, limit) else limit
+        try:
+            self._parts[start] = self.driver.register_host(self._view[start:end])
+        except DeviceError as e:
+            self.refused = str(e)
+            log.warning(
+                "CUDA does not register the memory of a node on this host (%s): tensors of GPUs "
+                "are copied through pinned memory instead", e,
+            )  # fmt: skip
+            return False
+        self._ends[chunk] = end
+        self._starts = sorted(self._parts)
+        return True
+
+    def cut(self, runs: Sequence[Run]) -> list[Run]:
+        """The same copies, none of them beyond the end of a registration."""
+        return [piece for run in runs for piece in self._pieces(*run)]
+
+    def _pieces(self, host: int, device: int, size: int) -> Iterator[Run]:
+        while size:
+            at = host - self.address
+            following = bisect_right(self._starts, at)
+            part = min(size, CHUNK_BYTES - at % CHUNK_BYTES)
+            if following < len(self._starts):
+                part = min(part, self._starts[following] - at)
+            yield host, device, part
+            host, device, size = host + part, device + part, size - part
+
+    def end(self) -> None:
+        """Before the memory is unmapped. In a forked process there is nothing to be ended."""
+        with self._lock:
+            parts, self._parts = self._parts, {}
+            self.refused = self.refused or "the mapping is not used any more"
+        if os.getpid() == self._pid:
+            for unregister in parts.values():
+                with suppress(DeviceError):  # at the end of the program the driver may be gone
+                    unregister()
+        self._view = memoryview(b"")
+
+
+def _chunks_of(offset: int, size: int) -> range:
+    return range(offset // CHUNK_BYTES, -(-(offset + size) // CHUNK_BYTES))
+
+
+_known: weakref.WeakKeyDictionary[Mapped, GpuArena] = weakref.WeakKeyDictionary()
+
+
+def of(mapping: Mapped) -> GpuArena:
+    """A mapping as GPUs reach it. Raises ConfigError where there is no driver.
+
+    It ends with the last reference to the mapping, which is kept mapped until then: who copies
+    holds one.
+    """
+    driver = cuda.driver()
+    known = _known.get(mapping)
+    if known is not None and known.driver is driver:
+        return known
+    if known is not None:
+        known.end()
+    made = _known[mapping] = GpuArena(mapping.view, driver, mapping.taken)
+    weakref.finalize(mapping, made.end)
+    return made
+
+
+def trial() -> None:
+    """Registers a little shared memory, as the memory of nodes is, and ends that.
+
+    Raises ConfigError where there is no driver, DeviceError where it refuses.
+    """
+    driver = cuda.driver()
+    with TemporaryFile(dir=SHM_DIRECTORY) as file:
+        file.truncate(TRIAL_BYTES)
+        with mmap.mmap(file.fileno(), TRIAL_BYTES) as memory, memoryview(memory) as view:
+            driver.register_host(view)()
+
+
+def forget() -> None:
+    """End all registrations; what is used again is registered again."""
+    for known in list(_known.values()):
+        known.end()
+    _known.clear()

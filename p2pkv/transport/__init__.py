@@ -1,0 +1,1 @@
+"""One connection, or one piece of shared memory, to one peer."""

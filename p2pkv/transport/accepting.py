@@ -1,0 +1,119 @@
+"""Listening, and accepting connections while there are descriptors for them.
+
+The last free descriptors are the node's own: for etcd, for files, and for other nodes, whose
+connections are accepted longer than those of clients. Who is refused is told so by the end of the
+connection, at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import socket
+import time
+from collections.abc import Callable
+
+from p2pkv.errors import ConfigError
+from p2pkv.host import descriptors
+
+log = logging.getLogger("p2pkv.node")
+
+ACCEPTS_MAX = 32
+"""Connections that one wake-up accepts before others get their turn."""
+PAUSE_S = 0.1
+"""So long nobody is accepted after somebody could not be."""
+TELL_S = 60.0
+"""A shortage is told of so often."""
+
+_SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+
+
+def listen(address: str, port: int = 0) -> socket.socket:
+    """A socket that listens. Raises ConfigError."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    both = address == "::" and socket.has_dualstack_ipv6()
+    try:
+        listener = socket.create_server(
+            (address, port), family=family, backlog=1024, dualstack_ipv6=both
+        )
+    except OSError as e:
+        why = (e.strerror or str(e)).partition(" (while")[0]
+        raise ConfigError(f"cannot listen on {address} port {port}: {why}") from None
+    listener.setblocking(False)
+    return listener
+
+
+class Shortage:
+    """Tells the log that connections are refused, and why; not each time."""
+
+    def __init__(self) -> None:
+        self._told_s = -TELL_S
+
+    def tell(self, why: str) -> None:
+        now = time.monotonic()
+        if now - self._told_s >= TELL_S:
+            self._told_s = now
+            used, out = descriptors.used(), descriptors.way_out()
+            log.warning("connections are refused: %s (%s are in use): %s", why, used, out)
+
+
+shortage = Shortage()
+"""Of this process: whatever listens here has the same descriptors."""
+
+
+class Acceptor:
+    """Accepts the connections of one listening socket.
+
+    ``take(socket, last)`` is given each, non-blocking. ``last``: only other nodes may have it.
+    """
+
+    def __init__(
+        self, listener: socket.socket, take: Callable[[socket.socket, bool], object]
+    ) -> None:
+        self._listener = listener
+        self._take = take
+        self._loop = asyncio.get_running_loop()
+        self._pause: asyncio.TimerHandle | None = None
+        self._listen()
+
+    def _listen(self) -> None:
+        self._pause = None
+        self._loop.add_reader(self._listener.fileno(), self._accept)
+
+    def _rest(self) -> None:
+        """A listening socket stays readable while somebody waits: looking again at once would
+        only keep a core busy."""
+        if self._pause is None:
+            self._loop.remove_reader(self._listener.fileno())
+            self._pause = self._loop.call_later(PAUSE_S, self._listen)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_MAX):
+            try:
+                sock, _ = self._listener.accept()
+            except OSError as e:
+                if e.errno in _SHORTAGES:
+                    shortage.tell((e.strerror or str(e)).lower())
+                    self._rest()
+                return
+            place = descriptors.place(sock.fileno())
+            if place is not descriptors.Place.FREE:
+                shortage.tell("too many open files")
+                self._rest()
+            if place is descriptors.Place.OWN:
+                sock.close()
+                continue
+            try:
+                sock.setblocking(False)
+                self._take(sock, place is descriptors.Place.NODES)
+            except OSError:  # it is gone again, or cannot be watched
+                sock.close()
+
+    def close(self) -> None:
+        """The listening socket, too."""
+        if self._pause is None:
+            self._loop.remove_reader(self._listener.fileno())
+        else:
+            self._pause.cancel()
+        self._listener.close()

@@ -1,0 +1,186 @@
+"""Small messages between nodes, over sockets of their own, so that bulk never delays them. Lossy.
+
+A message to a peer that is gone or does not read is dropped, never queued. What the kernel says of
+a connection (refused, closed, reset, no answer for long) is told to whoever wants to know: it is
+the first sign of a death.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import zmq
+
+from p2pkv.config import Limits
+from p2pkv.errors import ProtocolError, TooManyOpenFiles
+from p2pkv.protocol.wire import Buffer
+from p2pkv.transport.accepting import shortage
+from p2pkv.transport.zeromq import CONNECT_TIMEOUT_MS, LEAVE_MS, Waiter, new_socket
+from p2pkv.transport.zmtp import Role, ServerSocket
+from p2pkv.types import Member
+
+FRAME_BYTES_MAX = 1 << 20
+QUEUE_MAX = 8
+UNANSWERED_MS = 5_000
+"""The kernel gives up a connection when the other side has acknowledged nothing for so long."""
+
+_BROKEN = (
+    zmq.EVENT_DISCONNECTED
+    | zmq.EVENT_CLOSED
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
+_MONITORED = _BROKEN | zmq.EVENT_HANDSHAKE_SUCCEEDED
+
+Handler = Callable[[bytes], object]
+"""Takes a message's body. Raises ProtocolError if it is none."""
+
+
+class _Peer:
+    """A connection to one peer, which is made again by itself."""
+
+    def __init__(
+        self,
+        endpoint: str,
+        socket: zmq.Socket[bytes],
+        monitor: zmq.Socket[bytes],
+        on_broken: Callable[[], object],
+    ) -> None:
+        self.endpoint = endpoint
+        self.socket = socket
+        self._on_broken = on_broken
+        self._told = False
+        self._monitor = monitor
+        self._waiter = Waiter(self._monitor, self._drain)
+
+    def _drain(self) -> bool:
+        """Tell of a breach once, until there is a connection again."""
+        for _ in range(16):
+            try:
+                event, _ = self._monitor.recv_multipart(zmq.NOBLOCK)
+            except zmq.Again:
+                return False
+            broken = bool(int.from_bytes(event[:2], "little") & _BROKEN)
+            if broken and not self._told:
+                self._on_broken()
+            self._told = broken
+        return True
+
+    def close(self, linger_ms: int) -> None:
+        self._waiter.close()
+        self.socket.disable_monitor()
+        self._monitor.close(0)
+        self.socket.close(linger_ms)
+
+
+class Gossip:
+    """Sends to peers, and hands what comes in to the handler of its kind.
+
+    ``token`` (the cluster's fingerprint) goes in front of each message, so that a node of another
+    cluster that got an old port is not mistaken for a peer. ``on_broken`` is called with the peer
+    whose connection broke, or was refused.
+    """
+
+    def __init__(
+        self,
+        context: zmq.Context[Any],
+        limits: Limits,
+        token: bytes,
+        handlers: Mapping[bytes, Handler],
+        on_broken: Callable[[Member], object],
+    ) -> None:
+        self._context = context
+        self._limits = limits
+        self._token = token
+        self._handlers = handlers
+        self._on_broken = on_broken
+        self._peers: dict[Member, _Peer] = {}
+        self.refused = 0
+        """Messages that were none of this cluster."""
+        self.dropped = 0
+        """Messages to peers that could not take them."""
+        self._inbox = ServerSocket(limits, Role.PULL, frame_max=FRAME_BYTES_MAX)
+
+    def _peer(self, member: Member, endpoint: str) -> _Peer:
+        """Raises TooManyOpenFiles."""
+        socket, monitor = new_socket(self._context, zmq.PUSH, self._limits, _MONITORED)
+        socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX)
+        socket.setsockopt(zmq.TCP_MAXRT, UNANSWERED_MS)
+        socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
+        socket.setsockopt(zmq.SNDHWM, QUEUE_MAX)
+        socket.setsockopt(zmq.IMMEDIATE, 1)
+        socket.setsockopt(zmq.RECONNECT_IVL, 50)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
+        return _Peer(endpoint, socket, monitor, lambda: self._on_broken(member))
+
+    def bind(self, address: str, port: int = 0) -> int:
+        """Listen (0: on any free port); returns the port. Raises ConfigError."""
+        return self._inbox.bind(address, port)
+
+    def start(self) -> None:
+        self._inbox.start(self._on_message)
+
+    def connect(self, peers: Mapping[Member, str]) -> None:
+        """Be connected to exactly these."""
+        for member in self._peers.keys() - peers.keys():
+            self._peers.pop(member).close(0)
+        for member, endpoint in peers.items():
+            self.add(member, endpoint)
+
+    def add(self, member: Member, endpoint: str) -> None:
+        """Be connected to this one too. An endpoint that is none is passed over."""
+        peer = self._peers.get(member)
+        if peer is not None and peer.endpoint == endpoint:
+            return
+        if peer is not None:
+            self._peers.pop(member).close(0)
+        if not endpoint.startswith("tcp://"):
+            return
+        try:
+            peer = self._peer(member, endpoint)
+        except TooManyOpenFiles as e:  # it is asked for again as long as the peer is there
+            shortage.tell(str(e))
+            return
+        try:
+            peer.socket.connect(endpoint)
+            self._peers[member] = peer
+        except zmq.ZMQError:
+            peer.close(0)
+
+    def send(self, member: Member, kind: bytes, body: bytes) -> None:
+        """To one peer, if it can take it now."""
+        peer = self._peers.get(member)
+        try:
+            if peer is None:
+                raise zmq.Again
+            peer.socket.send_multipart([self._token, kind, body], zmq.NOBLOCK)
+        except zmq.Again:
+            self.dropped += 1
+
+    def send_all(self, kind: bytes, body: bytes) -> None:
+        """To every peer that can take it now."""
+        for member in self._peers:
+            self.send(member, kind, body)
+
+    def _on_message(self, _: bytes, frames: list[Buffer]) -> None:
+        try:
+            self._take([bytes(frame) for frame in frames])
+        except ProtocolError:
+            self.refused += 1
+
+    def _take(self, frames: list[bytes]) -> None:
+        if len(frames) != 3 or frames[0] != self._token:
+            raise ProtocolError("not of this cluster")
+        handler = self._handlers.get(frames[1])
+        if handler is None:
+            raise ProtocolError("of an unknown kind")
+        handler(frames[2])
+
+    def close(self) -> None:
+        """What was said last has a moment to leave."""
+        for peer in self._peers.values():
+            peer.close(LEAVE_MS)
+        self._peers.clear()
+        self._inbox.close()

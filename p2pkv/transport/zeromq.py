@@ -1,0 +1,448 @@
+"""ZeroMQ sockets that connect: frames in and out, nothing of what they mean.
+
+``Link`` is a client's (or node's) connection to one peer; ``zmtp`` is the side that listens. It is
+non-blocking; whoever owns it waits for readiness. ``Waiter`` adapts ZeroMQ's edge-triggered
+descriptor to an asyncio loop.
+
+Every socket has bounded queues and a bound on a frame's size, and discards what was not sent when
+it closes. The kernel ends a connection whose peer is silently gone. ZeroMQ's heartbeats are not
+used: they take a large frame on a slow way for silence, and libzmq may end the process by one that
+finds its connection broken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ipaddress
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import zmq
+from zmq.backend import zmq_poll
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.config import Limits
+from p2pkv.errors import ConfigError, TooManyOpenFiles
+from p2pkv.host import descriptors
+from p2pkv.host.finalizers import DESCRIPTORS, Context
+from p2pkv.operations.node_limits import limit_of
+from p2pkv.operations.routing import Lost, Reply, Request
+from p2pkv.protocol import wire
+from p2pkv.protocol.scatter_gather import joined
+from p2pkv.protocol.wire import Kind
+from p2pkv.transport.stream import (
+    CLIENT_KEEPALIVE_S,
+    CLIENT_UNACKNOWLEDGED_MS,
+    KEEPALIVE_IDLE_S,
+    KEEPALIVE_INTERVAL_S,
+    KEEPALIVE_PROBES,
+    UNACKNOWLEDGED_MS,
+)
+
+CLIENT_ID_BYTES = 9
+SESSION_BYTES = 16
+IDLE_NS = MILLISECOND_NS
+"""A connection that was not used for so long is looked at before it is used again."""
+LEAVE_MS = 100
+"""How long a closed socket may go on to send its good-bye."""
+HANDSHAKE_MS = 5_000
+CONNECT_TIMEOUT_MS = 2_000
+CLIENT_CONNECT_TIMEOUT_MS = 1_000
+REFUSED_NS = 500 * MILLISECOND_NS
+"""ZeroMQ does not tell why a connection failed: within so long it was refused."""
+FRAME_SLACK = 64 << 10
+
+JOIN_MAX = 256 << 10
+"""Pieces of a payload up to here are joined: a frame costs more than the copy."""
+
+ZERO_COPY_MIN = 64 << 10
+"""Smaller frames are copied by ZeroMQ: cheaper than tracking them."""
+
+SOCKETS_MAX = 65_535
+"""Of a context; what libzmq allows at most. Descriptors are what limits a process."""
+
+_MONITORED = (
+    zmq.EVENT_CONNECTED
+    | zmq.EVENT_DISCONNECTED
+    | zmq.EVENT_CLOSED
+    | zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
+
+
+def frame_bytes_max(limits: Limits) -> int:
+    return max(limits.head_bytes_max, limits.message_bytes_max) + FRAME_SLACK
+
+
+def endpoint_of(address: str, port: int) -> str:
+    """``tcp://127.0.0.1:4711``, ``tcp://[::1]:4711``."""
+    text = f"[{address}]" if ipaddress.ip_address(address).version == 6 else address
+    return f"tcp://{text}:{port}"
+
+
+def new_context() -> zmq.Context[Any]:
+    """A context for many sockets. Raises TooManyOpenFiles."""
+    context = Context()
+    context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+    return context
+
+
+def new_socket(
+    context: zmq.Context[Any], kind: int, limits: Limits, events: int
+) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
+    """A configured socket, and the one that tells what becomes of its connection.
+
+    Raises TooManyOpenFiles: where descriptors are refused to libzmq it may end the process.
+    """
+    descriptors.require(DESCRIPTORS, "a connection to a node")
+    socket: zmq.Socket[bytes] | None = None
+    try:
+        socket = context.socket(kind)
+        configure(socket, limits)
+        return socket, socket.get_monitor_socket(events)
+    except zmq.ZMQError as e:
+        if socket is not None:
+            socket.close(0)
+        if e.errno in (errno.EMFILE, errno.ENFILE):
+            raise TooManyOpenFiles(f"too many open files: {descriptors.way_out()}") from None
+        raise
+
+
+def configure(socket: zmq.Socket[bytes], limits: Limits) -> None:
+    """The options that all of our sockets share."""
+    socket.setsockopt(zmq.LINGER, 0)
+    socket.setsockopt(zmq.IPV6, 1)
+    socket.setsockopt(zmq.MAXMSGSIZE, frame_bytes_max(limits))
+    socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_S)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_INTERVAL_S)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES)
+    socket.setsockopt(zmq.TCP_MAXRT, UNACKNOWLEDGED_MS)
+    socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+    socket.copy_threshold = ZERO_COPY_MIN
+
+
+class ClientSession:
+    """A session as the client has it: its id, and the numbers of its requests.
+
+    They go on over every link that shares it, as the peer knows a repeated write by its number.
+    """
+
+    __slots__ = ("id", "used")
+
+    def __init__(self, client_id: bytes) -> None:
+        self.id = new_session(client_id)
+        self.used = 0
+        """The highest number so far."""
+
+    @property
+    def of_client(self) -> bool:
+        """Whether it is not a node's."""
+        return not self.id.startswith(NODE)
+
+    def next_number(self) -> int:
+        self.used += 1
+        return self.used
+
+    def anew(self) -> ClientSession:
+        """Another one of the same client. It goes on with the numbers: a write that is repeated
+        keeps its own, and no other may have that."""
+        session = ClientSession(self.id[:CLIENT_ID_BYTES])
+        session.used = self.used
+        return session
+
+
+class Link:
+    """A connection to one peer: sends requests, collects replies, tells when the peer is lost.
+
+    The session's id is the socket's routing id; it is kept when the connection is made anew, so
+    that the peer recognizes a repeated request. ZeroMQ does not connect again by itself: then one
+    would not know whether what waited in the queue has left.
+    """
+
+    def __init__(self, context: zmq.Context[Any], endpoint: str, session: ClientSession,
+                 hello: wire.Hello, limits: Limits,
+                 welcomed: Callable[[wire.Welcome], None] = lambda _: None) -> None:  # fmt: skip
+        self.endpoint = endpoint
+        self.session = session
+        self.revision = 0
+        self._context = context
+        self._hello = hello
+        self._limits = limits
+        self._welcomed = welcomed
+        self._untold: Lost | None = None
+        self.credit = limits.inflight_max
+        """Requests that may be under way."""
+        self.open()
+
+    def open(self) -> None:
+        """Connect. Raises ConfigError if the endpoint is none, TooManyOpenFiles."""
+        socket, monitor = new_socket(self._context, zmq.DEALER, self._limits, _MONITORED)
+        socket.setsockopt(zmq.ROUTING_ID, self.session.id)
+        socket.setsockopt(zmq.SNDHWM, 2 * self._limits.inflight_max)
+        socket.setsockopt(zmq.RCVHWM, 0)  # bounded by the requests that we have under way
+        socket.setsockopt(zmq.RECONNECT_IVL, -1)
+        socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
+        if self.session.of_client:  # as ``stream.give_up_soon``
+            socket.setsockopt(zmq.CONNECT_TIMEOUT, CLIENT_CONNECT_TIMEOUT_MS)
+            socket.setsockopt(zmq.TCP_MAXRT, CLIENT_UNACKNOWLEDGED_MS)
+            socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_S)
+            socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, CLIENT_KEEPALIVE_S)
+        self.monitor = monitor
+        self.socket = socket
+        self.closed = False
+        self.connected = False
+        self.welcome: wire.Welcome | None = None
+        """The peer's word on this session, once it is here."""
+        self.heard_ns = 0
+        self._opened_ns = monotonic()
+        self._accepted = self._ended = False
+        self._renewed_ns = -SECOND_NS
+        try:
+            socket.connect(self.endpoint)
+        except zmq.ZMQError as e:
+            self.close()
+            raise ConfigError(f"endpoint {self.endpoint!r}: {e}") from None
+        self.greet()
+
+    def greet(self) -> None:
+        """Begin the session (again)."""
+        hello = msgspec.structs.replace(self._hello, used=self.session.used)
+        self.socket.send(wire.encode(Kind.HELLO, 0, 0, hello))
+
+    def begin_again(self) -> bool:
+        """Begin the session again; False: that was done a moment ago, and not wanted."""
+        now = monotonic()
+        if now - self._renewed_ns < SECOND_NS:
+            return False
+        if self.closed:
+            self.open()
+        else:
+            self.welcome = None
+            self.greet()
+        self._renewed_ns = now
+        return True
+
+    def renew(self, waiting: Mapping[int, Request]) -> dict[int, int]:
+        """The peer has no session of ours (any more), as the refusal of a request says.
+
+        Begins it again and repeats all that waits and has not run, under new numbers: returns them
+        by the old ones. What may have run in the session that is gone is left to its own refusal.
+        Empty: it was begun a moment ago, so the peer does not want us.
+        """
+        if not self.begin_again():
+            return {}
+        again = {old: request for old, request in waiting.items() if not request.unsure}
+        for request in again.values():
+            request.id = 0
+            self.send(request)
+        return {old: request.id for old, request in again.items()}
+
+    def fresh_welcome(self) -> wire.Welcome | None:
+        """The peer's welcome, if the session that it speaks of is certainly still there."""
+        if self.closed or self.welcome is None:
+            return None
+        age_ns = monotonic() - self.heard_ns
+        return self.welcome if age_ns * 2 < self.welcome.session_ttl_ms * MILLISECOND_NS else None
+
+    def leave(self) -> None:
+        """End the session, so that the peer need not keep it until it has been silent for long."""
+        if not self.closed and self.connected:
+            bye = wire.encode(Kind.BYE, 0, self.revision, wire.Empty())
+            self._close(LEAVE_MS if send_frames(self.socket, bye, ()) else 0)
+        self.close()
+
+    def close(self) -> None:
+        """Drop the connection and whatever waits in it; the next request connects anew."""
+        if not self.closed:
+            self._close(0)
+
+    def _close(self, linger_ms: int) -> None:
+        self.closed = True
+        self.connected = False
+        self.socket.disable_monitor()
+        self.monitor.close(0)
+        self.socket.close(linger_ms)
+
+    def send(self, request: Request) -> bool:
+        """Send, or say that it has to wait: for room in the queue, or a write for the connection.
+
+        Of a write that had waited in ZeroMQ's queue nobody could tell whether it has left.
+        """
+        if self.closed:
+            self.open()
+        if not self.connected and request.kind in wire.MUTATING:
+            return False
+        if not request.id:
+            request.id = self.session.next_number()
+        request.prepare()
+        head = wire.encode(request.kind, request.id, self.revision, request.body)
+        payload = joined(request.payload, JOIN_MAX) if request.payload else ()
+        try:
+            if not send_frames(self.socket, head, payload):
+                return False
+        except BaseException:  # what is sent next, if only a good-bye, would end half a message
+            self.close()
+            raise
+        request.sent = True
+        return True
+
+    def receive(self) -> list[tuple[int, Reply]]:
+        """All replies that are there: (request id, reply). Raises ProtocolError."""
+        replies: list[tuple[int, Reply]] = []
+        while (frames := receive_frames(self.socket)) is not None:
+            head = wire.decode(frames[0], self._limits.head_bytes_max)
+            self.heard_ns = monotonic()
+            if head.kind == Kind.WELCOME:
+                self._take_welcome(head.body)
+            self.connected = True
+            replies.append((head.request, Reply(head.kind, head.body, frames[1:], head.revision)))
+        return replies
+
+    def _take_welcome(self, welcome: wire.Welcome) -> None:
+        own = self._limits
+        self.welcome, self._untold = welcome, None
+        self.credit = min(own.inflight_max, limit_of(welcome, "inflight_max", own))
+        self._welcomed(welcome)
+
+    def lost(self) -> Lost | None:
+        """Why the peer is gone, if it is. Reads what the monitor has to say."""
+        while zmq_poll(((self.monitor, zmq.POLLIN),), 0):
+            event, _ = self.monitor.recv_multipart(zmq.NOBLOCK)
+            kind = int.from_bytes(event[:2], "little")
+            if kind == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                self.connected = True
+            elif kind == zmq.EVENT_CONNECTED:
+                self._accepted = True
+            else:
+                self._ended = True
+        if not self._ended:
+            return None
+        return Lost(f"connection lost to {self.endpoint}") if self.connected else self._unmet()
+
+    def _unmet(self) -> Lost:
+        """Why no node was met."""
+        to = f"no connection to {self.endpoint}"
+        if not self._accepted:
+            refused = self._ended and monotonic() - self._opened_ns < REFUSED_NS
+            why = "nothing listens there" if refused else "its host does not answer"
+            return Lost(f"{to}: {why}, or the network does not let us through", unconnected=True)
+        stranger = "is no control port of a p2pkv node"
+        if self._ended and monotonic() - self._opened_ns < HANDSHAKE_MS * MILLISECOND_NS:
+            return Lost(f"{to}: what listens there {stranger}, or turns us away")
+        return Lost(f"{to}: what listens there stands still, or {stranger}", stands_still=True)
+
+    def left(self) -> bool:
+        """Whether the peer has gone while the link was idle. Of what is sent then, nobody can tell
+        whether it was done."""
+        idle = not self.closed and monotonic() - self.heard_ns > IDLE_NS
+        return idle and self.lost() is not None
+
+    def close_idle(self) -> None:
+        """The connection has ended while nothing waited on it."""
+        self._untold = self.lost() if self.session.of_client else None
+        self.close()
+
+    def untold(self, request: Request) -> Lost | None:
+        """That loss, as the answer of the next write: so it looks at the ring before it spends its
+        time on a node that may have been replaced long ago. Reads have the copies for that."""
+        if request.kind not in wire.MUTATING:
+            return None
+        lost, self._untold = self._untold, None
+        return lost
+
+    def silence(self) -> Lost:
+        """What became of a request that has no answer at its deadline."""
+        if not self.closed:
+            self.lost()
+        if not self.connected:
+            return self._unmet()
+        return Lost("no answer", deadline=True)
+
+
+def send_frames(socket: zmq.Socket[bytes], head: bytes, payload: Sequence[wire.Buffer]) -> bool:
+    """Send one message without blocking. False: the peer's queue is full (nothing was sent)."""
+    try:
+        if not payload:
+            socket.send(head, zmq.NOBLOCK)
+            return True
+        socket.send(head, zmq.NOBLOCK | zmq.SNDMORE)
+        for frame in payload[:-1]:
+            socket.send(frame, zmq.NOBLOCK | zmq.SNDMORE, copy=False)
+        socket.send(payload[-1], zmq.NOBLOCK, copy=False)
+    except zmq.Again:
+        return False
+    return True
+
+
+def receive_frames(socket: zmq.Socket[bytes]) -> list[wire.Buffer] | None:
+    """One message, payload not copied; None: there is none.
+
+    Asks before it receives: a poll costs a third of a refused receive.
+    """
+    if not zmq_poll(((socket, zmq.POLLIN),), 0):
+        return None
+    frame = socket.recv(zmq.NOBLOCK, copy=False)
+    frames: list[wire.Buffer] = [frame.buffer]
+    while frame.more:
+        frame = socket.recv(copy=False)
+        frames.append(frame.buffer)
+    return frames
+
+
+class Waiter:
+    """Calls back when a socket may be readable.
+
+    ZeroMQ's descriptor is edge-triggered: an edge can be consumed by a send. So the owner calls
+    ``poke`` after it sent outside of the callback, and the callback reads until nothing is left
+    (it returns True if it stopped earlier, to be called again).
+    """
+
+    def __init__(self, socket: zmq.Socket[bytes], callback: Callable[[], bool]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._callback = callback
+        self._fd = int(socket.getsockopt(zmq.FD))
+        self._handle: asyncio.Handle | None = None
+        self._closed = False
+        self._loop.add_reader(self._fd, self._ready)
+        self.poke()
+
+    def poke(self) -> None:
+        if self._handle is None and not self._closed:
+            self._handle = self._loop.call_soon(self._ready)
+
+    def _ready(self) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+            self._handle = None
+        if not self._closed and self._callback():
+            self.poke()
+
+    def close(self) -> None:
+        """To be called before the socket is closed; again does no harm, even when its descriptor
+        is somebody else's by then."""
+        if self._closed:
+            return
+        self._closed = True
+        if self._handle is not None:
+            self._handle.cancel()
+        self._loop.remove_reader(self._fd)
+
+
+NODE = b"n"
+"""What the sessions of nodes begin with."""
+
+
+def new_client_id(kind: bytes) -> bytes:
+    """What all sessions of one client begin with: a letter (not 0, for ZeroMQ) and 8 bytes."""
+    return kind + os.urandom(CLIENT_ID_BYTES - 1)
+
+
+def new_session(client_id: bytes) -> bytes:
+    """A routing id of 16 bytes."""
+    return client_id + os.urandom(SESSION_BYTES - CLIENT_ID_BYTES)

@@ -1,0 +1,451 @@
+"""The listening side of ZeroMQ: its protocol (ZMTP 3.1, mechanism NULL) on an event loop.
+
+Who connects uses libzmq. What listens does not: libzmq ends the whole process when a connection
+breaks whose peer has come again by another one, keeps the descriptors of such connections, and
+takes a whole core when none is free.
+
+::
+
+    greeting  0xff · 8 bytes · 0x7f · version 3.1 · "NULL", padded to 20 · 32 bytes    both, once
+    frame     flags u8 · size u8, or u64 with LONG · bytes
+    command   a frame: length u8 · name · what belongs to it. READY ends the handshake
+
+A peer is known by the name that it gives itself. One that comes again under its name takes the
+place of its old connection, which is closed. One that does not read its answers is not read from.
+The kernel finds peers that are silently gone, the server those that do not finish their handshake,
+or stand still in the middle of something.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum
+from struct import Struct
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.config import Limits
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol import wire
+from p2pkv.protocol.buffers import Run
+from p2pkv.transport.accepting import Acceptor, listen
+from p2pkv.transport.connection import OUTGOING_BYTES_MAX, Connection, Outgoing
+from p2pkv.transport.stream import configure, room
+from p2pkv.transport.zeromq import HANDSHAKE_MS, NODE, frame_bytes_max
+
+log = logging.getLogger("p2pkv.node")
+
+MORE, LONG, COMMAND = 1, 2, 4
+GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
+SHORT_MAX = 255
+SIZE = Struct(">Q")
+PROPERTY = Struct(">I")
+
+WHOLE_MAX = 16 << 10
+"""Frames up to here are taken from the buffer, larger ones received to where they stay."""
+JOINED_MAX = 8 << 10
+"""Frames up to here are copied into one piece, which is less work than to keep track of them."""
+FRAMES_MAX = 64 << 10
+"""Of one message."""
+FRAME_COST = 64
+"""Bytes that a frame takes besides its own."""
+ARRIVING_MAX = 256 << 20
+"""Bytes of messages that have not come whole. Beyond them strangers are not listened to."""
+REUSED_MAX = 4 << 20
+"""Frames up to here arrive in memory that the allocator has used before, which spares a page fault
+for each 4 KiB; larger ones in memory that is only taken as their bytes come."""
+REUSED_TOTAL_MAX = 64 << 20
+"""So much of that at the same time, as nothing but their senders' word says that they will come."""
+PING_CONTEXT_MAX = 16
+SWEEP_S = 1.0
+STALL_NS = 30 * SECOND_NS
+
+
+class Role(Enum):
+    """What a socket does with messages, and whom it talks to."""
+
+    ROUTER = (b"ROUTER", (b"DEALER", b"REQ", b"ROUTER"))
+    PULL = (b"PULL", (b"PUSH",))
+
+
+def frame(flags: int, size: int) -> bytes:
+    """What stands before the bytes of a frame."""
+    if size > SHORT_MAX:
+        return bytes((flags | LONG,)) + SIZE.pack(size)
+    return bytes((flags, size))
+
+
+def command(name: bytes, body: bytes) -> bytes:
+    """A whole command."""
+    data = bytes((len(name),)) + name + body
+    return frame(COMMAND, len(data)) + data
+
+
+def ready(properties: dict[bytes, bytes]) -> bytes:
+    """The command that ends the handshake."""
+    parts = [
+        bytes((len(name),)) + name + PROPERTY.pack(len(value)) + value
+        for name, value in properties.items()
+    ]
+    return command(b"READY", b"".join(parts))
+
+
+def properties(body: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """What a peer says of itself; names in small letters. Raises ProtocolError."""
+    at = 0
+    while at < len(body):
+        begin = at + 1 + body[at]
+        if begin + PROPERTY.size > len(body):
+            raise ProtocolError("a property that is cut off")
+        end = begin + PROPERTY.size + PROPERTY.unpack_from(body, begin)[0]
+        if end > len(body):
+            raise ProtocolError("a property that is cut off")
+        yield body[at + 1 : begin].lower(), body[begin + PROPERTY.size : end]
+        at = end
+
+
+class _Peer(Connection):
+    """The connection of one peer."""
+
+    def __init__(
+        self, sock: socket.socket, server: ServerSocket, loop: asyncio.AbstractEventLoop, last: bool
+    ) -> None:
+        self.name = b""
+        self.ready = False
+        self.began_ns = monotonic()
+        self._server = server
+        self._last = last
+        self._greeted = False
+        self._flags = 0
+        self._frame = memoryview(b"")
+        """Its bytes are arriving."""
+        self._reused = 0
+        self._frames: list[wire.Buffer] = []
+        """Of the message that is arriving."""
+        self._bytes = 0
+        self._messages = 0
+        """On their way out."""
+        self._pongs = 0
+        self._in_turn = False
+        super().__init__(sock, loop, 0, 0, OUTGOING_BYTES_MAX)
+        self._queue(Outgoing(GREETING))
+        self._leave()
+
+    @property
+    def busy(self) -> bool:
+        """Whether something is under way that the peer must go on with."""
+        return bool(self._targets or self._frames or self._outgoing or self._end > self._start)
+
+    # -- reading
+
+    def _read_on(self) -> None:
+        if self._server.started or not self.ready:
+            super()._read_on()
+
+    def _readable(self) -> None:
+        self._in_turn = True
+        try:
+            super()._readable()
+        finally:
+            self._in_turn = False
+
+    def _step(self) -> bool:
+        return self._receive_payload() if self._targets else super()._step()
+
+    def _take_message(self) -> bool:
+        """The next frame."""
+        have = self._end - self._start
+        if not self._greeted:
+            return self._take_greeting(have)
+        if have < 2 or (self.ready and not self._server.started):
+            return False
+        flags, size, begin = self._buffer[self._start], self._buffer[self._start + 1], 2
+        if flags & LONG:
+            begin = 1 + SIZE.size
+            if have < begin:
+                return False
+            (size,) = SIZE.unpack_from(self._buffer, self._start + 1)
+        if size > self._server.frame_bytes_max or flags > (MORE | LONG | COMMAND):
+            raise ProtocolError(f"a frame of {size} bytes")
+        if size > WHOLE_MAX:
+            if flags & COMMAND or not self.ready:
+                raise ProtocolError(f"a command of {size} bytes")
+            self._expect(size)
+            self._start += begin
+            self._flags, self._frame = flags, self._room(size)
+            self._targets = [self._frame]
+            self._fill_from_buffer()
+        elif have < begin + size:
+            return False
+        else:
+            begin += self._start
+            self._start = begin + size
+            if not flags & COMMAND:
+                self._expect(size)
+            self._take_frame(flags, bytes(self._buffer[begin : self._start]))
+        return True
+
+    def _expect(self, size: int) -> None:
+        """One more frame of the arriving message. Raises ProtocolError if that is too much."""
+        server, frames = self._server, len(self._frames)
+        self._bytes += size + FRAME_COST
+        server.arriving += size + FRAME_COST
+        if self._bytes > 2 * server.frame_bytes_max or frames >= FRAMES_MAX:
+            raise ProtocolError(f"a message of {self._bytes} bytes in {frames + 1} frames")
+        if server.arriving > ARRIVING_MAX and not server.knows(self.name):
+            raise ProtocolError("too much from peers without a session")
+
+    def _has_message(self) -> None:
+        """The message is there, or never will be."""
+        self._server.arriving -= self._bytes
+        self._bytes = 0
+
+    def _room(self, size: int) -> memoryview:
+        """Memory for a frame that was announced."""
+        server = self._server
+        if size > REUSED_MAX or server.reused_bytes + size > REUSED_TOTAL_MAX:
+            return room(size)
+        self._reused = size
+        server.reused_bytes += size
+        return memoryview(bytearray(size))
+
+    def _has_come(self) -> None:
+        """The frame is there, or never will be."""
+        self._server.reused_bytes -= self._reused
+        self._reused = 0
+
+    def _finish_payload(self) -> None:
+        self._has_come()
+        whole, self._frame = self._frame, memoryview(b"")
+        self._take_frame(self._flags, whole)
+
+    def _take_greeting(self, have: int) -> bool:
+        begin = bytes(self._buffer[self._start : self._start + min(have, len(GREETING))])
+        # The eight bytes between the first and the tenth may be anything.
+        if begin[:1] != GREETING[:1] or begin[9:10] not in (b"", GREETING[9:10]):
+            raise ProtocolError("not ZMTP")
+        if len(begin) < len(GREETING):
+            return False
+        if begin[10] < GREETING[10] or begin[12:32] != GREETING[12:32]:
+            raise ProtocolError("not ZMTP 3 without keys")
+        self._greeted = True
+        self._start += len(GREETING)
+        return True
+
+    def _take_frame(self, flags: int, data: wire.Buffer) -> None:
+        if flags & COMMAND:
+            self._take_command(bytes(data))
+            return
+        if not self.ready:
+            raise ProtocolError("a message before the handshake")
+        self._frames.append(data)
+        if not flags & MORE:
+            self._has_message()
+            frames, self._frames = self._frames, []
+            self._server.deliver(self.name, frames)
+
+    def _take_command(self, data: bytes) -> None:
+        end = 1 + data[0] if data else 1
+        name, body = data[1:end], data[end:]
+        if not self.ready:
+            if name != b"READY":
+                raise ProtocolError("a command before the handshake")
+            self._introduce(dict(properties(body)))
+        elif name == b"PING" and not self._pongs:  # one answer is enough for who does not read
+            pong = Outgoing(command(b"PONG", body[2 : 2 + PING_CONTEXT_MAX]))
+            pong.dones.append(self._pong_left)
+            self._pongs += 1
+            self._interpose(pong)
+
+    def _introduce(self, said: dict[bytes, bytes]) -> None:
+        """The peer has said who it is."""
+        role, wanted = self._server.role.value
+        name = said.get(b"identity", b"")
+        if said.get(b"socket-type") not in wanted:
+            raise ProtocolError(f"not for a {role.decode()}")
+        if self._last and self._server.role is Role.ROUTER and name[:1] != NODE:
+            raise ProtocolError("the last descriptors are for nodes")
+        self.ready = True
+        self.name = name or b"\0" + secrets.token_bytes(8)
+        self._queue(Outgoing(ready({b"Socket-Type": role, b"Identity": b""})))
+        self._server.know(self)
+        if not self._server.started:
+            self._stop_reading()
+
+    def go_on(self) -> None:
+        """The server takes messages from now on."""
+        self._read_on()
+
+    # -- writing
+
+    def send(self, frames: Sequence[wire.Buffer | Run]) -> bool:
+        """Queue a message; False: too many wait already."""
+        if self._messages >= self._server.queue_max:
+            return False
+        self._messages += 1
+        joined: list[wire.Buffer] = []
+        copied: list[Run] = []
+        flags = MORE
+        for left, piece in enumerate(frames, 1 - len(frames)):
+            flags = MORE if left else 0
+            view = piece.view if isinstance(piece, Run) else piece
+            joined.append(frame(flags, len(view)))
+            if len(view) > JOINED_MAX:
+                self._queue(Outgoing(b"".join(joined), (piece,)))
+                joined = []
+                continue
+            joined.append(view)
+            if isinstance(piece, Run):
+                copied.append(piece)
+        if joined:
+            self._queue(Outgoing(b"".join(joined)))
+        for run in copied:
+            run.done()
+        self._outgoing[-1].dones.append(self._message_left)
+        self._leave()
+        return True
+
+    def _interpose(self, outgoing: Outgoing) -> None:
+        """Let a command leave behind the frame that is leaving, before what waits."""
+        self._outgoing.insert(1, outgoing)
+        self._outgoing_bytes += outgoing.size
+        self.queued_total += outgoing.size
+        self._leave()
+
+    def _leave(self) -> None:
+        """Send what is queued; at the end of this turn, if it is this connection's."""
+        if self._in_turn or self._writing or self.closed:
+            return
+        try:
+            self._write()
+        except OSError as e:
+            self._loop.call_soon(self._broken, e)
+
+    def _message_left(self) -> None:
+        self._messages -= 1
+
+    def _pong_left(self) -> None:
+        self._pongs -= 1
+
+    # -- ending
+
+    def _broken(self, error: Exception) -> None:
+        self.close()
+
+    def close(self) -> None:
+        if not self.closed:
+            self._stop()
+            self._sock.close()
+            self._has_come()
+            self._has_message()
+            self._server.forget(self)
+
+
+class ServerSocket:
+    """Accepts connections from ``bind`` on, and takes messages from ``start`` on: until then they
+    wait with their senders. To be used on one event loop."""
+
+    def __init__(
+        self,
+        limits: Limits,
+        role: Role = Role.ROUTER,
+        *,
+        frame_max: int = 0,
+        stall_ns: int = STALL_NS,
+        connections_max: int = 16384,
+    ) -> None:
+        self.role = role
+        self.frame_bytes_max = frame_max or frame_bytes_max(limits)
+        self.queue_max = 2 * limits.inflight_max
+        self.dropped = 0
+        """Messages that a peer's full queue, or its absence, took."""
+        self.reused_bytes = 0
+        """Of frames that are arriving."""
+        self._stall_ns = stall_ns
+        self._connections_max = connections_max
+        self._acceptor: Acceptor | None = None
+        self._peers: set[_Peer] = set()
+        self._named: dict[bytes, _Peer] = {}
+        self._sweeping: asyncio.TimerHandle | None = None
+        self.arriving = 0
+        """Bytes of messages that have not come whole."""
+        self.knows: Callable[[bytes], bool] = lambda _: False
+        """Whether a peer of this name has proved itself, and may send much at once."""
+        self._on_message: Callable[[bytes, list[wire.Buffer]], object] | None = None
+
+    def __len__(self) -> int:
+        return len(self._peers)
+
+    def bind(self, address: str, port: int = 0) -> int:
+        """Listen; returns the port. Raises ConfigError."""
+        listener = listen(address, port)
+        self._acceptor = Acceptor(listener, self._accept)
+        self._sweep()
+        return int(listener.getsockname()[1])
+
+    @property
+    def started(self) -> bool:
+        return self._on_message is not None
+
+    def start(self, on_message: Callable[[bytes, list[wire.Buffer]], object]) -> None:
+        """``on_message(peer's name, frames)`` is called on the event loop."""
+        self._on_message = on_message
+        for peer in list(self._named.values()):
+            peer.go_on()
+
+    def _accept(self, sock: socket.socket, last: bool) -> None:
+        if len(self._peers) >= self._connections_max:
+            sock.close()
+            return
+        configure(sock)
+        self._peers.add(_Peer(sock, self, asyncio.get_running_loop(), last))
+
+    def _sweep(self) -> None:
+        now = monotonic()
+        for peer in list(self._peers):
+            late = not peer.ready and now - peer.began_ns > HANDSHAKE_MS * MILLISECOND_NS
+            if late or (peer.busy and peer.stands_still(now, self._stall_ns)):
+                peer.close()
+        self._sweeping = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+
+    def know(self, peer: _Peer) -> None:
+        """A peer has finished its handshake."""
+        old = self._named.get(peer.name)
+        self._named[peer.name] = peer
+        if old is not None:
+            old.close()
+
+    def forget(self, peer: _Peer) -> None:
+        self._peers.discard(peer)
+        if self._named.get(peer.name) is peer:
+            del self._named[peer.name]
+
+    def deliver(self, name: bytes, frames: list[wire.Buffer]) -> None:
+        assert self._on_message is not None
+        try:
+            self._on_message(name, frames)
+        except Exception:  # what a message does wrong is no fault of its connection
+            log.exception("a message failed")
+
+    def send(self, name: bytes, head: bytes, payload: Sequence[wire.Buffer | Run] = ()) -> bool:
+        """Answer. A peer that is gone or does not read loses the message (counted)."""
+        peer = self._named.get(name)
+        if peer is not None and peer.send((head, *payload)):
+            return True
+        self.dropped += 1
+        for piece in payload:
+            if isinstance(piece, Run):
+                piece.done()
+        return False
+
+    def close(self) -> None:
+        if self._sweeping is not None:
+            self._sweeping.cancel()
+        if self._acceptor is not None:
+            self._acceptor.close()
+        self._sweeping = self._acceptor = None
+        for peer in list(self._peers):
+            peer.close()

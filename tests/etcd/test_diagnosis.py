@@ -1,0 +1,138 @@
+"""What etcd's refusals mean, and what is said of an outage."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.etcd.diagnosis import Against, Trouble, explain, refusal
+from p2pkv.etcd.outage_log import Outage
+
+LEARNER = "etcdserver: rpc not supported for learner"
+DOWN = Trouble("refused")
+NO_SPACE = explain("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
+
+
+@pytest.mark.parametrize(
+    ("code", "details", "against", "remedy"),
+    [
+        ("FAILED_PRECONDITION", LEARNER, Against.ENDPOINT, "etcd.endpoints"),
+        ("UNAVAILABLE", LEARNER, Against.ENDPOINT, "etcd.endpoints"),
+        ("UNIMPLEMENTED", "unknown service", Against.ENDPOINT, "is it etcd?"),
+        ("INVALID_ARGUMENT", "etcdserver: user name is empty", Against.USER, "etcd.user"),
+        ("PERMISSION_DENIED", "etcdserver: permission denied", Against.USER, "/p2pkv/"),
+        ("RESOURCE_EXHAUSTED", "etcdserver: too many requests", Against.LOAD, "overloaded"),
+        ("DATA_LOSS", "etcdserver: corrupt cluster", Against.CLUSTER, "alarm list"),
+        ("INVALID_ARGUMENT", "etcdserver: duplicate key given", Against.REQUEST, ""),
+        ("UNKNOWN", "what is this", Against.NOTHING, ""),
+        ("UNAVAILABLE", "last error: (TSI_DATA_CORRUPTED)", Against.ADDRESS, "etcd.cert_file"),
+    ],
+)
+def test_an_error_says_whom_it_speaks_against_and_the_way_out(
+    code: str, details: str, against: Against, remedy: str
+) -> None:
+    trouble = explain(code, details)
+    assert trouble.against is against
+    assert remedy in trouble.remedy
+    assert details.rpartition("last error: ")[2] in str(trouble)
+
+
+def test_a_refusal_is_final_only_when_no_other_endpoint_may_serve() -> None:
+    learner = explain("UNAVAILABLE", LEARNER)
+    denied = explain("PERMISSION_DENIED", "etcdserver: permission denied")
+    assert refusal({0: denied}, 2) is None
+    assert refusal({0: DOWN, 1: denied}, 2) == 1
+    assert refusal({0: learner, 1: DOWN}, 2) is None
+    assert refusal({1: learner, 0: learner}, 2) == 0
+    assert refusal({0: NO_SPACE}, 1) == 0
+    assert refusal({0: DOWN}, 1) is None
+
+
+class Told:
+    """An outage on a clock of its own, and the lines that it logs."""
+
+    def __init__(self, caplog: pytest.LogCaptureFixture) -> None:
+        caplog.set_level(logging.WARNING, "p2pkv.etcd")
+        self._log = caplog
+        self._now = 7 * SECOND_NS
+        self.outage = Outage(lambda: self._now)
+        self.outage.silent = False
+
+    def wait(self, seconds: float) -> None:
+        self._now += round(seconds * SECOND_NS)
+
+    @property
+    def lines(self) -> list[str]:
+        lines = [record.getMessage() for record in self._log.records]
+        self._log.clear()
+        return lines
+
+
+@pytest.fixture
+def told(caplog: pytest.LogCaptureFixture) -> Told:
+    return Told(caplog)
+
+
+def test_a_refusal_is_told_once_and_again_after_minutes(told: Told) -> None:
+    for _ in range(100):
+        told.outage.failed("put", "no space", True)
+        told.outage.failed("grant", "no space", True)
+        told.wait(1)
+    assert [line.endswith(": no space") for line in told.lines] == [True]
+    for _ in range(250):
+        told.outage.failed("put", "no space", True)
+        told.wait(1)
+    assert len(told.lines) == 1
+
+
+def test_another_reason_is_told_and_numbers_make_none(told: Told) -> None:
+    told.outage.failed("put", "no space at 17", True)
+    told.wait(20)
+    told.outage.failed("put", "no space at 18", True)
+    assert len(told.lines) == 1
+    told.outage.failed("put", "denied", True)
+    assert [line.endswith(": denied") for line in told.lines] == [True]
+    told.outage.failed("put", "something else", True)
+    assert told.lines == []  # so soon after the line before
+    told.wait(10)
+    told.outage.failed("put", "something else", True)
+    assert len(told.lines) == 1
+
+
+def test_silence_is_told_when_it_lasts(told: Told) -> None:
+    assert told.outage.failed("put", "refused", False) == 0
+    told.wait(1)
+    assert told.outage.failed("put", "refused", False) == 1
+    told.outage.answered("put")
+    told.wait(5)
+    assert told.outage.failed("put", "refused", False) == 0
+    assert told.lines == []
+    told.wait(2)
+    told.outage.failed("put", "refused", False)
+    assert len(told.lines) == 1
+
+
+def test_the_end_is_told_when_every_kind_of_call_is_served(told: Told) -> None:
+    for _ in range(20):
+        told.outage.answered("read")
+        told.outage.failed("put", "no space", True)
+        told.wait(1)
+    assert len(told.lines) == 1
+    told.outage.answered("put")
+    told.wait(3)
+    told.outage.answered("read")
+    assert told.lines == ["etcd serves this node again, after 23 s"]
+    told.outage.answered("read")
+    told.wait(10)
+    told.outage.failed("put", "no space", True)
+    assert len(told.lines) == 1
+
+
+def test_a_call_that_nobody_wants_any_more_does_not_prolong_an_outage(told: Told) -> None:
+    told.outage.failed("grant", "no space", True)
+    told.wait(31)
+    told.outage.answered("read")
+    assert len(told.lines) == 2
+    assert told.outage.failed("grant", "no space", True) == 0

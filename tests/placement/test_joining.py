@@ -1,0 +1,47 @@
+"""What a node says of its settings when it joins."""
+
+import pytest
+
+from p2pkv.config import NodeConfig, load
+from p2pkv.placement import joining
+from p2pkv.placement.records import Meta, NodeRecord, View
+
+META = Meta(bucket_count=8, hash_scheme="h", fingerprint="f", replication_factor=3, min_in_sync=2)
+
+
+def warnings(environ, **view):
+    config = load(NodeConfig, {}, environ=environ)
+    return list(joining.warnings(config, View(meta=META, **view)))
+
+
+def test_defaults_that_differ_from_the_cluster_are_no_reason_to_warn():
+    assert warnings({}) == []
+
+
+def test_copies_that_were_set_are_compared_with_those_in_force():
+    environ = {"P2PKV_REPLICATION_FACTOR": "3"}
+    assert warnings(environ) == []
+    assert warnings(environ, copies=2) == [
+        "replication_factor = 3 (from P2PKV_REPLICATION_FACTOR) has no effect: in force is 2; "
+        "`p2pkv replicas 3` changes that"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("environ", "words"),
+    [
+        ({"P2PKV_MIN_IN_SYNC": "1"}, "in force is 2"),
+        ({"P2PKV_ETCD__ENDPOINTS": "http://etcd-1:2379"}, "etcd at http://etcd-1:2379 seems"),
+        ({"P2PKV_ADVERTISE": "192.0.2.1"}, "listens on 127.0.0.1 only"),
+    ],
+)
+def test_a_setting_that_cannot_work_is_told(environ, words):
+    (warning,) = warnings(environ)
+    assert words in warning
+
+
+def test_loopback_is_told_where_each_host_has_an_etcd_of_its_own():
+    nodes = {"b": NodeRecord(boot=1, control=("tcp://127.0.0.1:7400",), host="another-host")}
+    (warning,) = warnings({}, nodes=nodes)
+    assert "node b seems to be on another host" in warning
+    assert warnings({"P2PKV_HOST": "a-label"}, nodes=nodes) == []

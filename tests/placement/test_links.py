@@ -1,0 +1,232 @@
+"""Who gives way: the rule over all small networks, its times, and where copies go meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import combinations, permutations
+
+import pytest
+from msgspec.structs import replace
+from replicated import Cluster, member
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.placement.detours import Detours
+from p2pkv.placement.link_monitor import Hearing, Patience
+from p2pkv.placement.links import Links, Verdict, goes_on_without
+from p2pkv.placement.records import BucketRecord, LinkReport, NodeRecord, View
+from p2pkv.types import BootId, BucketId, Epoch, NodeId
+
+A, B, C, D = NODES = tuple(map(NodeId, "abcd"))
+Pair = tuple[NodeId, NodeId]
+BOOT = member("a").boot
+
+
+def view_of(names: Iterable[str], broken: Iterable[Pair] = ()) -> View:
+    view = View(nodes={NodeId(n): NodeRecord(boot=BOOT, control=()) for n in names})
+    for one, other in broken:
+        before = view.links.get(one, LinkReport(boot=BOOT))
+        view.links[one] = replace(before, unheard=(*before.unheard, (member(other), 1)))
+    return view
+
+
+def networks() -> Iterator[tuple[Pair, ...]]:
+    """All sets of broken links between four nodes."""
+    pairs = list(combinations(NODES, 2))
+    return (broken for count in range(7) for broken in combinations(pairs, count))
+
+
+# -- the rule
+
+
+def test_exactly_one_end_of_a_broken_link_goes_on_and_never_the_worse_connected() -> None:
+    for broken in networks():
+        links = Links(view_of(NODES, broken))
+        assert links.broken == list(broken)
+        for primary, backup in (ends for pair in broken for ends in permutations(pair)):
+            shrinks = goes_on_without(links.compare(primary, backup), primary=True, overdue=True)
+            takes = goes_on_without(links.compare(backup, primary), primary=False, overdue=True)
+            assert shrinks != takes
+            assert takes == (sum(backup in p for p in broken) < sum(primary in p for p in broken))
+
+
+def test_reports_of_and_about_other_lives_do_not_count() -> None:
+    view = view_of("abc", [(A, B), (C, A), (C, D), (B, B)])
+    view.nodes[A] = NodeRecord(boot=BootId(BOOT + 1), control=())
+    assert not Links(view).broken
+
+
+# -- its times
+
+
+class Ears:
+    """Nodes that probe each other. ``a`` is primary and ``b`` its backup."""
+
+    def __init__(self, names: str = "abc") -> None:
+        self.cluster = Cluster(names)
+        self.cluster.start("a", "b")
+        self.view = view_of(names)
+        self.together = names
+        self.with_etcd = names
+        self.with_clients = ""
+        self.of = {name: self._hearing(name) for name in names}
+        self.run(1.5)
+
+    def _hearing(self, name: str) -> Hearing:
+        return Hearing(
+            self.cluster[name].replicas,
+            Patience.within(2 * SECOND_NS, 125 * MILLISECOND_NS),
+            lambda: self.cluster.now if name in self.with_clients else 0,
+            self.cluster.now,
+        )
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds * 40)):
+            self.cluster.now += 25 * MILLISECOND_NS
+            for name, hearing in self.of.items():
+                self._tick(name, hearing)
+            self.cluster.talk(self.together)
+
+    def _tick(self, name: str, hearing: Hearing) -> None:
+        replicas, now = self.cluster[name].replicas, self.cluster.now
+        for peer in hearing.tick(now):
+            if name in self.together and peer.node in self.together:
+                hearing.take_pong(peer)
+        replicas.tick(now, True, hearing.verdicts)
+        if name not in self.together:
+            replicas.talk()
+        if name in self.with_etcd:
+            if hearing.is_report_due():
+                self.view.links.pop(NodeId(name), None)
+                if hearing.report is not None:
+                    self.view.links[NodeId(name)] = hearing.report
+            hearing.adopt(self.view)
+
+    @property
+    def proposers(self) -> str:
+        return "".join(name for name in self.of if self.cluster[name].replicas.proposals)
+
+
+def test_etcd_has_reports_only_while_links_fail() -> None:
+    ears = Ears()
+    assert not ears.view.links
+    ears.together = "ab"
+    ears.run(1.5)
+    assert Links(ears.view).broken == [(A, C), (B, C)]
+    ears.view.links.clear()  # with the sessions
+    ears.run(0.5)
+    assert Links(ears.view).is_cut_off(C)
+    ears.together = "abc"
+    ears.run(0.5)
+    assert not ears.view.links
+
+
+@pytest.mark.parametrize("refused", [False, True])
+@pytest.mark.parametrize(("together", "winner"), [("bc", "b"), ("ac", "a")])
+def test_who_is_cut_off_gives_way(together: str, winner: str, refused: bool) -> None:
+    ears = Ears()
+    ears.together = together
+    if refused:
+        ears.cluster["a"].replicas.suspect(member("b"))
+        ears.cluster["b"].replicas.suspect(member("a"))
+    for seconds in (2.3, 10):
+        ears.run(seconds)
+        assert ears.proposers == winner
+
+
+@pytest.mark.parametrize(("clients", "winner"), [("", "a"), ("ab", "a"), ("b", "b")])
+def test_of_two_nodes_who_hears_clients_goes_on_else_the_primary(clients: str, winner: str) -> None:
+    ears = Ears("ab")
+    ears.together, ears.with_clients = "", clients
+    ears.run(5)
+    assert ears.proposers == winner
+
+
+def test_who_gave_way_goes_on_when_the_other_answers_no_more() -> None:
+    ears = Ears()
+    ears.together = "bc"
+    ears.run(1.5)
+    del ears.of["b"]
+    ears.run(4)
+    assert ears.proposers == "a"
+
+
+def test_who_is_cut_off_leaves_the_first_move_to_nodes_that_write_no_reports() -> None:
+    ears = Ears()
+    ears.together, ears.with_etcd = "bc", "a"
+    ears.run(2.6)
+    assert ears.of["a"].verdicts[member("b")] is Verdict.OPEN
+    ears.run(0.6)
+    assert ears.proposers == "a"
+
+
+def test_a_killed_backup_is_left_behind_once_it_had_its_time_to_answer() -> None:
+    ears = Ears()
+    ears.together = "ac"
+    del ears.of["b"]
+    ears.cluster["a"].replicas.suspect(member("b"))
+    ears.run(0.25)
+    assert not ears.proposers
+    ears.run(0.15)
+    assert ears.proposers == "a"
+
+
+def test_who_wakes_up_cut_off_blames_no_one() -> None:
+    ears = Ears()
+    ears.cluster.now += 60 * SECOND_NS
+    ears.together = "bc"
+    ears.run(5)
+    assert ears.proposers == "b"
+
+
+def test_a_pong_alone_does_not_show_that_a_newcomer_is_reached() -> None:
+    ears = Ears()
+    ears.view.nodes[D] = NodeRecord(boot=BOOT, control=())
+    for _ in range(10):
+        ears.run(0.025)
+        ears.of["a"].take_pong(member("d"))
+    assert ears.of["a"].untried == {D}
+
+
+# -- detours
+
+
+def record_on(in_sync: tuple[NodeId, ...], assigned: tuple[NodeId, ...]) -> BucketRecord:
+    members = tuple(map(member, in_sync))
+    return BucketRecord(
+        epoch=Epoch(1), generation=1, primary=members[0], in_sync=members, assigned=assigned
+    )
+
+
+def detours_of(view: View, after_ns: int) -> Detours:
+    detours = Detours(delay_ns=10)
+    detours.adopt(view, 0)
+    detours.adopt(view, after_ns)
+    return detours
+
+
+@pytest.mark.parametrize(("after_ns", "wanted"), [(9, (A, B)), (10, (A, D))])
+def test_a_copy_is_waited_for_and_then_made_on_another_host(after_ns: int, wanted: Pair) -> None:
+    view = view_of(NODES, [(B, A)])
+    view.nodes[A] = view.nodes[C] = NodeRecord(boot=BOOT, control=(), host="one")
+    detours, record = detours_of(view, after_ns), record_on((A,), (A, B))
+    assert {detours.around(BucketId(b), record, (A, B), NODES) for b in range(16)} == {wanted}
+
+
+def test_no_bucket_starts_on_a_node_that_is_cut_off() -> None:
+    detours = detours_of(view_of("abc", [(A, C), (B, C)]), 0)
+    assert detours.around(BucketId(0), None, (C, A), (A, B, C)) == (A, B)
+
+
+@pytest.mark.parametrize("copies", [1, 2, 3])
+def test_each_detour_comes_to_rest_with_all_copies_and_crosses_no_broken_link(copies: int) -> None:
+    for broken in networks():
+        detours = detours_of(view_of(NODES, broken), 10)
+        for planned in permutations(NODES, copies):
+            way = [NODES[:copies]]
+            for _ in range(5):
+                here = way[-1]
+                way.append(detours.around(BucketId(0), record_on(here, here), planned, NODES))
+                crossed = set(combinations(sorted({here[0], *way[-1]}), 2)).intersection(broken)
+                assert way[-1] == here or not crossed
+                assert len(way[-1]) == copies
+            assert way[-1] == way[-2]

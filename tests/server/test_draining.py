@@ -1,0 +1,140 @@
+"""A node that is told to leave: whom it waits for, and when it gives up."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from nodeside import MIB, A, B, S, make_store
+
+from p2pkv import clock
+from p2pkv.config import SwimConfig
+from p2pkv.errors import AuthorityUnavailable
+from p2pkv.membership.failure_detector import Liveness
+from p2pkv.membership.members import Left
+from p2pkv.membership.messages import Digest
+from p2pkv.membership.swim import Swim
+from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
+from p2pkv.server.draining import Draining
+from p2pkv.server.sessions import Sessions
+from p2pkv.store.arena import Arena
+from p2pkv.types import BootId, BucketId, Epoch, Member, Revision
+
+
+def node(member: Member, **fields: Any) -> NodeRecord:
+    return NodeRecord(boot=member.boot, control=("tcp://127.0.0.1:1",), **fields)
+
+
+def bucket(primary: Member, revision: int = 5) -> Versioned:
+    record = BucketRecord(
+        epoch=Epoch(1), generation=1, primary=primary, in_sync=(primary,), assigned=(primary.node,)
+    )
+    return Versioned(record, Revision(revision))
+
+
+class Leaving:
+    """Node A, which leaves, with B in the cluster; both have a bucket. The authority is a record
+    that says what it was told, and is away for the first ``outages`` calls."""
+
+    def __init__(self, arena: Arena) -> None:
+        view = View(
+            revision=Revision(10),
+            meta=Meta(bucket_count=2, hash_scheme="x", fingerprint="f"),
+            nodes={m.node: node(m) for m in (A, B)},
+            buckets={BucketId(0): bucket(A), BucketId(1): bucket(B)},
+        )
+        self.ownership = Ownership(A, view, "f")
+        self.outages = 0
+        self.draining: bool | None = None
+        swim = Swim(SwimConfig().resolved(), A, "", random.Random(1), clock.monotonic())
+        sessions = Sessions(
+            make_store(arena), ttl_ns=S, alloc_ns=S, read_ns=S, sessions_max=4, answers_max=8
+        )
+        liveness = Liveness(swim, Any, Digest)
+        authority: Any = self
+        self.part = Draining(authority, self.ownership, sessions, liveness, random.Random(1))
+        self.liveness = liveness
+
+    async def update_node(self, draining: bool) -> None:
+        if self.outages:
+            self.outages -= 1
+            raise AuthorityUnavailable("away")
+        self.draining = draining
+
+    def change(self, **fields: Any) -> None:
+        revision = Revision(self.ownership.view.revision + 1)
+        self.ownership.take_delta(Delta(revision=revision, **fields))
+
+
+@pytest.fixture
+async def leaving() -> AsyncIterator[Leaving]:
+    arena = Arena.create(MIB, "draining")
+    leaving = Leaving(arena)
+    running = asyncio.create_task(leaving.part.run())
+    await asyncio.sleep(0)
+    yield leaving
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    arena.close()
+
+
+async def test_it_ends_when_all_is_given_away(leaving: Leaving) -> None:
+    leaving.outages = 1
+    going = asyncio.create_task(leaving.part.drain(20))
+    await asyncio.sleep(0.2)
+    leaving.change(buckets={BucketId(0): bucket(B, 11)})
+    assert leaving.draining is None
+    assert await going is True
+    assert leaving.draining is True
+
+
+async def test_it_stays_while_a_copy_may_be_on_its_way_here(leaving: Leaving) -> None:
+    coming = replace(bucket(B).record, assigned=(B.node, A.node))
+    leaving.change(buckets={BucketId(0): Versioned(coming, Revision(11))})
+    going = asyncio.create_task(leaving.part.drain(20))
+    await asyncio.sleep(0.3)
+    assert not going.done()
+    leaving.change(buckets={BucketId(0): bucket(B, 12)})
+    assert await going is True
+
+
+async def test_nobody_is_waited_for_who_does_not_exist(leaving: Leaving) -> None:
+    leaving.change(nodes={B.node: None}, buckets={BucketId(1): bucket(A, 11)})
+    assert await asyncio.wait_for(leaving.part.drain(60), 5) is False
+
+
+async def test_who_lost_its_session_is_waited_for(leaving: Leaving) -> None:
+    leaving.change(nodes={A.node: None, B.node: None})
+    going = asyncio.create_task(leaving.part.drain(20))
+    await asyncio.sleep(0.3)
+    assert not going.done()
+    leaving.change(nodes={B.node: node(B)}, buckets={BucketId(0): bucket(B, 12)})
+    assert await going is True
+
+
+async def test_it_waits_no_longer_than_it_may(leaving: Leaving) -> None:
+    leaving.change(nodes={B.node: None})
+    start = time.monotonic()
+    assert await leaving.part.drain(0.4) is False
+    assert time.monotonic() - start >= 0.4
+
+
+@pytest.mark.parametrize("how", ["left", "forgotten", "drained", "weightless"])
+async def test_who_does_not_come_back_is_not_waited_for(leaving: Leaving, how: str) -> None:
+    if how == "left":
+        for subscriber in leaving.liveness._subscribers:
+            subscriber(Left(B))
+    elif how == "forgotten":
+        leaving.change(boots={B.node: BootId(B.boot + 1)})
+    else:
+        last = {"draining": True} if how == "drained" else {"weight": 0.0}
+        leaving.change(nodes={B.node: msgspec.structs.replace(node(B), **last)})
+    leaving.change(nodes={B.node: None})
+    assert await asyncio.wait_for(leaving.part.drain(60), 5) is False

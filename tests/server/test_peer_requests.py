@@ -1,0 +1,106 @@
+"""Operations whose values lie in the memory of their sender, on the same host."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import msgspec
+import pytest
+from nodeside import MIB, A, B
+from replicating import Cluster, Node, keys_in
+
+from p2pkv import _native
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.local_replicas import Batch
+from p2pkv.server.sessions import Deferred, Response
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with ExitStack() as stack, Cluster(stack, arena_bytes=64 * MIB) as cluster:
+        cluster.start(A, B)
+        yield cluster
+
+
+@pytest.fixture(params=[True, False], ids=["native", "python"])
+def native(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both ways to copy."""
+    if not request.param:
+        monkeypatch.setattr(_native, "available", False)
+
+
+def put(node: Node, *keys: bytes, size: int) -> Any:
+    """Each value has its own bytes."""
+    values = [key.ljust(size, b".") for key in keys]
+    body = wire.Put(list(keys), [size] * len(keys), wire.PLAIN)
+    return node.ask(Kind.PUT, body, values)
+
+
+def located(node: Node, batch: Batch) -> wire.Replicate:
+    """The batch as it goes to a node on the same host."""
+    items = [entry.staged for entry in batch.entries]
+    node.store.expose_batch(items)
+    arena = node.store.arena
+    source = str(arena.path), arena.size, arena.proof
+    offsets, versions = [i.offset for i in items], [i.version for i in items]
+    return wire.Replicate(batch.prepares, source, offsets, versions)
+
+
+def send(cluster: Cluster, body: wire.Replicate) -> Response | Deferred:
+    return cluster[B].ask(Kind.REPLICATE, body, (), cluster[B].session(b"from a", A))
+
+
+def next_batch(cluster: Cluster) -> Batch:
+    (batch,) = cluster[A].replicas.batches(cluster.now)
+    return batch
+
+
+def acknowledge(cluster: Cluster, response: Response | Deferred | None) -> None:
+    if isinstance(response, Deferred):
+        response = response.response
+    assert response is not None
+    assert response[0] == Kind.REPLICATED
+    cluster[A].replicas.take_prepare_acks(B, response[1].acks, cluster.now)
+
+
+@pytest.mark.usefixtures("native")
+def test_values_are_taken_from_the_senders_memory(cluster: Cluster) -> None:
+    keys = keys_in(0, 3)
+    writing = put(cluster[A], *keys, size=9000)
+    acknowledge(cluster, send(cluster, located(cluster[A], next_batch(cluster))))
+    assert writing.response[1].copies == bytes([2] * 3)
+    cluster.settle()
+    assert cluster[B].content() == cluster[A].content()
+    assert set(cluster[B].content()) == set(keys)
+
+
+@pytest.mark.usefixtures("native")
+@pytest.mark.parametrize("wrong", ["version", "place", "proof"])
+def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: str) -> None:
+    put(cluster[A], *keys_in(0, 2), size=9000)
+    body = located(cluster[A], next_batch(cluster))
+    assert body.source is not None
+    changes: dict[str, Any] = {
+        "version": {"versions": [body.versions[0], body.versions[1] + 1]},
+        "place": {"offsets": [body.offsets[0], 64 * MIB - 64]},
+        "proof": {"source": (*body.source[:2], b"x" * 16)},
+    }
+    before = cluster[B].store.stats().used_bytes
+    response = send(cluster, msgspec.structs.replace(body, **changes[wrong]))
+    assert not isinstance(response, Deferred)
+    assert response[0] == Kind.ERROR
+    assert cluster[B].store.stats().used_bytes == before
+    assert not cluster[B].keys()
+    acknowledge(cluster, send(cluster, body))
+
+
+def test_a_payload_that_is_missing_is_no_value_in_memory(cluster: Cluster) -> None:
+    put(cluster[A], *keys_in(0, 2), size=9000)
+    body = located(cluster[A], next_batch(cluster))
+    response = send(cluster, msgspec.structs.replace(body, offsets=[body.offsets[0], 0]))
+    assert not isinstance(response, Deferred)
+    assert response[0] == Kind.ERROR
+    acknowledge(cluster, send(cluster, body))

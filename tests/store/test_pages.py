@@ -1,0 +1,365 @@
+"""Memory that is taken before it is used. Some tests fill a /dev/shm of their own."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import nodeside
+import pytest
+
+from p2pkv.protocol.wire import Kind, Open, Put, PutOptions, Status
+from p2pkv.server.sessions import Shared
+from p2pkv.store import pages as reserve
+from p2pkv.store.arena import Arena
+from p2pkv.store.audit import audit
+from p2pkv.store.pages import STEP_BYTES
+from p2pkv.store.store import Store
+
+MIB = 1 << 20
+AHEAD = 4 * STEP_BYTES
+SIZE = 4 * AHEAD
+
+
+def until(condition: Callable[[], Any], timeout_s: float = 20) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        assert time.monotonic() < deadline, "it did not come about"
+        time.sleep(0.005)
+
+
+class Host:
+    """How much memory there is."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.limit = SIZE
+        self.asked = 0
+        allocate = os.posix_fallocate
+
+        def limited(fd: int, offset: int, size: int) -> None:
+            self.asked += 1
+            if offset + size > self.limit:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            allocate(fd, offset, size)
+
+        monkeypatch.setattr(os, "posix_fallocate", limited)
+        monkeypatch.setattr(reserve, "RETRY_S", 0.05)
+        for name in ("AHEAD_MAX", "SOON_BYTES"):
+            monkeypatch.setattr(reserve, name, AHEAD)
+
+
+@pytest.fixture
+def host(monkeypatch: pytest.MonkeyPatch) -> Host:
+    return Host(monkeypatch)
+
+
+@pytest.fixture
+def arena(host: Host) -> Iterator[Arena]:
+    with Arena.create(SIZE, "reserve") as arena:
+        yield arena
+
+
+def test_pages_are_taken_ahead_of_use_and_no_further(arena: Arena) -> None:
+    until(lambda: arena.reserve.taken == AHEAD)
+    assert arena.reserve.reach(AHEAD)
+    until(lambda: arena.reserve.taken == 2 * AHEAD)
+    assert arena.path.stat().st_blocks * 512 < 2 * AHEAD + STEP_BYTES
+
+
+def test_who_needs_more_than_is_there_waits_for_it(arena: Arena) -> None:
+    assert arena.reserve.reach(SIZE)
+    assert arena.reserve.taken == SIZE
+
+
+def test_nobody_stands_still_for_very_much(arena: Arena) -> None:
+    assert arena.reserve.awaits(SIZE)
+    until(lambda: not arena.reserve.awaits(SIZE))
+    assert arena.reserve.reach(SIZE)
+    assert not arena.reserve.awaits(2 * SIZE), "there will be no more"
+
+
+def test_where_there_is_none_it_is_said_once_and_tried_again(
+    arena: Arena, host: Host, caplog: pytest.LogCaptureFixture
+) -> None:
+    until(lambda: arena.reserve.taken == AHEAD)
+    host.limit = AHEAD + STEP_BYTES
+    assert not arena.reserve.reach(SIZE)
+    assert arena.reserve.short
+    assert arena.reserve.taken == host.limit
+    host.asked = 0
+    assert not arena.reserve.reach(SIZE)
+    assert host.asked == 0, "not at once"
+    time.sleep(0.06)
+    assert not arena.reserve.reach(SIZE)
+    assert host.asked == 1
+    host.limit = SIZE
+    time.sleep(0.06)
+    arena.reserve.retry()
+    until(lambda: not arena.reserve.short)
+    assert arena.reserve.reach(SIZE)
+    assert caplog.text.count(f"memory_limit_bytes = {SIZE}: only {AHEAD + STEP_BYTES}") == 1
+
+
+def test_a_memory_cgroup_is_not_filled(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel would end the node for it."""
+    until(lambda: arena.reserve.taken == AHEAD)
+    monkeypatch.setattr(reserve, "headroom", lambda: STEP_BYTES - 1)
+    assert not arena.reserve.reach(SIZE)
+    assert arena.reserve.taken == AHEAD
+
+
+@pytest.mark.parametrize("error", [errno.EOPNOTSUPP, errno.ENOSYS])
+def test_pages_are_written_where_the_file_system_cannot_take_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int
+) -> None:
+    def unsupported(fd: int, offset: int, size: int) -> None:
+        raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(os, "posix_fallocate", unsupported)
+    with Arena.create(3 * MIB + 5, directory=tmp_path) as arena:
+        assert arena.reserve.taken == arena.size
+        assert arena.path.stat().st_blocks * 512 >= arena.size
+        assert arena.path.read_bytes()[arena.size :] == arena.proof
+
+
+def test_without_another_thread_the_node_goes_on(
+    arena: Arena, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    until(lambda: not arena.reserve._running)
+    monkeypatch.setattr(threading.Thread, "start", start)
+    assert not arena.reserve.reach(SIZE)
+    monkeypatch.undo()
+    time.sleep(reserve.RETRY_S)
+    assert arena.reserve.reach(SIZE)
+
+
+def test_signals_interrupt_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = signal.signal(signal.SIGALRM, lambda *_: None)
+    signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.0005)
+    try:
+        for prefault in (False, True):
+            with Arena.create(SIZE, "signals", prefault=prefault) as arena:
+                assert arena.reserve.reach(SIZE)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+
+
+def test_a_close_ends_the_taking(host: Host) -> None:
+    arena = Arena.create(SIZE, "closed")
+    arena.close()
+    taken = arena.reserve.taken
+    assert not arena.reserve.reach(SIZE)
+    arena.reserve.retry()
+    assert arena.reserve.taken == taken < SIZE
+
+
+# --- a store whose host runs out of memory
+
+BUCKET, VALUE = 3, bytes(MIB - 64)
+
+
+def put(store: Store, first: int, count: int) -> list[Status]:
+    keys = [b"%d" % i for i in range(first, first + count)]
+    return store.put_batch([BUCKET] * count, keys, [VALUE] * count, PutOptions(), 1)
+
+
+def test_a_store_goes_on_with_what_there_is_and_takes_what_comes_back(
+    arena: Arena, host: Host
+) -> None:
+    until(lambda: arena.reserve.taken == AHEAD)
+    store = Store(arena, metadata_limit_bytes=16 * MIB)
+    store.open_bucket(BUCKET)
+    host.limit = AHEAD
+    have = AHEAD // MIB
+    assert not any(put(store, 0, have))
+    assert store.stats().objects == have
+    assert not any(put(store, have, have // 2)), "older ones are evicted for them"
+    assert store.stats().objects == have
+    assert store.stats().size_bytes == AHEAD
+    assert store.extents.missing_bytes == SIZE - AHEAD
+    assert store.exists_batch([BUCKET], [b"%d" % (have + have // 2 - 1)], 1) == [True]
+    audit(store)
+    host.limit = SIZE
+    until(lambda: store.reap(1) == 0 and not store.extents.missing_bytes)
+    assert not any(put(store, 1000, have))
+    assert store.stats().objects == 2 * have
+    audit(store)
+
+
+OWN_MEMORY = ("unshare", "--mount", "sh", "-c",
+              'mount -t tmpfs -o size=96m none /dev/shm && exec "$@"', "sh")  # fmt: skip
+"""What comes after it has a small /dev/shm of its own."""
+
+
+def _why_not() -> str:
+    if os.geteuid() or not shutil.which("unshare"):
+        return "own mounts need root and the program unshare"
+    done = subprocess.run([*OWN_MEMORY, "true"], capture_output=True, text=True, check=False)
+    return done.stderr
+
+
+FILLED = """
+import contextlib, mmap, os, sys
+from pathlib import Path
+from p2pkv.store.arena import Arena
+from p2pkv.store.store import Store
+from p2pkv.protocol.wire import PutOptions
+
+MIB = 1 << 20
+with Arena.create(80 * MIB, "filled", prefault=False, index_bytes=MIB,
+                  huge_pages=sys.argv[1] == "huge") as arena:
+    store = Store(arena, metadata_limit_bytes=16 * MIB)
+    store.open_bucket(0)
+    with open("/dev/shm/other", "wb", buffering=0) as other, contextlib.suppress(OSError):
+        while other.write(bytes(MIB)):
+            pass
+    with open(arena.path, "r+b") as file:
+        client = memoryview(mmap.mmap(file.fileno(), arena.size))
+    stored = 0
+    for i in range(200):
+        [item] = store.allocate_batch([0], [b"%d" % i], [MIB], PutOptions(), 1)
+        if not isinstance(item, int):
+            client[item.offset : item.offset + MIB] = bytes([i]) * MIB  # ends who has no page there
+            stored += not store.commit_batch([item], 1)[0]
+    arena.map_index()[:] = bytes(MIB)
+    kept = [i for i in range(200) if store.find(0, b"%d" % i, 1)]
+    assert all(store.value(store.find(0, b"%d" % i, 1))[0] == i for i in kept)
+    print(stored, len(kept), kept[-1])
+"""
+
+
+@pytest.mark.skipif(bool(_why_not()), reason=_why_not() or "none")
+@pytest.mark.parametrize("pages", ["small", "huge"])
+def test_a_full_file_system_ends_nobody(pages: str) -> None:
+    command = [*OWN_MEMORY, sys.executable, "-c", FILLED, pages]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    stored, kept, last = map(int, done.stdout.split())
+    assert (stored, last) == (200, 199)
+    assert 2 <= kept < 80
+
+
+def test_a_host_that_is_slow_to_give_memory_holds_a_put_up_once(
+    arena: Arena, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    until(lambda: not arena.reserve._running)
+    monkeypatch.setattr(reserve, "WAIT_MAX_S", 0.05)
+    store = Store(arena, metadata_limit_bytes=16 * MIB)
+    store.open_bucket(BUCKET)
+    goes_on, allocate = threading.Event(), os.posix_fallocate
+
+    def slow(fd: int, offset: int, size: int) -> None:
+        goes_on.wait(2)
+        allocate(fd, offset, size)
+
+    monkeypatch.setattr(os, "posix_fallocate", slow)
+    began = time.monotonic()
+    have = arena.reserve.taken // MIB
+    statuses = put(store, 0, have) + put(store, have, have)
+    took = time.monotonic() - began
+    assert not arena.reserve.awaits(SIZE), "nobody is to come again for it"
+    goes_on.set()
+    assert not any(statuses), "older ones are evicted for them"
+    assert took < 1
+    until(lambda: store.reap(1) == 0 and not store.extents.missing_bytes)
+
+
+def test_a_batch_that_first_finds_less_memory_evicts_its_own_beginning(
+    arena: Arena, host: Host
+) -> None:
+    until(lambda: arena.reserve.taken == AHEAD)
+    store = Store(arena, metadata_limit_bytes=16 * MIB)
+    store.open_bucket(BUCKET)
+    host.limit = AHEAD
+    have = AHEAD // MIB
+    assert not any(put(store, 0, 2 * have))
+    assert store.exists_batch([BUCKET], [b"%d" % (2 * have - 1)], 1) == [True]
+    audit(store)
+
+
+def test_hard_pins_take_their_share_of_the_memory_that_is_there(arena: Arena, host: Host) -> None:
+    until(lambda: arena.reserve.taken == AHEAD)
+    store = Store(arena, metadata_limit_bytes=16 * MIB, hard_pin_quota=0.25)
+    store.open_bucket(BUCKET)
+    host.limit = AHEAD
+    have = AHEAD // MIB
+    put(store, 0, have)
+    put(store, have, have)
+    items = list(store.buckets[BUCKET].objects.values())
+    statuses = [store.pin(item) for item in items]
+    assert statuses.count(Status.OK) == have // 4
+    assert not any(put(store, 1000, have // 2)), "there is room beside them"
+    assert store.stats().hard_pin_quota_bytes == AHEAD // 4
+    audit(store)
+
+
+@pytest.fixture
+def short(host: Host) -> Iterator[nodeside.Host]:
+    """A node that gets 8 MiB where it was promised 64, and does not know it yet."""
+    host.limit = 2 * STEP_BYTES
+    with Arena.create(SIZE, "short") as arena:
+        until(lambda: arena.reserve.short)
+        yield nodeside.Host(arena)
+
+
+def batch(node: nodeside.Host, bucket: int, count: int) -> Put:
+    return Put(node.keys_in(bucket, count), [len(VALUE)] * count, PutOptions())
+
+
+def test_a_put_that_arrives_is_not_refused_for_memory_that_was_promised(
+    short: nodeside.Host,
+) -> None:
+    put = batch(short, 0, 12)
+    size = sum(put.sizes)
+    assert short.handlers.begin(short.session, Kind.PUT, 1, put, size, 1) is None
+    assert short.statuses(Kind.PUT, put, [VALUE] * 12) == []
+    audit(short.store)
+
+
+def test_what_a_batch_with_copies_finds_no_memory_for_is_to_be_sent_again(
+    short: nodeside.Host,
+) -> None:
+    short.share(1)
+    short.now = nodeside.S
+    put = batch(short, 1, 12)
+    answers: list[Any] = []
+    waiting: Any = short.ask(Kind.PUT, put, [VALUE] * 12)
+    waiting.then(answers.append)
+    short.acknowledge(short.now)
+    [(_, body, _)] = answers
+    assert [*body.statuses] == [Status.OK] * 8 + [Status.STALLED] * 4
+    rest = Put(put.keys[8:], put.sizes[8:], put.options)
+    waiting = short.ask(Kind.PUT, rest, [VALUE] * 4)
+    waiting.then(answers.append)
+    short.acknowledge(short.now)
+    assert not any(answers[1][1].statuses)
+    audit(short.store)
+
+
+def test_what_clients_may_hold_is_a_share_of_the_memory_that_is_there(short: nodeside.Host) -> None:
+    store = short.store
+    put = batch(short, 0, 8)
+    assert short.statuses(Kind.PUT, put, [VALUE] * 8) == []
+    assert short.statuses(Kind.PUT, batch(short, 1, 1), [VALUE]) == [], "now it is known"
+    keys = put.keys[1:] if store.find(0, put.keys[0], 1) is None else put.keys[:7]
+    short.session.shared = Shared()
+    opened = nodeside.answered(short.ask(Kind.OPEN, Open(keys, view=True)), Kind.OPENED)
+    assert [*opened.statuses].count(Status.OK) == 2
+    quarantine = short.handlers.sharing.quarantine
+    items = [item for key in keys[:2] if (item := store.find(0, key, 1))]
+    store.acquire_batch(items)
+    quarantine.add(items, proven=True)
+    assert quarantine.full
