@@ -1,7 +1,7 @@
 """The blocking client: one instance for all threads of a process.
 
-Each call runs its operation (see ``operations/calls.py``) in the calling thread, with sockets of its
-own while it runs: no thread hand-over, no lock held while bytes move. There is no background
+Each call runs its operation (see ``operations/calls.py``) in the calling thread, with sockets of
+its own while it runs: no thread hand-over, no lock held while bytes move. There is no background
 thread; the ring is kept current by the answers of the nodes.
 """
 

@@ -1,8 +1,8 @@
 """A node: puts the parts together, feeds them with events, and owns every task.
 
 Nothing is decided here. How a request comes is in ``frontend``, what it does in ``handlers``, what
-a record means in ``cluster_view``, where buckets belong in ``planner``, who may be trusted to be alive
-in ``fencing``; this module builds them, and carries their words between sockets and etcd.
+a record means in ``cluster_view``, where buckets belong in ``planner``, who may be trusted to be
+alive in ``fencing``; this module builds them, and carries their words between sockets and etcd.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from p2pkv.placement.write_back import Affirming
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
 from p2pkv.protocol.replica_messages import TALK
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.replicas.anti_entropy import Comparing
 from p2pkv.replicas.copier import Mover
@@ -60,7 +61,7 @@ from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load
 from p2pkv.server.one_sided import Fabric, OneSided
 from p2pkv.server.scrub import Scrub
-from p2pkv.server.sessions import Response, Session, Sessions
+from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.store import Store
 from p2pkv.transport.paths import Ability

@@ -15,7 +15,7 @@ from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ClosedClient, ForkedClient
 from p2pkv.node import Node
-from p2pkv.operations.routing import Operation
+from p2pkv.protocol.requests import Operation
 
 T = TypeVar("T")
 

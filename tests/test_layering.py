@@ -1,77 +1,30 @@
-"""The shape of the package: what is pure, and who may know whom."""
-
-from __future__ import annotations
+"""The shape of the package: who may import whom, and what is pure."""
 
 import ast
-from collections.abc import Iterator
+import graphlib
+import re
 from pathlib import Path
 
 import pytest
 
 PACKAGE = Path(__file__).resolve().parent.parent / "p2pkv"
 
+ORDER = """
+    _version | errors | types | clock < host < config_syntax < config_sources < config < _native
+    < protocol < ring < store | operations | transport | etcd < ucx_transfer < membership
+    < placement < replication < drivers < replicas < server | tensors < client < async_client
+    < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing
+"""
+"""A module imports from its own package and from what stands before a ``<``."""
+LEVEL = {name.strip(): n for n, names in enumerate(ORDER.split("<")) for name in names.split("|")}
+
 IMPURE = {"asyncio", "os", "random", "selectors", "socket", "ssl", "subprocess", "threading"}
 IMPURE |= {"time", "uvloop", "zmq", "grpc", "multiprocessing", "concurrent", "secrets", "signal"}
 
-LAYERS: list[set[str]] = [
-    {"errors", "types", "_version"},
-    {"config", "settings", "texts", "local_state", "clock", "buffers", "descriptors", "memory",
-     "processes", "headroom", "reserve", "dropped", "forked", "grpc_use"},
-    {"wire", "ring", "planner", "membership", "handover", "records", "routing", "allocator",
-     "eviction", "expiry", "objects", "operations", "arguments", "batches", "scanning",
-     "keyed", "large", "abandoned", "checksums", "checking", "outcomes", "parts", "layouts",
-     "tensor_header", "clearing", "histories",
-     "replication", "following", "leading", "reconfiguring", "instructions", "replicas",
-     "replicated", "leases", "digests",
-     "ucx_handles", "paths", "etcd_trouble",
-     "swim", "swim_messages", "suspicion", "dissemination", "roster", "probing"},
-    {"store", "arena", "hostlock", "catalog", "extents", "store_audit", "payload", "sessions",
-     "quarantine"},
-    {"authority", "etcd", "etcd_buckets", "etcd_channels", "etcd_session", "etcd_view",
-     "etcd_watch", "discovery", "transport", "accepting", "zmtp", "stream", "connection",
-     "data_server", "data_path", "shared_memory", "ahead", "published", "views", "read_link",
-     "read_server", "async_path", "async_views", "transfer", "ucx_transfer", "ucx_library",
-     "ucx_memory", "ucx_peers", "ucx_blocking", "remote_memory", "ucx_client", "async_remote",
-     "gossip", "liveness", "neighbours", "etcd_outage", "etcd_following"},
-    {"handlers", "rooms", "admission", "answers", "arrivals", "reading", "writing", "allocating",
-     "sharing", "receiving", "journal", "learning", "oversized", "ownership", "scrub",
-     "fabric", "usual_puts", "usual_prepares"},
-    {"dlpack", "cuda", "arrays", "gpu_arena", "staging", "direct", "tensors"},
-    {"client", "blocking_driver", "near_cache", "async_client", "async_driver",
-     "pool", "quick_reads", "read_routes", "lanes"},
-    {"node", "affirming", "frontend", "listeners", "planning", "draining", "heartbeats",
-     "mover", "replicator", "comparing", "figures", "hosted", "load"},
-    {"admin", "cli", "commands", "bench", "adapters"},
-]  # fmt: skip
-"""Each may import from its own layer and from those above it in this list."""
 
-LEVEL = {module: level for level, layer in enumerate(LAYERS) for module in layer}
-PURE = LAYERS[2]  # given time and chance, they do as they are told
-
-PURE_PARTS = ["adapters/keys", "adapters/breaker", "adapters/backlog", "adapters/history",
-              "adapters/hits", "adapters/vllm/plans", "adapters/vllm/pins",
-              "adapters/vllm/scheduling", "adapters/sglang/identity", "adapters/sglang/hits",
-              "adapters/lmcache/names", "adapters/lmcache/locks"]  # fmt: skip
-"""Pure modules in packages of the last layer."""
-TESTING = ["faultplan", "judge", "linearizability", "selfdescribing"]
-PURE_PARTS += [f"testing/{module}" for module in TESTING]
-
-modules = sorted(m for m in LEVEL if (PACKAGE / f"{m}.py").exists())
-
-
-def imports(source: str) -> Iterator[str]:
-    """Dotted names of all that is imported, wherever it stands, save for annotations alone."""
-    tree = ast.parse(source)
-    skipped = {
-        id(inner)
-        for node in ast.walk(tree)
-        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test)
-        for statement in node.body
-        for inner in ast.walk(statement)
-    }
+def imports(tree):
+    """Dotted names of all that is imported: also in functions, and for annotations alone."""
     for node in ast.walk(tree):
-        if id(node) in skipped:
-            continue
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -79,55 +32,66 @@ def imports(source: str) -> Iterator[str]:
             yield from (f"{base}.{alias.name}" for alias in node.names)
 
 
-def own_imports(source: str) -> Iterator[str]:
-    """Names of the modules of p2pkv that are imported."""
-    for name in imports(source):
-        package, _, rest = name.partition(".")
-        if package == "p2pkv" and rest:
-            yield rest.split(".")[0]
-
-
-def read(module: str) -> str:
-    return (PACKAGE / f"{module}.py").read_text()
-
-
-@pytest.mark.parametrize("module", [*(m for m in modules if m in PURE), *PURE_PARTS])
-def test_a_pure_module_imports_nothing_that_acts(module: str) -> None:
-    found = {name for name in imports(read(module)) if name.split(".")[0] in IMPURE}
-    allowed = {"random.Random"}  # the type of what is passed in
-    assert found <= allowed, f"{module} imports {sorted(found - allowed)}"
-
-
-def reachable(module: str) -> set[str]:
-    """The modules that come with it, also by way of those that stand in no layer."""
-    found, waiting = set[str](), [module]
-    while waiting:
-        for other in own_imports(read(waiting.pop())):
-            if other not in found and (PACKAGE / f"{other}.py").exists():
-                found.add(other)
-                waiting.append(other)
+@pytest.fixture(scope="module")
+def trees():
+    found = {}
+    for path in PACKAGE.rglob("*.py"):
+        name = ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
+        found[name.removesuffix(".__init__")] = ast.parse(path.read_text())
+    del found["__init__"]
     return found
 
 
-@pytest.mark.parametrize("module", modules)
-def test_a_module_knows_nothing_of_the_layers_built_on_it(module: str) -> None:
-    above = {m for m in reachable(module) if LEVEL.get(m, -1) > LEVEL[module]}
-    assert not above, f"{module} comes with {sorted(above)}"
+@pytest.fixture(scope="module")
+def graph(trees):
+    """For each module, the modules of p2pkv that it imports."""
+
+    def ours(tree):
+        names = [n.removeprefix("p2pkv.") for n in imports(tree) if n.startswith("p2pkv.")]
+        return {n if n in trees else n.rpartition(".")[0] for n in names} & trees.keys()
+
+    return {module: ours(tree) - {module} for module, tree in trees.items()}
 
 
-@pytest.mark.parametrize("module", modules)
-def test_imports_are_absolute(module: str) -> None:
-    assert not [name for name in imports(read(module)) if name.startswith(".")]
+def package_of(module):
+    return module.partition(".")[0]
 
 
-def test_modules_do_not_import_each_other_in_circles() -> None:
-    graph = {m.stem: set(own_imports(m.read_text())) for m in PACKAGE.glob("*.py")}
-    while leaves := {m for m, needs in graph.items() if not needs & graph.keys()}:
-        graph = {m: needs for m, needs in graph.items() if m not in leaves}
-    assert not graph, f"in circles, or built on them: {sorted(graph)}"
+def test_every_package_has_its_place_in_the_order(trees):
+    assert set(map(package_of, trees)) == set(LEVEL)
 
 
-def test_a_change_of_any_header_builds_the_native_code_anew() -> None:
+def test_imports_point_one_way(graph):
+    wrong = [
+        f"{module} imports {other}"
+        for module, others in graph.items()
+        for other in others
+        if (low := package_of(other)) != (high := package_of(module)) and LEVEL[low] >= LEVEL[high]
+    ]
+    assert not wrong, "\n".join(sorted(wrong))
+
+
+def test_no_modules_import_each_other_in_a_circle(graph):
+    graphlib.TopologicalSorter(graph).prepare()  # its CycleError names them
+
+
+def test_imports_are_absolute(trees):
+    assert [m for m, tree in trees.items() if any(n[0] == "." for n in imports(tree))] == []
+
+
+def test_a_module_that_calls_itself_pure_imports_nothing_that_acts(trees):
+    pure = [m for m, tree in trees.items() if re.search(r"\bPure\b", ast.get_docstring(tree) or "")]
+    assert {"ring", "replication", "placement.planner", "membership.fencing"} <= set(pure)
+    acting = [
+        f"{module} imports {name}"
+        for module in pure
+        for name in imports(trees[module])
+        if package_of(name) in IMPURE and name != "random.Random"  # the type of what is passed in
+    ]
+    assert acting == []
+
+
+def test_a_change_of_any_header_builds_the_native_code_anew():
     native = PACKAGE / "_native"
     builds = "".join((native / name).read_text() for name in ("_build.py", "build_ucx.py"))
     assert [h.name for h in native.glob("*.h") if f'"{h.name}"' not in builds] == []
@@ -139,9 +103,9 @@ def test_a_change_of_any_header_builds_the_native_code_anew() -> None:
         ("import time", ["time"]),
         ("from os import path", ["os.path"]),
         ("def f():\n    import zmq.asyncio", ["zmq.asyncio"]),
-        ("if TYPE_CHECKING:\n    import time\nelse:\n    import os", ["os"]),
+        ("if TYPE_CHECKING:\n    import time", ["time"]),
         ("from . import wire", ["..wire"]),
     ],
 )
-def test_imports_are_found_wherever_they_stand(source: str, names: list[str]) -> None:
-    assert list(imports(source)) == names
+def test_imports_are_found_wherever_they_stand(source, names):
+    assert list(imports(ast.parse(source))) == names

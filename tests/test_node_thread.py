@@ -12,7 +12,7 @@ from p2pkv import EtcdConfig, Node, NodeConfig, NodeThread
 from p2pkv.errors import AuthorityUnavailable, ClosedClient, ForkedClient, P2PKVError, TooLarge
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.node_thread import LoopDriver
-from p2pkv.operations.routing import Operation, Pause
+from p2pkv.protocol.requests import Operation, Pause
 from p2pkv.server import metrics
 
 

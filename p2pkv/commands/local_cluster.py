@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from p2pkv import config_sources
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
 from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, NodeConfig, replace
+from p2pkv.config_sources import told
 from p2pkv.host import local_state
 from p2pkv.host.orphans import dying_with_parent
 from p2pkv.host.processes import start_time
@@ -115,11 +116,11 @@ class LocalCluster:
         """A sentence for each thing that is set, and that these nodes do not take."""
         origins = config_sources.origins(self.config)
         if origins.get("node_id"):
-            yield f"{config_sources.told(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
+            yield f"{told(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
         # Nodes on trial would become members of whatever cluster of this name is there.
         if not self.endpoints and origins["etcd.endpoints"] not in (BY_DEFAULT, RUNS_HERE):
             yield (
-                f"{config_sources.told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
+                f"{told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
                 "clients that have this setting will look there, and miss this cluster"
             )
 

@@ -14,12 +14,13 @@ from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.operations.routing import Answer, Exchange, Operation, Reply, Request, Router
+from p2pkv.operations.routing import Router
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
 from p2pkv.placement.discovery import no_such_cluster
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies, registered
 from p2pkv.placement.records import BucketRecord, View
+from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Empty, Kind, NodeStats
 from p2pkv.types import BucketId, Member, NodeId
 

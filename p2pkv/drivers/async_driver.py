@@ -36,7 +36,10 @@ from p2pkv.errors import (
 )
 from p2pkv.host.finalizers import aside
 from p2pkv.operations.abandoned_writes import Abandoned, in_order
-from p2pkv.operations.routing import (
+from p2pkv.operations.routing import Router
+from p2pkv.placement import discovery
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import (
     Answer,
     Effect,
     Exchange,
@@ -47,11 +50,8 @@ from p2pkv.operations.routing import (
     Peer,
     Reply,
     Request,
-    Router,
     note_lost,
 )
-from p2pkv.placement import discovery
-from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport import paths, ucx_library
 from p2pkv.transport.paths import Ability

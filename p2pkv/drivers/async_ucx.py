@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.errors import Conflict, P2PKVError
-from p2pkv.operations.routing import Lost, Reply
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Lost, Reply
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.remote_memory import (
     RemotePlace,

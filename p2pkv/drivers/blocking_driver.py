@@ -32,7 +32,10 @@ from p2pkv.errors import (
     Unreachable,
 )
 from p2pkv.operations.abandoned_writes import Abandoned, in_order
-from p2pkv.operations.routing import (
+from p2pkv.operations.routing import Router
+from p2pkv.placement import discovery
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import (
     Answer,
     Effect,
     Exchange,
@@ -43,11 +46,8 @@ from p2pkv.operations.routing import (
     Peer,
     Reply,
     Request,
-    Router,
     note_lost,
 )
-from p2pkv.placement import discovery
-from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport import paths, ucx_library
 from p2pkv.transport.paths import Ability

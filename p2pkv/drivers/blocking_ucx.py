@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.errors import ClosedClient, OutOfMemory
-from p2pkv.operations.routing import Reply
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.remote_memory import RemotePlace, RemotePut, RemoteValues, runs
 from p2pkv.transport.ucx_blocking import BlockingEngine, BlockingPeer

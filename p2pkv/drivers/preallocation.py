@@ -14,12 +14,13 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv._native.puts import Forms, PutLink
-from p2pkv.operations.routing import Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.buffers import address_of
+from p2pkv.protocol.requests import Request
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Kind
-from p2pkv.store.objects import HEADER_BYTES, extents_bytes
+from p2pkv.store.objects import extents_bytes
 from p2pkv.transport.shared_memory import SharedArena, in_other_words
 from p2pkv.transport.zeromq import ClientSession
 

@@ -8,7 +8,8 @@ from p2pkv import clock
 from p2pkv._native.reads import Owners, ReadEnd, owners_of
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.blocking_path import DataPath
-from p2pkv.operations.routing import Lost, Peer, Router, Table
+from p2pkv.operations.routing import Router, Table
+from p2pkv.protocol.requests import Lost, Peer
 
 TIMEOUT_MIN_S = 0.001
 """So much time has what is left of a call at least: it says why there is no answer."""

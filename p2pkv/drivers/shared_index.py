@@ -12,7 +12,8 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from p2pkv._native.index import Reader
-from p2pkv.operations.routing import ASK, Known, Peer, Place, unknown
+from p2pkv.operations.routing import ASK, Known, Place, unknown
+from p2pkv.protocol.requests import Peer
 from p2pkv.transport.shared_memory import SharedArena
 
 ANY_BYTES: Final = 1 << 62

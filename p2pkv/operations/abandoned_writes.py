@@ -14,17 +14,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
 from p2pkv.errors import P2PKVError
-from p2pkv.operations.routing import (
-    Answer,
-    Effect,
-    Exchange,
-    Lost,
-    Operation,
-    Peer,
-    Request,
-    Router,
-)
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Effect, Exchange, Lost, Operation, Peer, Request
 from p2pkv.protocol.wire import Fault, Kind
 
 T = TypeVar("T")

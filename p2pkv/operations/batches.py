@@ -11,9 +11,9 @@ import msgspec
 from p2pkv.errors import OutOfRange, ProtocolError, QuotaExceeded, TooLarge
 from p2pkv.operations.outcomes import name_of, over_own_limit
 from p2pkv.operations.retries import Keyed
-from p2pkv.operations.routing import Reply, Request, Source
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import checksums_of
+from p2pkv.protocol.requests import Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts, cut, fill, flat, sizes_of
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.types import Member

@@ -48,22 +48,17 @@ from p2pkv.operations.routing import (
     ABSENT,
     ASK,
     THERE,
-    Answer,
     Context,
     Known,
     Location,
-    Lost,
-    Operation,
     Place,
-    Reply,
-    Request,
     Router,
-    Source,
     unknown,
 )
 from p2pkv.operations.scans import ScanCursor
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING, checksums_of
+from p2pkv.protocol.requests import Answer, Lost, Operation, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.types import Member

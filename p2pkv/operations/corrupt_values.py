@@ -13,8 +13,9 @@ from p2pkv.errors import CorruptValue
 from p2pkv.operations.batches import GetBatch, check_number, expect
 from p2pkv.operations.outcomes import name_of
 from p2pkv.operations.retries import Keyed, keyed
-from p2pkv.operations.routing import Context, Operation, Reply, Request
+from p2pkv.operations.routing import Context
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import Member
 

@@ -16,9 +16,10 @@ from p2pkv.operations.batches import CommitOne, Make, expect, no_room, out_of_ra
 from p2pkv.operations.corrupt_values import ask_owner
 from p2pkv.operations.outcomes import DEADLINE, RETRY, error_of, name_of, over_own_limit
 from p2pkv.operations.retries import keyed
-from p2pkv.operations.routing import Context, Exchange, Lost, Operation, Reply, Request, reason_of
+from p2pkv.operations.routing import Context, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import checksums_of
+from p2pkv.protocol.requests import Exchange, Lost, Operation, Reply, Request
 from p2pkv.protocol.scatter_gather import Copy, Parts, cut, fill, flat, size_of
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.types import Member

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from p2pkv import clock
 from p2pkv.operations.calls import Key, Operations, encode_key
-from p2pkv.operations.routing import Operation
+from p2pkv.protocol.requests import Operation
 
 
 class NearCache:

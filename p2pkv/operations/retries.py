@@ -37,18 +37,9 @@ from p2pkv.operations.outcomes import (
     out_of_reach,
     refusal,
 )
-from p2pkv.operations.routing import (
-    Answer,
-    Context,
-    Lost,
-    Operation,
-    Peer,
-    Reply,
-    Request,
-    Table,
-    reason_of,
-)
+from p2pkv.operations.routing import Context, Table, reason_of
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Operation, Peer, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import Member
 

@@ -1,19 +1,11 @@
-"""The client's view: which node owns a key, and how to ask it. Pure.
-
-An operation is a generator. It yields *effects* (``Exchange``, ``Pause``, ``Rediscover``), gets
-their results sent back, and returns the operation's result. The drivers in ``client.py`` and
-``async_client.py`` carry the effects out; neither knows what an operation does, and no operation
-knows a socket. (The pattern is "sans I/O": https://sans-io.readthedocs.io.)
-"""
+"""The client's view: which node owns a key, and how to ask it. Pure."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from random import Random
-from typing import Any, NamedTuple, Protocol, TypeVar
-
-import msgspec
+from typing import Any, NamedTuple, Protocol
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.config import Limits
@@ -22,14 +14,24 @@ from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.node_limits import Welcomes
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
 from p2pkv.protocol import wire
-from p2pkv.protocol.scatter_gather import Parts
+from p2pkv.protocol.requests import (
+    Answer,
+    Exchange,
+    Found,
+    Lost,
+    Nowhere,
+    Operation,
+    Pause,
+    Peer,
+    Rediscover,
+    Reply,
+    Request,
+)
 from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.client")
 
-Peer = Member | str
-"""Whom to send to: a member of the ring, or an endpoint (before the ring is known)."""
 
 BACKOFF_FIRST_NS = 1 * MILLISECOND_NS
 BACKOFF_LAST_NS = 200 * MILLISECOND_NS
@@ -51,145 +53,6 @@ NOBODY: Mapping[Peer, bool] = {}
 
 ABSENT, THERE, ASK = range(3)
 """Whether a key is there, as far as it is known without asking; see ``Reads.exists``."""
-
-T = TypeVar("T")
-
-
-# --- effects
-
-
-Sink = Callable[[wire.Values], Sequence[Parts]]
-"""Tells where the values of an answer go: for each memory of exactly its size."""
-
-
-class Source(Protocol):
-    """The values of a request that are not in host memory."""
-
-    def part(self, items: Sequence[int]) -> Source:
-        """Those of these numbers. Raises DeviceError if they could not be read before."""
-
-    def staged(self) -> Sequence[memoryview]:
-        """They, brought to host memory. Raises DeviceError."""
-
-    def write(self, memory: Any, made: Sequence[int], offsets: Sequence[int]) -> None:
-        """Copy those of these numbers to where a node on this host made room in its memory.
-
-        All has arrived when it returns. Raises DeviceError.
-        """
-
-
-class Request:
-    """A message to be sent.
-
-    The driver gives ``id`` at the first sending and keeps it, and sets ``sent`` once the message
-    may have reached the peer. Until then the operation has certainly not run.
-    """
-
-    __slots__ = (
-        "body", "direct", "id", "kind", "payload", "seal", "sent", "sink", "source", "to", "unsure",
-    )  # fmt: skip
-
-    def __init__(
-        self, to: Peer, kind: Kind, body: wire.Body, payload: Sequence[wire.Buffer] = ()
-    ) -> None:
-        self.to = to
-        self.kind = kind
-        self.body = body
-        self.payload = payload
-        self.id = 0
-        self.sent = False
-        self.unsure = False
-        """An earlier sending of it got no answer: it may have run. It keeps its ``id`` for ever."""
-        self.sink: Sink | None = None
-        self.seal: Callable[[], None] | None = None
-        """To be called by the driver before the payload is sent: it puts the values' checksums into
-        the body. Not called where the driver finds them while it copies."""
-        self.direct = False
-        """A read that only the owner itself can answer: its published index did not."""
-        self.source: Source | None = None
-        """Where the payload is to come from, as long as it is not there."""
-
-    def prepare(self) -> None:
-        """To be called by the driver before it sends the payload."""
-        if self.source is not None and not self.payload:
-            self.payload = self.source.staged()
-        if self.seal is not None:
-            self.seal()
-
-
-class Reply(msgspec.Struct, frozen=True, gc=False):
-    """A peer's answer."""
-
-    kind: int
-    body: Any
-    frames: Sequence[wire.Buffer]
-    revision: int = 0
-    values: Sequence[Any] | None = None
-    """The values of the answer, each an object of its own, where the driver made them so."""
-    delivered: bool = False
-    """The values are where the request's sink wanted them."""
-    sums: Sequence[int] = ()
-    """Checksums of the values, where the driver found them on the way (0: not of this one)."""
-
-
-class Lost(msgspec.Struct, frozen=True):
-    """No answer came."""
-
-    reason: str
-    deadline: bool = False
-    """Whether it was the deadline that ended the waiting."""
-    unconnected: bool = False
-    """Whether no connection came about: it was refused, or the network did not let it through."""
-    stands_still: bool = False
-    """Whether a connection was accepted, and nothing said on it."""
-
-
-Answer = Reply | Lost
-
-
-def note_lost(requests: Sequence[Request], answers: Sequence[Answer]) -> bool:
-    """For drivers, after each exchange: which requests may have run without our knowing. Returns
-    whether a write is among them."""
-    writes = False
-    for request, answer in zip(requests, answers, strict=True):
-        if isinstance(answer, Lost) and request.sent:
-            request.unsure = True
-            writes = writes or request.kind in wire.MUTATING
-    return writes
-
-
-class Exchange(msgspec.Struct, frozen=True):
-    """Send all requests at once; answers in their order. Waits until ``deadline_ns`` at most."""
-
-    requests: Sequence[Request]
-    deadline_ns: int
-
-
-class Pause(msgspec.Struct, frozen=True):
-    """Wait."""
-
-    duration_ns: int
-
-
-class Rediscover(msgspec.Struct, frozen=True):
-    """Find endpoints of nodes anew (seeds, etcd). Answer: ``Found``."""
-
-    deadline_ns: int
-
-
-class Nowhere(msgspec.Struct, frozen=True):
-    """Why no node was found, or none gave the ring."""
-
-    why: str
-    passing: bool = False
-    """Whether it looks like a cluster that is starting, failing over, or slow."""
-
-
-Found = list[str] | Nowhere
-
-
-Effect = Exchange | Pause | Rediscover
-Operation = Generator[Effect, Any, T]
 
 
 def reason_of(answer: Answer) -> str:

@@ -8,17 +8,9 @@ from p2pkv import ring
 from p2pkv.errors import ClusterMismatch, Indeterminate, P2PKVError, ProtocolError
 from p2pkv.operations.batches import expect
 from p2pkv.operations.outcomes import RETRY
-from p2pkv.operations.routing import (
-    Answer,
-    Context,
-    Lost,
-    Operation,
-    Reply,
-    Request,
-    Table,
-    reason_of,
-)
+from p2pkv.operations.routing import Context, Table, reason_of
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import Member
 

@@ -17,7 +17,7 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import RUNS_HERE, ClientConfig, EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError, ForkedClient, P2PKVError
 from p2pkv.host import descriptors, grpc_use, local_state
-from p2pkv.operations.routing import Found, Nowhere
+from p2pkv.protocol.requests import Found, Nowhere
 
 LOOP_DESCRIPTORS = 3
 NAMES_MAX = 10

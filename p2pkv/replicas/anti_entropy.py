@@ -21,13 +21,15 @@ from typing import Any, NamedTuple, Protocol
 from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
+from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import entry_of, options_of
 from p2pkv.replicas.state_machine import Journal, Outcome
-from p2pkv.server.sessions import Response, Session
+from p2pkv.server.sessions import Session
 from p2pkv.store.digests import (
     Difference,
     Note,
@@ -39,7 +41,7 @@ from p2pkv.store.digests import (
     slices,
     unpack,
 )
-from p2pkv.store.objects import METADATA_BYTES, Object, State, extent_bytes
+from p2pkv.store.objects import METADATA_BYTES, Object, extent_bytes
 from p2pkv.types import BucketId, Member
 
 log = logging.getLogger("p2pkv.comparing")

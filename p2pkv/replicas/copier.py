@@ -12,7 +12,7 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.instructions import Copy
-from p2pkv.operations.routing import Exchange, Pause
+from p2pkv.protocol.requests import Exchange, Pause
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import PIECE_BYTES, PIECE_KEYS, Cut, Failed, NotYet, Outgoing
 from p2pkv.store.store import Store

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Session
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import Incoming
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import Response
 from p2pkv.server.sessions import Session as Asking
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member

@@ -14,12 +14,12 @@ from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import AuthorityUnavailable, Conflict
-from p2pkv.operations.routing import Answer, Reply, Request
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.link_monitor import Hearing
 from p2pkv.placement.links import Verdicts
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member, NodeId
 

@@ -20,12 +20,12 @@ from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.operations.routing import Lost, Request
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import Ownership
 from p2pkv.placement.records import BucketChange
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import TALK, OpKind, Prepare, decode, encode
+from p2pkv.protocol.requests import Lost, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.copier import Mover
 from p2pkv.replicas.learning import Learning
@@ -33,8 +33,8 @@ from p2pkv.replicas.link_prober import Prober
 from p2pkv.replicas.local_replicas import Batch, Replicas
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, is_alone, send_staged
 from p2pkv.replicas.state_machine import Journal
-from p2pkv.server.reads import LOCATE_MIN
 from p2pkv.store.objects import Object
+from p2pkv.store.payload import LOCATE_MIN
 from p2pkv.transport.datagrams import Gossip
 from p2pkv.transport.stream import parse_endpoint
 from p2pkv.types import Member

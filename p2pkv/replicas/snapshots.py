@@ -26,12 +26,13 @@ import msgspec
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Effect, Exchange, Operation, Pause, Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.replica_messages import Session
+from p2pkv.protocol.requests import Effect, Exchange, Operation, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
-from p2pkv.store.objects import Bucket, Object, Pin, State
+from p2pkv.store.objects import Bucket, Object, Pin
 from p2pkv.types import BucketId, Member
 
 if TYPE_CHECKING:

@@ -18,6 +18,7 @@ import msgspec
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.instructions import Entry
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import (
     HARD_PIN,
     LOG_ENTRIES_MAX,
@@ -29,13 +30,14 @@ from p2pkv.protocol.replica_messages import (
     Prepare,
     PrepareAck,
 )
+from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import PLAIN, PutOptions, Status
 from p2pkv.replicas.local_replicas import Committed, Replicas
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication import Replica
-from p2pkv.server.sessions import Deferred, Sessions
+from p2pkv.server.sessions import Sessions
 from p2pkv.store.digests import MissingCopies, Notes, Slice, key_hash, stamp_of, take_note
-from p2pkv.store.objects import Object, Pin, Reason, State, kept
+from p2pkv.store.objects import Object, Pin, Reason, kept
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 

@@ -9,10 +9,10 @@ from p2pkv import ring
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.server import answers
-from p2pkv.server.sessions import Response
 
 
 class Admission:

@@ -6,13 +6,14 @@ from collections.abc import Mapping, Sequence
 
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind, Status
 from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
-from p2pkv.server.sessions import ALLOCS_MAX, Deferred, Response, Session
+from p2pkv.server.sessions import ALLOCS_MAX, Session
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store

@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.state_machine import Outcome
-from p2pkv.server.sessions import Deferred, Response, Session
+from p2pkv.server.sessions import Session
 
 Frames = Sequence[wire.Buffer]
 """Values of a request, in as many pieces as they came."""

@@ -27,8 +27,9 @@ from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run, address_of
+from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Fault, Kind
-from p2pkv.server.sessions import Deferred, Shared, Taken
+from p2pkv.server.sessions import Shared, Taken
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.connection import OUTGOING_BYTES_MAX, Connection, Outgoing
 from p2pkv.transport.stream import (

@@ -16,9 +16,10 @@ from p2pkv.placement.cluster_view import Ownership
 from p2pkv.placement.planner import holders
 from p2pkv.placement.records import NodeRecord
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import Response, Session, Sessions
+from p2pkv.server.sessions import Session, Sessions
 from p2pkv.types import Member, NodeId
 
 log = logging.getLogger("p2pkv.node")

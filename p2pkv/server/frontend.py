@@ -16,15 +16,16 @@ from p2pkv import clock
 from p2pkv._native.puts import Landing
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Reply, Request
 from p2pkv.placement.cluster_view import Ownership
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Lending, Run
+from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.server.answers import Handler
 from p2pkv.server.data_connections import Filling
 from p2pkv.server.handlers import Handlers
-from p2pkv.server.sessions import OWNER_BYTES, Deferred, Response, Session, Sessions, Shared, Taken
+from p2pkv.server.sessions import OWNER_BYTES, Session, Sessions, Shared, Taken
 from p2pkv.store.payload import FRAMES, STREAM
 from p2pkv.transport.zeromq import new_client_id, new_session
 from p2pkv.transport.zmtp import ServerSocket

@@ -15,6 +15,7 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.admission import Admission
@@ -27,7 +28,7 @@ from p2pkv.server.peer_requests import Arriving, Receiving
 from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.reads import Reading
 from p2pkv.server.reservations import Rooms
-from p2pkv.server.sessions import Deferred, Response, Session
+from p2pkv.server.sessions import Session
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.server.writes import Filling, Writing
 

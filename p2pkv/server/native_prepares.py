@@ -17,6 +17,7 @@ from p2pkv._native.puts import Landing
 from p2pkv.config import Limits
 from p2pkv.instructions import Entry
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.state_machine import Journal
@@ -25,7 +26,7 @@ from p2pkv.server.peer_memory import Neighbours
 from p2pkv.server.sessions import Session, Shared, Taken
 from p2pkv.store.digests import SEQ_BITS
 from p2pkv.store.extents import Room
-from p2pkv.store.objects import METADATA_BYTES, Object, Pin, State
+from p2pkv.store.objects import METADATA_BYTES, Object, Pin
 from p2pkv.store.store import Store
 from p2pkv.types import Member
 

@@ -17,14 +17,16 @@ from p2pkv import _native
 from p2pkv._native.puts import NEXT, NONE, Landing, Proposed, PutDesk
 from p2pkv.drivers.preallocation import FORMS
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import Op
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.reservations import Rooms
-from p2pkv.server.sessions import Response, Session, Shared, Taken
-from p2pkv.store.objects import METADATA_BYTES, Object, Pin, State
+from p2pkv.server.sessions import Session, Shared, Taken
+from p2pkv.store.objects import METADATA_BYTES, Object, Pin
 from p2pkv.store.store import Store
 from p2pkv.transport import stream
 

@@ -17,11 +17,13 @@ from typing import Any
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import ConfigError, P2PKVError, ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import Deferred, Response, Session, Sessions
+from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import HEADER_BYTES, Object
+from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 from p2pkv.transport import ucx_library
 from p2pkv.transport.paths import Ability

@@ -8,13 +8,14 @@ from itertools import compress, islice
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import OpKind
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.peer_memory import Neighbours
-from p2pkv.server.sessions import Response, Session
+from p2pkv.server.sessions import Session
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 

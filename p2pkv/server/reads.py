@@ -7,18 +7,16 @@ from collections.abc import Mapping, Sequence
 from p2pkv import ring
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind, Status
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import TOKENS_MAX, Response, Session, Sessions
+from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.store.objects import Object
-from p2pkv.store.payload import Payload
+from p2pkv.store.payload import LOCATE_MIN, Payload
 from p2pkv.store.store import Store
-
-LOCATE_MIN = 8 << 10
-"""Smaller values are sent along even to those who have mapped the arena."""
 
 
 class Reading:

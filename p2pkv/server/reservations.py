@@ -16,13 +16,14 @@ from collections.abc import Mapping, Sequence
 
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import USUAL, Checksums, Kind, Status
 from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
-from p2pkv.server.sessions import Deferred, Response, Session, Shared
+from p2pkv.server.sessions import Session, Shared
 from p2pkv.server.writes import Writing
 from p2pkv.store.extents import Room
 from p2pkv.store.objects import Object

@@ -15,11 +15,13 @@ from itertools import islice
 
 from p2pkv import clock
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.checksums import checksums_of
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import Response, Session
-from p2pkv.store.objects import Object, State
+from p2pkv.server.sessions import Session
+from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
 SLICE_BYTES = 4 << 20

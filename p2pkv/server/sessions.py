@@ -10,14 +10,16 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from p2pkv.errors import ProtocolError
+from p2pkv.protocol.arena_layout import State
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status
-from p2pkv.store.expiry import ExpiryHeap
 from p2pkv.store.extents import Room
-from p2pkv.store.objects import Object, State
+from p2pkv.store.objects import Object
 from p2pkv.store.payload import FRAMES
+from p2pkv.store.pins import Pins
 from p2pkv.store.store import Store
 from p2pkv.types import Member
 
@@ -30,38 +32,11 @@ HELD_MAX = 65536
 """Objects that the tokens of one session hold."""
 GAPS_MAX = 1024
 """Separate pieces of one allocation that may be written before those between them."""
-PINS_SLACK = 1024
 TOKEN_BYTES = 16
 
-Response = tuple[int, Any, Sequence[Any]]
-"""Kind, body and payload of an answer."""
 
 CANCELLED: Response = (Kind.ERROR, Error(Fault.FORGOTTEN, "this write was cancelled"), ())
 """The answer of a write that is not to be run any more."""
-
-
-class Deferred:
-    """An answer that waits for other nodes. ``response`` is None until it is there."""
-
-    __slots__ = ("_then", "response")
-
-    def __init__(self) -> None:
-        self.response: Response | None = None
-        self._then: list[Callable[[Response], object]] = []
-
-    def then(self, act: Callable[[Response], object]) -> None:
-        """Call ``act`` with the answer, now or as soon as it is there."""
-        if self.response is not None:
-            act(self.response)
-        else:
-            self._then.append(act)
-
-    def complete(self, response: Response) -> None:
-        """This is the answer."""
-        self.response = response
-        waiting, self._then = self._then, []
-        for act in waiting:
-            act(response)
 
 
 class Taken(NamedTuple):
@@ -362,64 +337,3 @@ class Sessions:
         for session in list(self._by_id.values()):
             self.end(session)
         self.pins.clear()
-
-
-class _HeldPin:
-    """A client's pin on an object."""
-
-    __slots__ = ("expires_at", "item", "place")
-
-    def __init__(self, place: tuple[bytes, bytes], item: Object) -> None:
-        self.place = place
-        self.item = item
-        self.expires_at = 0
-
-
-class Pins:
-    """Pins by client and key, each until its time."""
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._pins: dict[tuple[bytes, bytes], _HeldPin] = {}
-        self._expiry: ExpiryHeap[_HeldPin] = ExpiryHeap()
-        self._sweep_at = PINS_SLACK
-
-    def __len__(self) -> int:
-        return len(self._pins)
-
-    def pin(self, owner: bytes, item: Object, until: int) -> Status:
-        """Pin an object, or prolong the pin of this owner."""
-        place = (owner, item.key)
-        held = self._pins.get(place)
-        if held is None or held.item is not item:
-            status = self._store.pin(item)
-            if status is not Status.OK:
-                return status
-            self.unpin(*place)
-            held = self._pins[place] = _HeldPin(place, item)
-            self._sweep()
-        if until > held.expires_at:
-            self._expiry.set(held, until)
-        return Status.OK
-
-    def unpin(self, owner: bytes, key: bytes) -> None:
-        held = self._pins.pop((owner, key), None)
-        if held is not None:
-            self._expiry.set(held, 0)
-            self._store.unpin(held.item)
-
-    def _sweep(self) -> None:
-        """Drop pins whose object has left, so that they are never many more than the objects."""
-        if len(self._pins) > self._sweep_at:
-            left = [p for p, held in self._pins.items() if held.item.state is not State.COMMITTED]
-            for place in left:
-                self.unpin(*place)
-            self._sweep_at = 2 * len(self._pins) + PINS_SLACK
-
-    def reap(self, now: int) -> None:
-        for held in self._expiry.due(now, len(self._expiry)):
-            self.unpin(*held.place)
-
-    def clear(self) -> None:
-        for place in list(self._pins):
-            self.unpin(*place)

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.admission import Admission
 from p2pkv.server.quarantine import Quarantine
-from p2pkv.server.sessions import TOKENS_MAX, Response, Session, Sessions, Shared
-from p2pkv.store.objects import Object, State
+from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions, Shared
+from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, Status
 from p2pkv.replicas.state_machine import Journal, Outcome
@@ -18,7 +19,7 @@ from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
-from p2pkv.server.sessions import Deferred, Response, Session
+from p2pkv.server.sessions import Session
 from p2pkv.store.objects import Object, Pin
 from p2pkv.store.store import Store
 

@@ -14,8 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
-GRANULE = 64
-"""Alignment of offsets and sizes, in bytes: one cache line."""
+from p2pkv.protocol.arena_layout import GRANULE
 
 _FINE_BITS = 4
 _FINE_BINS = 1 << _FINE_BITS

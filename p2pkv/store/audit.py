@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from p2pkv.store.allocator import GRANULE
+from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, State, read_header
 from p2pkv.store.digests import mark
-from p2pkv.store.objects import HEADER_BYTES, Object, State, extent_bytes, read_header
+from p2pkv.store.objects import Object, extent_bytes
 
 if TYPE_CHECKING:
     from p2pkv.store.store import Store

@@ -11,6 +11,7 @@ from typing import Final
 
 from p2pkv._native.index import Writer
 from p2pkv.errors import ConfigError
+from p2pkv.protocol.arena_layout import HEADER_BYTES, State
 from p2pkv.protocol.wire import Status
 from p2pkv.store.arena import Arena
 from p2pkv.store.digests import mark
@@ -18,17 +19,7 @@ from p2pkv.store.eviction import LRU, EvictionPolicy
 from p2pkv.store.eviction_plan import gaps_between, row_for, victims_for
 from p2pkv.store.expiry import ExpiryHeap
 from p2pkv.store.extents import Extents
-from p2pkv.store.objects import (
-    HEADER_BYTES,
-    METADATA_BYTES,
-    Bucket,
-    Counters,
-    Object,
-    Pin,
-    Reason,
-    State,
-    write_header,
-)
+from p2pkv.store.objects import METADATA_BYTES, Bucket, Counters, Object, Pin, Reason, write_header
 
 MILLISECOND_NS: Final = 1_000_000
 EXPIRE_STEP: Final = 256

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
-from p2pkv.store.objects import HEADER_BYTES, Object, Pin
+from p2pkv.protocol.arena_layout import HEADER_BYTES
+from p2pkv.store.objects import Object, Pin
 
 LOOKS_MAX: Final = 1024
 """So many candidates are looked at in vain, beside one for each extent: a few milliseconds."""

@@ -11,9 +11,10 @@ from operator import attrgetter
 from typing import Protocol
 
 from p2pkv.errors import Conflict
+from p2pkv.protocol.arena_layout import CLEARED_HEADER, HEADER_BYTES, State
 from p2pkv.store.allocator import Allocator
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import CLEARED_HEADER, HEADER_BYTES, METADATA_BYTES, Object, State
+from p2pkv.store.objects import METADATA_BYTES, Object
 
 _ALLOCATED, _COMMITTED, _RETIRING, _GONE = State
 _OFFSET = attrgetter("offset")

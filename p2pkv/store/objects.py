@@ -6,32 +6,25 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from enum import IntEnum
 from struct import Struct
-from typing import NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from p2pkv.protocol.arena_layout import (
+    CHECKSUM_AT,
+    GRANULE,
+    HAS_CHECKSUM_AT,
+    HEADER,
+    HEADER_BYTES,
+    MAGIC,
+    State,
+)
 from p2pkv.protocol.wire import PutOptions, Status
-from p2pkv.store.allocator import GRANULE
 from p2pkv.types import BucketId
 
-HEADER_BYTES = GRANULE
 METADATA_BYTES = 640
 """What an object costs beside its key and value: its record, and its entries in the index, the
 allocator and the eviction queue. Measured: 550 (CPython 3.11, half a million objects)."""
-
-
-class State(IntEnum):
-    """The life of an object; it only goes on."""
-
-    ALLOCATED = 0
-    """Has its extent; the writer fills it. Not visible."""
-    COMMITTED = 1
-    """In the index."""
-    RETIRING = 2
-    """Out of the index (or given up), kept for the readers that hold a token."""
-    GONE = 3
-    """Its extent is free."""
 
 
 class Pin(IntEnum):
@@ -156,28 +149,7 @@ class Bucket:
         return start, max(start, end)
 
 
-class Header(NamedTuple):
-    """The 64 bytes before a value, for those who read the arena without asking.
-
-    A reader compares ``state``, ``version`` and ``key_hash`` before and after its copy: a header
-    is cleared before its memory is given to anything else, and versions never come back.
-    """
-
-    magic: int
-    key_hash: int
-    size: int
-    version: int
-    checksum: int
-    state: int
-    has_checksum: int
-
-
-MAGIC = 0x31_76_6B_70_32_70  # "p2pkv1"
-HEADER = Struct("<QQQQQII16x")
-CHECKSUM_AT, HAS_CHECKSUM_AT = 32, 44
 _CHECKSUM, _HAS_CHECKSUM = Struct("<Q"), Struct("<I")
-CLEARED_HEADER = bytes(HEADER_BYTES)
-"""What stands there once the memory may be used for something else."""
 
 
 def write_header(view: memoryview, item: Object) -> None:
@@ -201,12 +173,6 @@ def write_checksum(view: memoryview, item: Object) -> None:
     start = item.offset - HEADER_BYTES
     _CHECKSUM.pack_into(view, start + CHECKSUM_AT, item.checksum or 0)
     _HAS_CHECKSUM.pack_into(view, start + HAS_CHECKSUM_AT, bool(item.checksum))
-
-
-def read_header(view: memoryview, offset: int) -> Header | None:
-    """The header of the value at ``offset``, or None if no committed object is there."""
-    header = Header(*HEADER.unpack_from(view, offset - HEADER_BYTES))
-    return header if header.magic == MAGIC and header.state == State.COMMITTED else None
 
 
 class Counters(msgspec.Struct):

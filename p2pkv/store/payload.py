@@ -110,3 +110,7 @@ class Payload:
     def finish(self) -> list[Buffer | Run]:
         self._flush()
         return self.frames
+
+
+LOCATE_MIN = 8 << 10
+"""Smaller values are sent along even to those who have mapped the arena."""

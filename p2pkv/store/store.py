@@ -20,6 +20,7 @@ from p2pkv import _native
 from p2pkv._native.commit import commit_usual
 from p2pkv._native.index import Writer
 from p2pkv.errors import ConfigError
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts, size_of
 from p2pkv.protocol.wire import PLAIN, USUAL, Buffer, PutOptions, Status
@@ -35,7 +36,6 @@ from p2pkv.store.objects import (
     Object,
     Pin,
     Reason,
-    State,
     StoreStats,
     extent_bytes,
     extents_bytes,

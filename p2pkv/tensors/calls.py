@@ -16,7 +16,7 @@ from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
 from p2pkv.operations.arguments import Key, encode_keys, pairs_of, put_options
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import name_of
-from p2pkv.operations.routing import Operation
+from p2pkv.protocol.requests import Operation
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import PutOptions
 from p2pkv.tensors import arrays

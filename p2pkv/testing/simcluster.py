@@ -17,7 +17,9 @@ from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.config import Limits
 from p2pkv.operations.abandoned_writes import Abandoned, in_order
-from p2pkv.operations.routing import (
+from p2pkv.operations.routing import Router
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import (
     Answer,
     Exchange,
     Lost,
@@ -26,10 +28,8 @@ from p2pkv.operations.routing import (
     Peer,
     Reply,
     Request,
-    Router,
     note_lost,
 )
-from p2pkv.protocol import wire
 from p2pkv.protocol.scatter_gather import flat
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import BootId, Member, NodeId

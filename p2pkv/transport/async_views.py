@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.host.finalizers import aside
-from p2pkv.operations.routing import Answer, Lost
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import DataLink
 from p2pkv.transport.views import Lessor

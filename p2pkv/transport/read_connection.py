@@ -15,8 +15,8 @@ from p2pkv import _native
 from p2pkv._native import reads
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.scatter_gather import flat
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.stream import SPIN_NS, Closed, Late, configure, parse_endpoint

@@ -20,12 +20,12 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native
-from p2pkv.operations.routing import Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES, read_header
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
 from p2pkv.protocol.checksums import checksums_of
+from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.scatter_gather import Parts, cut, fill, flat
-from p2pkv.store.objects import HEADER_BYTES, read_header
 from p2pkv.transport.shared_memory import LocatedValues, SharedPut
 
 PIECES_MAX = 4096

@@ -30,13 +30,13 @@ from p2pkv._native.index import Map
 from p2pkv.clock import namespace
 from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_memory
-from p2pkv.operations.routing import Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES, read_header
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
 from p2pkv.protocol.checksums import checksums_of
+from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.scatter_gather import Parts, fill, flat, size_of, sizes_of
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.store.objects import HEADER_BYTES, read_header
 from p2pkv.transport.stream import inline_sizes, is_here
 from p2pkv.transport.zeromq import ClientSession
 

@@ -29,8 +29,8 @@ from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_socket
-from p2pkv.operations.routing import Reply, Request, Sink
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply, Request, Sink
 from p2pkv.protocol.scatter_gather import flat
 
 MAGIC = b"P2KVDATA"

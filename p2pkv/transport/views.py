@@ -15,8 +15,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Answer, Lost, Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import Closed, DataLink, Late, wait_for_ever

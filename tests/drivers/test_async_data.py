@@ -20,8 +20,9 @@ from p2pkv.drivers import async_path
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.async_path import AsyncPath
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.routing import Lost, Request, Router
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Lost, Request
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.testing.cluster import Cluster
 from p2pkv.transport.stream import message

@@ -18,13 +18,13 @@ from p2pkv.config import Limits
 from p2pkv.drivers.blocking_path import DataExchange, DataPath
 from p2pkv.drivers.preallocation import AHEAD_MIN, PASSES, Ahead
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Lost, Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.checksums import checksums_of
+from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import HEADER_BYTES
 from p2pkv.store.store import ROOM_SHARE
 from p2pkv.transport.shared_memory import (
     SHARED_PUT_MIN,

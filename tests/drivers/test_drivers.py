@@ -24,8 +24,9 @@ from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import ClosedClient, DeadlineExceeded, ForkedClient, Miss, TooManyOpenFiles
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import _Socket as Socket
-from p2pkv.operations.routing import Exchange, Lost, Operation, Pause, Reply, Request, Router
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Exchange, Lost, Operation, Pause, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions
 from p2pkv.types import BootId, Member, NodeId
 

@@ -12,18 +12,10 @@ from p2pkv import ring
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.operations.calls import Operations
-from p2pkv.operations.routing import (
-    Exchange,
-    Lost,
-    Operation,
-    Pause,
-    Rediscover,
-    Reply,
-    Request,
-    Router,
-)
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
+from p2pkv.protocol.requests import Exchange, Lost, Operation, Pause, Rediscover, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import BootId, Member, NodeId
 

@@ -21,11 +21,12 @@ from p2pkv._native.index import Writer, bytes_for
 from p2pkv._native.puts import Landing
 from p2pkv.clock import monotonic
 from p2pkv.config import Limits
-from p2pkv.operations.routing import Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Request
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.server.data_connections import DataServer
-from p2pkv.server.sessions import Response, Session, Shared, Taken
+from p2pkv.server.sessions import Session, Shared, Taken
 from p2pkv.store.arena import Arena
 from p2pkv.store.payload import FRAMES, STREAM
 from p2pkv.transport.stream import PREFACE, SIZES, message

@@ -11,8 +11,9 @@ from contextlib import contextmanager
 
 from p2pkv._native import index
 from p2pkv.clock import monotonic
+from p2pkv.protocol.arena_layout import CLEARED_HEADER, HEADER_BYTES, State
 from p2pkv.protocol.wire import PutOptions
-from p2pkv.store.objects import CLEARED_HEADER, HEADER_BYTES, Object, State, write_header
+from p2pkv.store.objects import Object, write_header
 
 BUCKETS = 16
 FOR_EVER = (1 << 64) - 1

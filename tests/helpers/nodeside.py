@@ -13,11 +13,12 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
 from p2pkv.protocol.replica_messages import Grant, NewEpochAck, PrepareAck, Talk
 from p2pkv.protocol.replica_messages import Session as InStep
+from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.local_replicas import Pace, Replicas
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.handlers import Handlers
-from p2pkv.server.sessions import Response, Session, Sessions
+from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.store import Store
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision

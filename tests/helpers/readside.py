@@ -14,8 +14,9 @@ from indexside import BUCKETS, FOR_EVER, Place, an_object, clear, fill, place
 
 from p2pkv._native import reads
 from p2pkv.clock import monotonic
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.buffers import address_of
-from p2pkv.store.objects import HEADER_BYTES, Object, extent_bytes
+from p2pkv.store.objects import Object, extent_bytes
 
 S = 1_000_000_000
 MIB = 1 << 20

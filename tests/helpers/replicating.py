@@ -12,10 +12,11 @@ from nodeside import LIMITS, MIB, MS, PLAIN, A, B, C, S, answered, flat, make_st
 from p2pkv import ring
 from p2pkv.instructions import Copy
 from p2pkv.leading import Settings, Timing
-from p2pkv.operations.routing import Exchange, Lost, Pause, Reply
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import OpKind
+from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.local_replicas import Batch, Pace, Replicas
@@ -23,7 +24,7 @@ from p2pkv.replicas.snapshots import Cut, Failed, Outgoing
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, is_alone, send_staged
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.handlers import Handlers
-from p2pkv.server.sessions import Deferred, Response, Session, Sessions
+from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object, Pin
 from p2pkv.types import BucketId, Epoch, Member, Revision

@@ -11,11 +11,12 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native
 from p2pkv._native.index import Writer, bytes_for
+from p2pkv.protocol.arena_layout import State, read_header
 from p2pkv.protocol.wire import PutOptions, Status
 from p2pkv.store.arena import Arena
 from p2pkv.store.audit import audit
 from p2pkv.store.digests import mark
-from p2pkv.store.objects import Object, State, extents_bytes, read_header
+from p2pkv.store.objects import Object, extents_bytes
 from p2pkv.store.store import Store
 
 pytestmark = pytest.mark.skipif(not _native.available, reason="the native extension is not built")

@@ -31,8 +31,9 @@ from indexside import (
 from p2pkv import _native
 from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.ring import bucket_of
-from p2pkv.store.objects import HEADER_BYTES, Object
+from p2pkv.store.objects import Object
 
 pytestmark = pytest.mark.skipif(not _native.available, reason="the native extension is not built")
 

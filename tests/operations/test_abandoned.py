@@ -8,8 +8,9 @@ import pytest
 
 from p2pkv.errors import Unreachable
 from p2pkv.operations.abandoned_writes import Abandoned, in_order
-from p2pkv.operations.routing import Exchange, Lost, Operation, Reply, Request, Router, note_lost
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Exchange, Lost, Operation, Reply, Request, note_lost
 from p2pkv.protocol.wire import CANCELS_MAX, Fault, Kind
 from p2pkv.types import BootId, Member, NodeId
 

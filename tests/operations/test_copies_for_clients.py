@@ -23,8 +23,9 @@ from clientside import (
 
 from p2pkv import Indeterminate, ProtocolError, Unreachable
 from p2pkv.clock import SECOND_NS
-from p2pkv.operations.routing import Exchange, Lost, Pause, Table
+from p2pkv.operations.routing import Table
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Exchange, Lost, Pause
 from p2pkv.protocol.wire import Kind, Status
 
 K0, K1 = key_in(0), key_in(1)

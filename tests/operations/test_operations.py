@@ -46,8 +46,8 @@ from p2pkv.errors import (
 )
 from p2pkv.operations.arguments import encode_key, encode_value, view_of
 from p2pkv.operations.calls import Operations, ScanCursor, milliseconds
-from p2pkv.operations.routing import Pause, Reply
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Pause, Reply
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
 
 PLAIN = PutOptions()

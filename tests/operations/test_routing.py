@@ -43,18 +43,9 @@ from p2pkv.errors import (
 )
 from p2pkv.operations.outcomes import error_of
 from p2pkv.operations.retries import Keyed
-from p2pkv.operations.routing import (
-    BACKOFF_LAST_NS,
-    Location,
-    Nowhere,
-    Pause,
-    Rediscover,
-    Reply,
-    Request,
-    Router,
-    Table,
-)
+from p2pkv.operations.routing import BACKOFF_LAST_NS, Location, Router, Table
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Nowhere, Pause, Rediscover, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
 
 PLAIN = PutOptions()

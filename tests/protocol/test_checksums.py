@@ -14,17 +14,18 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native, ring
 from p2pkv.errors import BatchError, CorruptValue, P2PKVError, ProtocolError
-from p2pkv.operations.routing import Reply
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.replica_messages import Session as CopySession
+from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.replicas.snapshots import Cut, Failed, Incoming, Outgoing
 from p2pkv.server.sessions import Shared
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object, Reason, read_header
+from p2pkv.store.objects import Object, Reason
 from p2pkv.store.store import Store
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.types import BucketId, Epoch

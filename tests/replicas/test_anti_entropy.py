@@ -13,8 +13,8 @@ from nodeside import KIB, LIMITS, MIB, A, B, C
 from replicating import Cluster, Node, keys_in
 
 from p2pkv.config import NodeConfig
-from p2pkv.operations.routing import Lost, Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas import state_machine
 from p2pkv.replicas.anti_entropy import Comparing

@@ -19,11 +19,12 @@ from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import ProtocolError
 from p2pkv.instructions import Entry
-from p2pkv.operations.routing import Reply, Request, Router
+from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import Ownership
 from p2pkv.placement.link_monitor import Hearing, Patience
 from p2pkv.placement.records import View
 from p2pkv.protocol.replica_messages import Beacon, Grant, Op, OpKind, Prepare, Talk, decode, encode
+from p2pkv.protocol.requests import Reply, Request
 from p2pkv.replicas.link_prober import Prober
 from p2pkv.replicas.local_replicas import Batch
 from p2pkv.replicas.replicator import OP_BYTES_MAX, Replicator, fitting

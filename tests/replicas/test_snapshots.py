@@ -13,14 +13,14 @@ from replicating import BEACON_NS, PIECE_BYTES, Cluster, Content, keys_in, same
 
 from p2pkv.errors import ProtocolError
 from p2pkv.instructions import Copy
-from p2pkv.operations.routing import Exchange, Lost, Reply
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import Session
+from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replicas import snapshots
 from p2pkv.replicas.snapshots import Cut, Failed, Incoming, NotYet
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import State
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId
 

@@ -10,9 +10,10 @@ from nodeside import KIB, MIB, MS, A, B, C, S
 from replicating import Cluster, Node, keys_in
 
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Role
-from p2pkv.store.objects import HEADER_BYTES, Pin
+from p2pkv.store.objects import Pin
 from p2pkv.store.store import ROOM_SHARE
 
 K, L, M = keys_in(0, 3)

@@ -18,12 +18,13 @@ from nodeside import KIB, LIMITS, MIB, MS, PLAIN, A, B, C, S, owned
 from p2pkv import _native
 from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import NewEpoch, Op, OpKind, Prepare, Talk
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
 from p2pkv.server.data_connections import CLIENTS_SEEN, OUTGOING_BYTES_MAX, Linger
 from p2pkv.server.sessions import Session
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object, State
+from p2pkv.store.objects import Object
 from p2pkv.transport import stream
 from p2pkv.transport.stream import SIZES, message
 from p2pkv.types import BootId, BucketId, Member, NodeId

@@ -10,14 +10,15 @@ from nodeside import LIMITS, MIB, MS, PLAIN, Host, S, answered, flat
 from p2pkv import ring
 from p2pkv.config import Limits
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
 from p2pkv.server.handlers import Handlers
-from p2pkv.server.reads import LOCATE_MIN
 from p2pkv.server.sessions import GAPS_MAX, TOKENS_MAX, Session, Shared
 from p2pkv.store import pages
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Pin, read_header
+from p2pkv.store.objects import Pin
 from p2pkv.store.pages import STEP_BYTES
+from p2pkv.store.payload import LOCATE_MIN
 
 IF_ABSENT, ONCE = PutOptions(if_absent=True), PutOptions(write_once=True)
 SOFT, HARD = PutOptions(soft_pin=True), PutOptions(hard_pin=True)
@@ -1062,7 +1063,7 @@ def test_pins_of_objects_that_left_do_not_pile_up(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host.sessions.pins, "_sweep_at", 10)
-    monkeypatch.setattr("p2pkv.server.sessions.PINS_SLACK", 10)
+    monkeypatch.setattr("p2pkv.store.pins.PINS_SLACK", 10)
     host.put({b"stays": b""})
     pin(host, b"stays", ms=1 << 50)
     for i in range(100):

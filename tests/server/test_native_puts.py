@@ -24,14 +24,16 @@ from p2pkv._native.puts import PutLink
 from p2pkv.clock import monotonic
 from p2pkv.drivers.preallocation import FORMS
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.buffers import address_of
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import ONCE, PLAIN, Kind, PutOptions, Status
 from p2pkv.ring import bucket_of
 from p2pkv.server.native_puts import READY_MAX
-from p2pkv.server.sessions import Deferred, Response, Taken
+from p2pkv.server.sessions import Taken
 from p2pkv.store.arena import Arena
 from p2pkv.store.audit import audit
-from p2pkv.store.objects import HEADER_BYTES, extent_bytes, extents_bytes
+from p2pkv.store.objects import extent_bytes, extents_bytes
 from p2pkv.transport.stream import TICK, message
 from p2pkv.types import BucketId
 

@@ -13,9 +13,9 @@ from replicating import Cluster, Node, keys_in
 
 from p2pkv import _native
 from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.local_replicas import Batch
-from p2pkv.server.sessions import Deferred, Response
 
 
 @pytest.fixture

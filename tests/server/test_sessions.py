@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 from nodeside import MIB, MS, PLAIN, B, S, make_store
 
 from p2pkv.protocol.wire import CANCELS_MAX, Kind, Status
-from p2pkv.server.sessions import CANCELLED, Allocation, Pins, Session, Sessions
+from p2pkv.server.sessions import CANCELLED, Allocation, Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object
+from p2pkv.store.pins import Pins
 from p2pkv.store.store import Store
 
 

@@ -7,7 +7,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, multiple, rule
 
-from p2pkv.store.allocator import GRANULE, Allocator, bin_of, round_up
+from p2pkv.protocol.arena_layout import GRANULE
+from p2pkv.store.allocator import Allocator, bin_of, round_up
 
 KIB = 1024
 

@@ -7,10 +7,11 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.wire import PLAIN
 from p2pkv.store.allocator import Allocator
 from p2pkv.store.eviction_plan import LOOKS_MAX, gaps_between, row_for, victims_for
-from p2pkv.store.objects import HEADER_BYTES, Object, Pin
+from p2pkv.store.objects import Object, Pin
 
 UNIT = 64
 

@@ -5,18 +5,9 @@ import gc
 import pytest
 from xxhash import xxh3_64_intdigest
 
+from p2pkv.protocol.arena_layout import CLEARED_HEADER, HEADER_BYTES, State, read_header
 from p2pkv.protocol.wire import PutOptions
-from p2pkv.store.objects import (
-    CLEARED_HEADER,
-    HEADER_BYTES,
-    Bucket,
-    Object,
-    State,
-    extent_bytes,
-    extents_bytes,
-    read_header,
-    write_header,
-)
+from p2pkv.store.objects import Bucket, Object, extent_bytes, extents_bytes, write_header
 from p2pkv.types import BucketId
 
 

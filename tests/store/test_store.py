@@ -12,20 +12,12 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.errors import ConfigError, Conflict
+from p2pkv.protocol.arena_layout import HEADER_BYTES, State, read_header
 from p2pkv.protocol.wire import PutOptions, Status
 from p2pkv.store.arena import Arena
 from p2pkv.store.audit import audit
 from p2pkv.store.eviction import LRU
-from p2pkv.store.objects import (
-    HEADER_BYTES,
-    METADATA_BYTES,
-    Object,
-    Pin,
-    Reason,
-    State,
-    extent_bytes,
-    read_header,
-)
+from p2pkv.store.objects import METADATA_BYTES, Object, Pin, Reason, extent_bytes
 from p2pkv.store.store import Store
 
 KIB, MIB = 1 << 10, 1 << 20

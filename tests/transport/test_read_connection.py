@@ -15,8 +15,8 @@ from p2pkv._native import reads
 from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Request
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.read_connection import ReadLink, kind_of

@@ -14,10 +14,11 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Reply, Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import HEADER_BYTES, State
+from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.store.objects import HEADER_BYTES, Object, State, write_header
+from p2pkv.store.objects import Object, write_header
 from p2pkv.transport.remote_memory import (
     PIECES_MAX,
     RemotePlace,

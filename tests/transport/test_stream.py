@@ -18,8 +18,8 @@ from nodeside import KIB, MIB, PLAIN
 from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
-from p2pkv.operations.routing import Request
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport import stream
 from p2pkv.transport.stream import (

@@ -14,9 +14,9 @@ from rawpeer import RawPeer
 from zmtpside import HEAD, LIMITS, Listener, until
 
 from p2pkv.errors import ConfigError, ProtocolError
-from p2pkv.operations.routing import Request
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import OFF_GIL_MIN, copy
+from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport.zeromq import ClientSession, Link, Waiter, new_client_id
 

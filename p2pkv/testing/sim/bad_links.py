@@ -1,7 +1,7 @@
 """Short schedules in which links fail, and what is promised for them is checked with its time.
 
-etcd and the links that work are prompt here, as the promises of ``p2pkv.placement.links`` ask; that nothing
-is unsafe when they are not is for the long schedules to show.
+etcd and the links that work are prompt here, as the promises of ``p2pkv.placement.links`` ask; that
+nothing is unsafe when they are not is for the long schedules to show.
 """
 
 from __future__ import annotations

@@ -1,0 +1,54 @@
+"""The header before each value in a node's memory, which other processes read. Pure."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from struct import Struct
+from typing import NamedTuple
+
+GRANULE = 64
+"""Alignment of offsets and sizes, in bytes: one cache line."""
+
+HEADER_BYTES = GRANULE
+
+
+class State(IntEnum):
+    """The life of an object; it only goes on."""
+
+    ALLOCATED = 0
+    """Has its extent; the writer fills it. Not visible."""
+    COMMITTED = 1
+    """In the index."""
+    RETIRING = 2
+    """Out of the index (or given up), kept for the readers that hold a token."""
+    GONE = 3
+    """Its extent is free."""
+
+
+class Header(NamedTuple):
+    """The 64 bytes before a value, for those who read the arena without asking.
+
+    A reader compares ``state``, ``version`` and ``key_hash`` before and after its copy: a header
+    is cleared before its memory is given to anything else, and versions never come back.
+    """
+
+    magic: int
+    key_hash: int
+    size: int
+    version: int
+    checksum: int
+    state: int
+    has_checksum: int
+
+
+MAGIC = 0x31_76_6B_70_32_70  # "p2pkv1"
+HEADER = Struct("<QQQQQII16x")
+CHECKSUM_AT, HAS_CHECKSUM_AT = 32, 44
+CLEARED_HEADER = bytes(HEADER_BYTES)
+"""What stands there once the memory may be used for something else."""
+
+
+def read_header(view: memoryview, offset: int) -> Header | None:
+    """The header of the value at ``offset``, or None if no committed object is there."""
+    header = Header(*HEADER.unpack_from(view, offset - HEADER_BYTES))
+    return header if header.magic == MAGIC and header.state == State.COMMITTED else None

@@ -1,0 +1,33 @@
+"""A node's answer to a request, which comes now or later. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+Response = tuple[int, Any, Sequence[Any]]
+"""Kind, body and payload of an answer."""
+
+
+class Deferred:
+    """An answer that waits for other nodes. ``response`` is None until it is there."""
+
+    __slots__ = ("_then", "response")
+
+    def __init__(self) -> None:
+        self.response: Response | None = None
+        self._then: list[Callable[[Response], object]] = []
+
+    def then(self, act: Callable[[Response], object]) -> None:
+        """Call ``act`` with the answer, now or as soon as it is there."""
+        if self.response is not None:
+            act(self.response)
+        else:
+            self._then.append(act)
+
+    def complete(self, response: Response) -> None:
+        """This is the answer."""
+        self.response = response
+        waiting, self._then = self._then, []
+        for act in waiting:
+            act(response)
