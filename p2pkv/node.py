@@ -25,9 +25,8 @@ from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import Conflict, P2PKVError
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
-from p2pkv.leading import Settings, Timing
-from p2pkv.membership.failure_detector import PACKET, Liveness
-from p2pkv.membership.fencing import HEARTBEAT, Contacts
+from p2pkv.membership.failure_detector import PACKET, FailureDetector
+from p2pkv.membership.fencing import HEARTBEAT, Fencing
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.members import Event, Left
 from p2pkv.membership.messages import Digest, Status
@@ -35,25 +34,26 @@ from p2pkv.membership.swim import Swim
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery, joining
 from p2pkv.placement.authority import Authority, EtcdAuthority
-from p2pkv.placement.cluster_view import News, Ownership
-from p2pkv.placement.elected_planner import Planning
-from p2pkv.placement.link_monitor import Hearing, Patience
+from p2pkv.placement.cluster_view import ClusterView, News
+from p2pkv.placement.elected_planner import ElectedPlanner
+from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.records import Meta, View
 from p2pkv.placement.resets import Resets
-from p2pkv.placement.write_back import Affirming
+from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
 from p2pkv.protocol.replica_messages import TALK
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind
-from p2pkv.replicas.anti_entropy import Comparing
-from p2pkv.replicas.copier import Mover
+from p2pkv.replicas.anti_entropy import AntiEntropy
+from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
-from p2pkv.replicas.link_prober import Prober
+from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import BATCH_BYTES, Pace, Replicas
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.replicas.state_machine import Journal
+from p2pkv.replication import Settings, Timing
 from p2pkv.server.draining import Draining
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
@@ -258,18 +258,18 @@ class Node:
     ) -> None:
         """Make all parts, each of those that it stands on."""
         config, limits, listeners = self.config, self.config.limits, self._listeners
-        self._ownership = Ownership(member, view, meta.fingerprint)
+        self._cluster_view = ClusterView(member, view, meta.fingerprint)
         self._resets = Resets()
-        self._contacts = Contacts(config, member)
+        self._fencing = Fencing(config, member)
         swim = Swim(
             config.swim, member, listeners.gossip_endpoint, self._random, clock.monotonic(),
-            self._ownership.is_newest,
+            self._cluster_view.is_newest,
         )  # fmt: skip
-        self.liveness = Liveness(swim, listeners.gossip, self._digest)
+        self.liveness = FailureDetector(swim, listeners.gossip, self._digest)
         self.liveness.subscribe(self._on_member)
         self._heartbeats = Heartbeats(
-            authority, self._contacts, self.liveness, listeners.gossip, config.heartbeat_s,
-            self._ownership.is_newest,
+            authority, self._fencing, self.liveness, listeners.gossip, config.heartbeat_s,
+            self._cluster_view.is_newest,
         )  # fmt: skip
         self._router = Router()
         store, journal = self._keep(member, meta, arena)
@@ -285,7 +285,7 @@ class Node:
         )  # fmt: skip
         self._handlers.allocating.one_sided = self._fabric is not None
         self._frontend = Frontend(
-            config, self._handlers, self._sessions, self._ownership, listeners.server,
+            config, self._handlers, self._sessions, self._cluster_view, listeners.server,
             self._welcome(member, arena),
         )  # fmt: skip
         self._driver = AsyncDriver(
@@ -300,42 +300,43 @@ class Node:
             lambda _: [],
             self._fabric.engine if self._fabric is not None else None,
         )
-        self._mover = Mover(
+        self._copier = Copier(
             config, store, self._replicas, self._driver, self._random,
             lambda: self._replicator.wake(),
         )  # fmt: skip
         patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
-        hearing = Hearing(
+        link_monitor = LinkMonitor(
             self._replicas, patience, listeners.data.remote_client_ns, clock.monotonic()
         )
-        self._prober = Prober(member, hearing, self._driver, authority, self._random)
+        self._link_prober = LinkProber(member, link_monitor, self._driver, authority, self._random)
         self._replicator = Replicator(
-            config, journal, self._learning, self._ownership, self._driver, listeners.talks,
-            self._mover, self._prober, authority, self._random,
+            config, journal, self._learning, self._cluster_view, self._driver, listeners.talks,
+            self._copier, self._link_prober, authority, self._random,
         )  # fmt: skip
         journal.wake, journal.hurry = self._replicator.wake, self._replicator.hurry
         journal.empty_rooms = listeners.data.empty_rooms
-        self._comparing = Comparing(config, journal, self._driver, self._random)
+        self._anti_entropy = AntiEntropy(config, journal, self._driver, self._random)
         self._load = Load(store, listeners.data, self._driver)
-        self._planning = Planning(
-            authority, self._ownership, self._contacts, hearing,
+        self._planner = ElectedPlanner(
+            authority, self._cluster_view, self._fencing, link_monitor,
             PlannerLimits(rebuild_delay_s=config.rebuild_delay_s),
         )  # fmt: skip
-        self._affirming = Affirming(authority, self._ownership, self._renewed, self._random)
+        self._write_back = WriteBack(authority, self._cluster_view, self._renewed, self._random)
         self._draining = Draining(
-            authority, self._ownership, self._sessions, self.liveness, self._random
+            authority, self._cluster_view, self._sessions, self.liveness, self._random
         )
         one_sided = OneSided(self._fabric, self._sessions, store)
         for part in (
-            self._frontend, self._learning, self._scrub, self._comparing, self._draining, one_sided,
+            self._frontend, self._learning, self._scrub, self._anti_entropy, self._draining,
+            one_sided,
         ):  # fmt: skip
             self._handlers.answer_also(part.handlers)
-        self._ownership.on_change = self._on_ring_change
-        self._ownership.on_news = self._adopt
-        self._ownership.proposed = self._replicas.proposed
+        self._cluster_view.on_change = self._on_ring_change
+        self._cluster_view.on_news = self._adopt
+        self._cluster_view.proposed = self._replicas.proposed
         self._register_contacts(gap=True)
-        self._prober.adopt(view)
-        self._ownership.begin()
+        self._link_prober.adopt(view)
+        self._cluster_view.begin()
 
     def _keep(self, member: Member, meta: Meta, arena: Arena) -> tuple[Store, Journal]:
         """What holds the objects, and writes them on all copies."""
@@ -372,7 +373,7 @@ class Node:
             ),
             clock.seconds(config.lease_s),
             journal,
-            self._ownership.member_of,
+            self._cluster_view.member_of,
             self._may_serve,
         )
         return store, journal
@@ -404,9 +405,10 @@ class Node:
         assert self._ready is not None
         async with asyncio.TaskGroup() as group:
             jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [
-                self._follow, self._keep_house, self._heartbeats.run, self._planning.run,
-                self._affirming.run, self._draining.run, self._replicator.run, self._comparing.run,
-                self._scrub.run, self.liveness.run, self._prober.run,
+                self._follow, self._keep_house, self._heartbeats.run, self._planner.run,
+                self._write_back.run, self._draining.run, self._replicator.run,
+                self._anti_entropy.run,
+                self._scrub.run, self.liveness.run, self._link_prober.run,
             ]  # fmt: skip
             tasks = [group.create_task(job(), name=job.__qualname__) for job in jobs]
             if not self._ready.done():
@@ -420,7 +422,7 @@ class Node:
                 f"node {self.config.node_id!r} was started elsewhere or forgotten by an operator; "
                 "this process has stopped"
             )
-        if self._ownership.is_refounded and not self._ended:
+        if self._cluster_view.is_refounded and not self._ended:
             raise _Refounded(
                 f"cluster {self.config.cluster!r}: another one with this name has its place in "
                 "etcd, as when etcd had lost its data and nodes of before write them back; this "
@@ -435,18 +437,18 @@ class Node:
 
     async def _follow(self) -> None:
         """Take in what changes in etcd."""
-        view = self._ownership.view
+        view = self._cluster_view.view
         async with aclosing(self._authority_of().follow(view)) as deltas:  # type: ignore[type-var]
             async for delta in deltas:
-                self._ownership.take_delta(delta)
-                if self._ownership.is_refounded:
+                self._cluster_view.take_delta(delta)
+                if self._cluster_view.is_refounded:
                     self._stopping.set()
                 if delta.nodes or delta.links:
-                    self._prober.adopt(view)
+                    self._link_prober.adopt(view)
                 if delta.nodes or delta.gap:
                     self._register_contacts(delta.gap)
                 else:
-                    self._contacts.unchanged(self._ownership.view.revision)
+                    self._fencing.unchanged(self._cluster_view.view.revision)
 
     async def _keep_house(self) -> None:
         while True:
@@ -466,31 +468,31 @@ class Node:
         Gates are closed where a bucket ceases to be served; this only ever opens them.
         """
         if self._published is not None:
-            until = self._contacts.serves_until(self._contact_ns())
+            until = self._fencing.serves_until(self._contact_ns())
             self._published.open_gates(
-                self._replicas.served_until(until, self._ownership.bucket_count)
+                self._replicas.served_until(until, self._cluster_view.bucket_count)
             )
 
     # -- events
 
     def _adopt(self, news: News) -> None:
         """Records of buckets that the cluster does not have were written by hand."""
-        count = self._ownership.bucket_count
+        count = self._cluster_view.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
         self._resets.observe(ours)
         self._replicas.adopt(ours, clock.monotonic())
 
     def _on_ring_change(self) -> None:
-        self._router.install(self._ownership.table())
-        self._planning.wake()
+        self._router.install(self._cluster_view.table())
+        self._planner.wake()
         self._replicator.wake()
 
     def _register_contacts(self, gap: bool) -> None:
-        view = self._ownership.view
+        view = self._cluster_view.view
         members = [Member(n, r.boot) for n, r in view.nodes.items()]
-        self._contacts.register(members, view.revision, gap)
+        self._fencing.register(members, view.revision, gap)
         self._replicator.forget_superseded()
-        known = {m: self._ownership.address_of(m) for m in self._contacts.peers()}
+        known = {m: self._cluster_view.address_of(m) for m in self._fencing.peers()}
         addresses = {m: r.gossip[0] for m, r in known.items() if r and r.gossip}
         met = {e.member: e.address for e in self.liveness.entries()}
         self._listeners.gossip.connect(met | addresses)
@@ -501,25 +503,25 @@ class Node:
 
     def _on_member(self, event: Event) -> None:
         """Somebody is suspected, dead, gone or back: a reason to look, and no more than that."""
-        self._planning.wake()
+        self._planner.wake()
         if isinstance(event, Left):
             self._suspect_gone([event.member])
 
     def _suspect_gone(self, left: Iterable[Member]) -> None:
         """Who is said to have left, and is not registered any more, need not be waited for."""
         for member in left:
-            if self._ownership.member_of(member.node) != member:
+            if self._cluster_view.member_of(member.node) != member:
                 self._replicas.suspect(member)
 
     def _digest(self) -> Digest:
-        revision = self._contacts.told_revision(clock.monotonic())
+        revision = self._fencing.told_revision(clock.monotonic())
         return self._load.digest(int(revision), clock.monotonic())
 
     def _contact_ns(self) -> int:
         return self._authority_of().contact_ns
 
     def _may_serve(self, now: int) -> bool:
-        return self._contacts.may_serve(now, self._contact_ns())
+        return self._fencing.may_serve(now, self._contact_ns())
 
     # -- what others see and ask
 

@@ -35,7 +35,7 @@ class Sender(Protocol):
     def send(self, member: Member, kind: bytes, body: bytes) -> None: ...
 
 
-class Liveness:
+class FailureDetector:
     """``run`` must run; ``take`` and ``broke`` are told what the network brings.
 
     ``digest`` is asked before each tick for what the node says of itself.

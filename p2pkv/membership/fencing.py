@@ -192,7 +192,7 @@ class _Tenure:
         """When we noted that it was no longer registered: at the next heartbeat."""
 
 
-class Contacts:
+class Fencing:
     """Contacts of this node with the others, and of all of them with etcd.
 
     All ``now`` are this node's monotonic nanoseconds, read *after* the message in question was

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from p2pkv import clock
 from p2pkv.membership import fencing
-from p2pkv.membership.failure_detector import Liveness
-from p2pkv.membership.fencing import HEARTBEAT, Contacts
+from p2pkv.membership.failure_detector import FailureDetector
+from p2pkv.membership.fencing import HEARTBEAT, Fencing
 from p2pkv.placement.authority import Authority
 from p2pkv.transport.datagrams import Gossip
 from p2pkv.types import Member, Revision
@@ -23,16 +23,16 @@ class Heartbeats:
     def __init__(
         self,
         authority: Authority,
-        contacts: Contacts,
-        liveness: Liveness,
+        fencing: Fencing,
+        detector: FailureDetector,
         gossip: Gossip,
         every_s: float,
         is_newest: Callable[[Member], bool],
     ) -> None:
         self.sent_total = 0
         self._authority = authority
-        self._contacts = contacts
-        self._liveness = liveness
+        self._fencing = fencing
+        self._detector = detector
         self._gossip = gossip
         self._every_s = every_s
         self._is_newest = is_newest
@@ -40,9 +40,9 @@ class Heartbeats:
     async def run(self) -> None:
         """Ask the others about etcd when their word is needed, until cancelled."""
         while True:
-            for entry in self._liveness.entries():
-                self._contacts.told(entry.member, Revision(entry.digest.revision))
-            heartbeat = self._contacts.beat(clock.monotonic(), self._authority.contact_ns)
+            for entry in self._detector.entries():
+                self._fencing.told(entry.member, Revision(entry.digest.revision))
+            heartbeat = self._fencing.beat(clock.monotonic(), self._authority.contact_ns)
             if heartbeat is not None:
                 self.sent_total += 1
                 self._gossip.send_all(HEARTBEAT, fencing.encode(heartbeat))
@@ -51,8 +51,8 @@ class Heartbeats:
     def take(self, frame: bytes) -> None:
         """A heartbeat of another node. Raises ProtocolError."""
         heartbeat, now = fencing.decode(frame), clock.monotonic()
-        if self._is_newest(heartbeat.sender) and self._contacts.heard(heartbeat, now):
-            answer = self._contacts.answer(heartbeat, now, self._authority.contact_ns)
+        if self._is_newest(heartbeat.sender) and self._fencing.heard(heartbeat, now):
+            answer = self._fencing.answer(heartbeat, now, self._authority.contact_ns)
             if answer is not None:
                 self.sent_total += 1
                 self._gossip.send(heartbeat.sender, HEARTBEAT, fencing.encode(answer))

@@ -33,7 +33,7 @@ from p2pkv.placement import etcd_buckets, etcd_view
 from p2pkv.placement.etcd_buckets import Outcome, Result
 from p2pkv.placement.etcd_follower import Follower
 from p2pkv.placement.records import BucketChange, Delta, LinkReport, Meta, NodeRecord, View
-from p2pkv.placement.registration import Session
+from p2pkv.placement.registration import Registration
 from p2pkv.types import BootId, Member, NodeId
 
 log = logging.getLogger("p2pkv.node")
@@ -162,7 +162,7 @@ class EtcdAuthority:
         self._clock = clock
         self._total_timeout_s = config.total_timeout_s
         self._client = EtcdClient(config, clock, self._rng)
-        self._session = Session(
+        self._registration = Registration(
             self._client,
             self._keys,
             config.session_ttl_s,
@@ -180,7 +180,7 @@ class EtcdAuthority:
             self._decoder,
             clock,
             self._rng,
-            lambda: self._session.registered,
+            lambda: self._registration.registered,
         )
         self._history = etcd_view.FIRST
         self._node = NodeId("")
@@ -194,15 +194,15 @@ class EtcdAuthority:
     @property
     def contact_ns(self) -> int:
         """See Authority."""
-        return self._session.contact_ns
+        return self._registration.contact_ns
 
     def affirm(self, asked_ns: int) -> None:
-        self._session.affirm(asked_ns)
+        self._registration.affirm(asked_ns)
 
     @property
     def superseded(self) -> bool:
         """Our boot is no longer the highest of our node."""
-        return self._session.superseded
+        return self._registration.superseded
 
     @property
     def malformed_records(self) -> int:
@@ -212,13 +212,13 @@ class EtcdAuthority:
     @property
     def session_losses(self) -> int:
         """How often the session was lost while this process lived."""
-        return self._session.losses
+        return self._registration.losses
 
     async def open(self) -> None:
         await self._client.open()
 
     async def close(self) -> None:
-        await self._session.close()
+        await self._registration.close()
         await self._client.close()
 
     async def __aenter__(self) -> EtcdAuthority:
@@ -263,9 +263,9 @@ class EtcdAuthority:
             async for delta in changes:
                 if not isinstance(delta.history, msgspec.UnsetType):
                     self._history = delta.history
-                    self._session.disown()
+                    self._registration.disown()
                 elif (own := delta.nodes.get(self._node)) is not None:
-                    self._session.adopt(own)
+                    self._registration.adopt(own)
                 yield delta
 
     async def update_buckets(self, changes: Sequence[BucketChange]) -> list[Outcome]:
@@ -288,19 +288,19 @@ class EtcdAuthority:
 
     async def register(self, node: NodeId, record: NodeRecord) -> BootId:
         self._node = node
-        boot = await self._session.register(node, record)
-        self._follower.newcomer = self._session.newcomer
+        boot = await self._registration.register(node, record)
+        self._follower.newcomer = self._registration.newcomer
         self._client.endure()
         return boot
 
     async def update_node(self, **changes: Any) -> None:
         try:
-            await self._session.update(changes)
+            await self._registration.update(changes)
         except (ConfigError, LeaseLost) as e:  # of what stands in etcd
             raise AuthorityUnavailable(str(e)) from None
 
     async def report_links(self, report: LinkReport | None) -> None:
-        key, lease = self._keys.links(self._node), self._session.lease
+        key, lease = self._keys.links(self._node), self._registration.lease
         change = delete(key) if report is None else put(key, msgspec.json.encode(report), lease)
         try:
             await self._client.txn([], [change])
@@ -325,11 +325,11 @@ class EtcdAuthority:
         raise InvalidArgument(f"node {node!r} is not up in cluster {self._cluster!r}")
 
     async def deregister(self) -> None:
-        await self._session.end()
+        await self._registration.end()
 
     def _observe_boots(self, boots: Mapping[NodeId, BootId | None]) -> None:
         if self._node in boots:
-            self._session.observe(boots[self._node])
+            self._registration.observe(boots[self._node])
 
     async def forget(self, node: NodeId) -> BootId:
         """Repeating it after an unknown outcome is harmless: any boot above the one that was read
@@ -347,7 +347,7 @@ class EtcdAuthority:
     # -- the planner
 
     async def campaign(self, member: Member) -> bool:
-        key, lease = self._keys.planner, self._session.lease
+        key, lease = self._keys.planner, self._registration.lease
         value = msgspec.json.encode(member)
         try:
             done = await self._client.txn(

@@ -35,7 +35,7 @@ from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 News = Mapping[BucketId, Versioned | None]
 
 
-class Ownership:
+class ClusterView:
     """The view. ``on_news`` is told of bucket records that are new, ``on_change`` of any change."""
 
     def __init__(self, me: Member, view: View, fingerprint: str) -> None:

@@ -9,10 +9,10 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict
-from p2pkv.membership.fencing import Contacts
+from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.cluster_view import Ownership
-from p2pkv.placement.link_monitor import Hearing
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.planner import Planner, PlannerLimits, holders, registered
 from p2pkv.placement.records import BucketChange, View
 
@@ -23,24 +23,24 @@ PAUSE_S = 0.05
 """Between two rounds of planning that follow each other."""
 
 
-class Planning:
+class ElectedPlanner:
     """Gives the planner what it is to know, and carries its proposals to etcd."""
 
     def __init__(
         self,
         authority: Authority,
-        ownership: Ownership,
-        contacts: Contacts,
-        hearing: Hearing,
+        cluster_view: ClusterView,
+        fencing: Fencing,
+        link_monitor: LinkMonitor,
         limits: PlannerLimits,
     ) -> None:
         self._authority = authority
-        self._ownership = ownership
-        self._contacts = contacts
-        self._hearing = hearing
+        self._cluster_view = cluster_view
+        self._fencing = fencing
+        self._link_monitor = link_monitor
         self._planner = Planner(limits)
         self._wanted = asyncio.Event()
-        self._meta = ownership.view.meta
+        self._meta = cluster_view.view.meta
         self._changed = False
         """Whether etcd has other parameters of the cluster now."""
 
@@ -52,7 +52,7 @@ class Planning:
         """Stand for election, and plan while elected, until cancelled."""
         while True:
             try:
-                if await self._authority.campaign(self._ownership.me):
+                if await self._authority.campaign(self._cluster_view.me):
                     await self._propose(self._changes())
             except (AuthorityUnavailable, Conflict) as e:
                 log.debug("planning waits for etcd: %s", e)
@@ -65,12 +65,12 @@ class Planning:
             await asyncio.sleep(PAUSE_S)
 
     def _changes(self) -> list[BucketChange]:
-        view = self._ownership.view
+        view = self._cluster_view.view
         if not self._is_as_created(view):
             return []
         now = clock.monotonic()
-        lost = self._contacts.lost(now, holders(view))
-        return self._planner.step(view, registered(view), lost, now, self._hearing.untried)
+        lost = self._fencing.lost(now, holders(view))
+        return self._planner.step(view, registered(view), lost, now, self._link_monitor.untried)
 
     def _is_as_created(self, view: View) -> bool:
         """``meta`` is written once; without it, or by another one, there is nothing to plan."""
@@ -88,4 +88,4 @@ class Planning:
         if not changes:
             return
         outcomes = await self._authority.update_buckets(changes)
-        self._ownership.take_records((o.bucket, o.current) for o in outcomes)
+        self._cluster_view.take_records((o.bucket, o.current) for o in outcomes)

@@ -48,7 +48,7 @@ class Patience(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Link(msgspec.Struct):
-    """What is known of one peer. Times are those of ``Hearing._now``."""
+    """What is known of one peer. Times are those of ``LinkMonitor._now``."""
 
     granted_ns: int
     """The last that was seen of ``Leases.heard_ns``."""
@@ -77,7 +77,7 @@ class _Link(msgspec.Struct):
     """When it last ranked above us."""
 
 
-class Hearing:
+class LinkMonitor:
     """See the module. ``clients_ns()``: when a client of another host was last heard."""
 
     def __init__(

@@ -126,7 +126,7 @@ class Planner:
         """The changes to propose now; each is guarded by what ``view`` shows of its bucket.
 
         ``live`` are the members that are heard from, ``lost`` those that the Reset rule gives up
-        (``Contacts.lost``). To be called when one of the three changed, and at least once in
+        (``Fencing.lost``). To be called when one of the three changed, and at least once in
         ``settle_s`` as long as ``pending``. What it proposed and is not in ``view`` yet is
         proposed again. ``untried`` nodes get nothing yet: nobody knows if they can be reached.
         """

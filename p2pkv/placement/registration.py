@@ -31,7 +31,7 @@ class _Registry(NamedTuple):
     node: pb.KeyValue | None
 
 
-class Session:
+class Registration:
     """``nodes/<id>`` under a lease of ours, and ``boots/<id>``, which proves which life we are.
 
     The lease may be lost while the process lives: all of them go when the leader's disk stalls, or

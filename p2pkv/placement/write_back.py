@@ -9,24 +9,24 @@ import random
 from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange
 
 log = logging.getLogger("p2pkv.node")
 
 
-class Affirming:
+class WriteBack:
     """``wanted`` is set when the session was renewed, or etcd's data replaced by older ones."""
 
     def __init__(
         self,
         authority: Authority,
-        ownership: Ownership,
+        cluster_view: ClusterView,
         wanted: asyncio.Event,
         chance: random.Random,
     ) -> None:
         self._authority = authority
-        self._ownership = ownership
+        self._cluster_view = cluster_view
         self._wanted = wanted
         self._random = chance
 
@@ -40,7 +40,7 @@ class Affirming:
             try:
                 await self._authority.update_node()
                 await self._write_back()
-                await self._write(self._ownership.affirmations())
+                await self._write(self._cluster_view.affirmations())
             except (AuthorityUnavailable, Conflict) as e:
                 log.warning("what this node owns is to be written again, and waits: %s", e)
                 wanted.set()
@@ -53,14 +53,14 @@ class Affirming:
 
         All nodes do so at once: whoever knows a newer one must not be late.
         """
-        while changes := self._ownership.memories():
+        while changes := self._cluster_view.memories():
             await self._write(changes)
 
     async def _write(self, changes: list[BucketChange]) -> None:
         """Until each outcome is definite."""
         while changes:
             outcomes = await self._authority.update_buckets(changes)
-            self._ownership.take_records((o.bucket, o.current) for o in outcomes)
+            self._cluster_view.take_records((o.bucket, o.current) for o in outcomes)
             unknown = {o.bucket for o in outcomes if o.unknown}
             changes = [c for c in changes if c.bucket in unknown]
             if changes:

@@ -64,7 +64,7 @@ NO_ROOM = 8
 """An EVICT that was a PUT, on a node that had no room for the value."""
 
 
-class Session(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
+class SyncSession(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """One time of being brought into step: by a new epoch (nonce 0), or by a copy (invariant I11).
 
     Later ones are greater. The nonce of a copy is made of the revision of the bucket's record that
@@ -103,7 +103,7 @@ class PrepareAck(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     bucket: _Bucket
     epoch: _Count
     last: _Count
-    session: Session
+    session: SyncSession
     dropped: Annotated[list[_Count], Limit(max_length=LOG_ENTRIES_MAX)] = []
     """Those among the prepared that have no copy here, because there was no room."""
 
@@ -123,7 +123,7 @@ class NewEpochAck(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     bucket: _Bucket
     epoch: _Count
     last: _Count
-    session: Session
+    session: SyncSession
 
 
 class SteppedDown(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -74,7 +74,7 @@ class Peers(Protocol):
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]: ...
 
 
-class Comparing:
+class AntiEntropy:
     """See the module. Both sides of it: what a primary does, and what its backups answer."""
 
     def __init__(

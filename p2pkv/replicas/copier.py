@@ -11,10 +11,10 @@ from typing import Any
 from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.instructions import Copy
 from p2pkv.protocol.requests import Exchange, Pause
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import PIECE_BYTES, PIECE_KEYS, Cut, Failed, NotYet, Outgoing
+from p2pkv.replication import Copy
 from p2pkv.store.store import Store
 
 log = logging.getLogger("p2pkv.mover")
@@ -25,7 +25,7 @@ ENTRY_BYTES_MAX = 80
 """What an entry of a snapshot takes beside its key."""
 
 
-class Mover:
+class Copier:
     """Makes the copies that this node's replicas ask for, each in a task of its own.
 
     ``wake`` is called when the replicas have something new to say.

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import Session
+from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import Incoming
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import Session as Asking
+from p2pkv.server.sessions import Session
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
@@ -34,7 +34,7 @@ class Learning:
         return {Kind.SNAPSHOT: self._on_snapshot}
 
     def _on_snapshot(
-        self, session: Asking, body: wire.Snapshot, frames: Frames, now: int
+        self, session: Session, body: wire.Snapshot, frames: Frames, now: int
     ) -> Response:
         return Kind.SNAPSHOT_ACK, self.take(body, session.member, frames, now), ()
 
@@ -42,7 +42,7 @@ class Learning:
         self, body: wire.Snapshot, sender: Member | None, frames: Sequence[wire.Buffer], now: int
     ) -> wire.SnapshotAck:
         """A piece of a bucket from its primary. Raises ProtocolError."""
-        session = Session(body.epoch, body.nonce)
+        session = SyncSession(body.epoch, body.nonce)
         dropped, status = 0, Status.CONFLICT
         learned = self.under_way.get(body.bucket)
         if learned is None or learned.session != session or learned.source != sender:
@@ -59,7 +59,7 @@ class Learning:
         return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped)
 
     def _begin(
-        self, body: wire.Snapshot, sender: Member | None, session: Session, now: int
+        self, body: wire.Snapshot, sender: Member | None, session: SyncSession, now: int
     ) -> Incoming | None:
         bucket = BucketId(body.bucket)
         if sender is None or not self._replicas.may_learn(bucket, session, sender):
@@ -76,7 +76,7 @@ class Learning:
         replica = self._replicas.get(learned.bucket)
         return replica is not None and replica.learning == learned.session
 
-    def _why_not(self, body: wire.Snapshot, session: Session, sender: Member) -> Status:
+    def _why_not(self, body: wire.Snapshot, session: SyncSession, sender: Member) -> Status:
         """NOT_PRIMARY: we have not seen yet that ``sender`` is; MOVING otherwise."""
         replica = self._replicas.get(body.bucket)
         record = replica.record if replica else None

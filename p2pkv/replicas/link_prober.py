@@ -15,7 +15,7 @@ from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.link_monitor import Hearing
+from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.links import Verdicts
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
@@ -36,14 +36,19 @@ class _Ping(msgspec.Struct):
     arrived: int = 0
 
 
-class Prober:
+class LinkProber:
     """See the module."""
 
     def __init__(
-        self, me: Member, hearing: Hearing, driver: AsyncDriver, authority: Authority, rng: Random
+        self,
+        me: Member,
+        link_monitor: LinkMonitor,
+        driver: AsyncDriver,
+        authority: Authority,
+        rng: Random,
     ) -> None:
         self._me = me
-        self._hearing = hearing
+        self._link_monitor = link_monitor
         self._driver = driver
         self._authority = authority
         self._random = rng
@@ -55,22 +60,22 @@ class Prober:
 
     def tick(self, now: int) -> Verdicts:
         """Probe who is due; what the replicas are to go by."""
-        hearing = self._hearing
+        link_monitor = self._link_monitor
         self._pings = {m: ping for m, ping in self._pings.items() if not ping.posted.ended}
         for member, ping in self._pings.items():
             self._follow(member, ping, now)
-        for member in hearing.tick(now):
+        for member in link_monitor.tick(now):
             if member not in self._pings:
                 request = Request(member, Kind.PING, wire.Empty())
                 posted = self._driver.post(request, partial(self._take_answer, member))
                 self._pings[member] = _Ping(posted, now)
-        if hearing.is_report_due():
+        if link_monitor.is_report_due():
             self._due.set()
-        return hearing.verdicts
+        return link_monitor.verdicts
 
     def _take_answer(self, member: Member, answer: Answer) -> None:
         if isinstance(answer, Reply):
-            self._hearing.take_pong(member)
+            self._link_monitor.take_pong(member)
 
     def _follow(self, member: Member, ping: _Ping, now: int) -> None:
         """A slow way is not a broken one: bytes that get on are as good as an answer."""
@@ -81,7 +86,7 @@ class Prober:
             ping.arrived = arrived
         if moved:
             ping.moved_ns = now
-            self._hearing.take_pong(member)
+            self._link_monitor.take_pong(member)
         elif now - ping.moved_ns > PING_TIMEOUT_NS:
             self._driver.give_up(ping.posted)
 
@@ -91,15 +96,15 @@ class Prober:
             await self._due.wait()
             self._due.clear()
             try:
-                await self._authority.report_links(self._hearing.report)
+                await self._authority.report_links(self._link_monitor.report)
             except (AuthorityUnavailable, Conflict) as e:
                 log.debug("the report on links waits for etcd: %s", e)
                 await asyncio.sleep(self._random.uniform(0.05, 0.15))
 
     def adopt(self, view: View) -> None:
         """Nodes or their reports have changed."""
-        self._hearing.adopt(view)
-        me, links = self._me.node, self._hearing.links
+        self._link_monitor.adopt(view)
+        me, links = self._me.node, self._link_monitor.links
         apart = links.apart_from(me)
         # Who writes no report has died, most likely: no reason to send people to the network.
         news = (apart & links.reports.keys()) - self._told

@@ -17,20 +17,6 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.instructions import (
-    Abandon,
-    Apply,
-    Changed,
-    Copy,
-    Discard,
-    Drop,
-    Entry,
-    Instruction,
-    Open,
-    Propose,
-    Tell,
-)
-from p2pkv.leading import Settings
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
@@ -43,12 +29,27 @@ from p2pkv.protocol.replica_messages import (
     NewEpochAck,
     Prepare,
     PrepareAck,
-    Session,
     SteppedDown,
+    SyncSession,
     Talk,
 )
 from p2pkv.protocol.wire import Status
-from p2pkv.replication import Replica, Role
+from p2pkv.replication import (
+    Abandon,
+    Apply,
+    Changed,
+    Copy,
+    Discard,
+    Drop,
+    Entry,
+    Instruction,
+    Open,
+    Propose,
+    Replica,
+    Role,
+    Settings,
+    Tell,
+)
 from p2pkv.types import BucketId, Member, NodeId
 
 log = logging.getLogger("p2pkv.replicas")
@@ -614,12 +615,12 @@ class Replicas:
 
     # -- learning, on both sides; see Replica
 
-    def copy_cut(self, bucket: int, session: Session, now: int) -> int | None:
+    def copy_cut(self, bucket: int, session: SyncSession, now: int) -> int | None:
         base = self.by_bucket[bucket].copy_cut(session, now)
         self._settle(now)
         return base
 
-    def copy_done(self, bucket: int, session: Session, now: int) -> None:
+    def copy_done(self, bucket: int, session: SyncSession, now: int) -> None:
         replica = self.by_bucket[bucket]
         if replica.copying is not None:
             self._uncommitted.get(replica.copying.member, {}).pop(bucket, None)
@@ -629,25 +630,25 @@ class Replicas:
         self._start_copies(now)
         self._settle(now)
 
-    def copy_failed(self, bucket: int, session: Session, now: int) -> None:
+    def copy_failed(self, bucket: int, session: SyncSession, now: int) -> None:
         self.by_bucket[bucket].copy_failed(session)
         self._copying.discard(bucket)
         self._settle(now)
 
-    def may_learn(self, bucket: int, session: Session, sender: Member) -> bool:
+    def may_learn(self, bucket: int, session: SyncSession, sender: Member) -> bool:
         replica = self.by_bucket.get(bucket)
         return replica is not None and replica.may_learn(session.epoch, session, sender)
 
-    def begin_learning(self, bucket: int, session: Session, now: int) -> None:
+    def begin_learning(self, bucket: int, session: SyncSession, now: int) -> None:
         self.by_bucket[bucket].begin_learning(session)
         self._settle(now)
 
-    def learned(self, bucket: int, session: Session, base: int, now: int) -> bool:
+    def learned(self, bucket: int, session: SyncSession, base: int, now: int) -> bool:
         learned = self.by_bucket[bucket].learned(session, base)
         self._settle(now)
         return learned
 
-    def stop_learning(self, bucket: int, session: Session, now: int) -> None:
+    def stop_learning(self, bucket: int, session: SyncSession, now: int) -> None:
         self.by_bucket[bucket].stop_learning(session)
         self._settle(now)
 

@@ -21,15 +21,15 @@ from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import AuthorityUnavailable
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import TALK, OpKind, Prepare, decode, encode
 from p2pkv.protocol.requests import Lost, Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.copier import Mover
+from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
-from p2pkv.replicas.link_prober import Prober
+from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Batch, Replicas
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, is_alone, send_staged
 from p2pkv.replicas.state_machine import Journal
@@ -83,11 +83,11 @@ class Replicator:
         config: NodeConfig,
         journal: Journal,
         learning: Learning,
-        ownership: Ownership,
+        cluster_view: ClusterView,
         driver: AsyncDriver,
         sockets: Gossip,
-        mover: Mover,
-        prober: Prober,
+        copier: Copier,
+        link_prober: LinkProber,
         authority: Authority,
         random: Random,
     ) -> None:
@@ -99,11 +99,11 @@ class Replicator:
         self._source = str(arena.path), arena.size, arena.proof
         """What a peer on this host needs to find this node's memory."""
         self._learning = learning
-        self._ownership = ownership
+        self._cluster_view = cluster_view
         self._driver = driver
         self._sockets = sockets
-        self._mover = mover
-        self._prober = prober
+        self._copier = copier
+        self._link_prober = link_prober
         self._authority = authority
         self._random = random
         self._under_way: dict[Member, int] = {}
@@ -138,7 +138,7 @@ class Replicator:
                 self._group = None  # from here on it takes no tasks
 
     def _tick(self, now: int) -> None:
-        self._replicas.tick(now, self._etcd_answers(now), self._prober.tick(now))
+        self._replicas.tick(now, self._etcd_answers(now), self._link_prober.tick(now))
         self._journal.tell_evictions()
         self._learning.reap(now)
         self._knock(now)
@@ -196,12 +196,12 @@ class Replicator:
             group.create_task(self._propose(changes))
         if replicas.copies:
             copies, replicas.copies = replicas.copies, []
-            self._mover.start(copies, group)
+            self._copier.start(copies, group)
 
     def take(self, frame: bytes) -> None:
         """Small messages came from a peer. Raises ProtocolError if it is none."""
         talk = decode(frame)
-        if self._ownership.is_newest(talk.sender):
+        if self._cluster_view.is_newest(talk.sender):
             self._replicas.take_talk(talk, clock.monotonic())
             self.wake()
 
@@ -332,7 +332,7 @@ class Replicator:
     async def _propose(self, changes: list[BucketChange]) -> None:
         """Change records; go on until each outcome is definite (invariant I12)."""
         wait = 0.05
-        records = self._ownership.view.buckets
+        records = self._cluster_view.view.buckets
         while changes:
             try:
                 outcomes = await self._authority.update_buckets(changes)
@@ -342,7 +342,7 @@ class Replicator:
             if any(o.lost and o.current is None for o in known.values()):
                 # Deleted, or unreadable, by hand: it would be proposed again at once, and again.
                 await asyncio.sleep(self._random.uniform(0.5, 1.0))
-            self._ownership.take_records((b, o.current) for b, o in known.items())
+            self._cluster_view.take_records((b, o.current) for b, o in known.items())
             now = clock.monotonic()
             for change in changes:
                 if change.bucket in known:
@@ -357,7 +357,7 @@ class Replicator:
 
     def forget_superseded(self) -> None:
         """Keep nothing of lives of nodes that a newer one has followed."""
-        boots = self._ownership.view.boots
+        boots = self._cluster_view.view.boots
         over = [m for m in self._replicas.remembered if boots.get(m.node, m.boot) > m.boot]
         self._replicas.forget(over)
         for member in over:
@@ -375,7 +375,7 @@ class Replicator:
 
     async def _knock_at(self, member: Member) -> None:
         try:
-            record = self._ownership.address_of(member)
+            record = self._cluster_view.address_of(member)
             if record is None or not record.control:
                 return
             writer: asyncio.StreamWriter | None = None

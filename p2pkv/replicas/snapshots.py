@@ -29,7 +29,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import Session
+from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Effect, Exchange, Operation, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.store.objects import Bucket, Object, Pin
@@ -70,7 +70,7 @@ class Outgoing:
         store: Store,
         bucket: Bucket,
         target: Member,
-        session: Session,
+        session: SyncSession,
         bytes_per_s: int,
         piece_bytes: int = PIECE_BYTES,
         piece_keys: int = PIECE_KEYS,
@@ -243,7 +243,7 @@ class Incoming:
         store: Store,
         bucket: BucketId,
         source: Member,
-        session: Session,
+        session: SyncSession,
         check: bool = False,
     ) -> None:
         self.bucket = bucket

@@ -20,13 +20,12 @@ from collections.abc import Callable, Sequence
 
 from p2pkv.clock import SECOND_NS, Clock
 from p2pkv.errors import ProtocolError
-from p2pkv.instructions import Entry
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import Op, OpKind, Prepare
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replication import Replica
+from p2pkv.replication import Entry, Replica
 from p2pkv.store.objects import Object
 from p2pkv.types import Member
 

@@ -17,7 +17,6 @@ from typing import Any
 import msgspec
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
-from p2pkv.instructions import Entry
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import (
     HARD_PIN,
@@ -34,7 +33,7 @@ from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import PLAIN, PutOptions, Status
 from p2pkv.replicas.local_replicas import Committed, Replicas
 from p2pkv.replicas.staged_values import Oversized
-from p2pkv.replication import Replica
+from p2pkv.replication import Entry, Replica
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.digests import MissingCopies, Notes, Slice, key_hash, stamp_of, take_note
 from p2pkv.store.objects import Object, Pin, Reason, kept

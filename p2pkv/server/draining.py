@@ -9,10 +9,10 @@ from collections.abc import Mapping
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.errors import AuthorityUnavailable, Conflict
-from p2pkv.membership.failure_detector import Liveness
+from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.members import PRESENT, Event, Left
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.planner import holders
 from p2pkv.placement.records import NodeRecord
 from p2pkv.protocol import wire
@@ -36,15 +36,15 @@ class Draining:
     def __init__(
         self,
         authority: Authority,
-        ownership: Ownership,
+        cluster_view: ClusterView,
         sessions: Sessions,
-        liveness: Liveness,
+        detector: FailureDetector,
         chance: random.Random,
     ) -> None:
         self._authority = authority
-        self._ownership = ownership
+        self._cluster_view = cluster_view
         self._sessions = sessions
-        self._liveness = liveness
+        self._detector = detector
         self._random = chance
         self._asked = asyncio.Event()
         self._wanted = False
@@ -53,7 +53,7 @@ class Draining:
         self._running = False
         self._left: dict[NodeId, Member] = {}
         """The last life of each node that said good-bye."""
-        liveness.subscribe(self._on_member)
+        detector.subscribe(self._on_member)
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -96,10 +96,10 @@ class Draining:
         waits = False
         try:
             async with asyncio.timeout(limit_s):
-                while self._ownership.held or self._is_awaited() or not self._published:
+                while self._cluster_view.held or self._is_awaited() or not self._published:
                     absent = self._absent()
                     if not self._running or not (absent or self._others()):
-                        return not self._ownership.held
+                        return not self._cluster_view.held
                     if absent and not waits:
                         waits = True
                         names = ", ".join(sorted(map(str, absent)))
@@ -107,7 +107,7 @@ class Draining:
                     await asyncio.sleep(0.05)
                 await self._until_forgotten()
         except TimeoutError:
-            return not self._ownership.held
+            return not self._cluster_view.held
         return True
 
     async def _until_forgotten(self) -> None:
@@ -122,14 +122,14 @@ class Draining:
 
     def _is_awaited(self) -> bool:
         """Whether a copy may be on its way here. Its old holder would let go of it as we end."""
-        me, member_of = self._ownership.me.node, self._ownership.member_of
-        records = (versioned.record for versioned in self._ownership.view.buckets.values())
+        me, member_of = self._cluster_view.me.node, self._cluster_view.member_of
+        records = (versioned.record for versioned in self._cluster_view.view.buckets.values())
         return any(me in r.assigned and member_of(r.primary.node) == r.primary for r in records)
 
     def _others(self) -> bool:
         """Whether somebody is there that takes buckets."""
-        me = self._ownership.me.node
-        return any(n != me and _takes(r) for n, r in self._ownership.view.nodes.items())
+        me = self._cluster_view.me.node
+        return any(n != me and _takes(r) for n, r in self._cluster_view.view.nodes.items())
 
     def _absent(self) -> set[Member]:
         """If nobody is there: those that may be back in a moment.
@@ -139,11 +139,11 @@ class Draining:
         """
         if self._others():
             return set()
-        view, me = self._ownership.view, self._ownership.me.node
-        heard = {e.member for e in self._liveness.entries() if e.status in PRESENT}
+        view, me = self._cluster_view.view, self._cluster_view.me.node
+        heard = {e.member for e in self._detector.entries() if e.status in PRESENT}
         absent = set()
         for member in (holders(view) | heard).difference(self._left.values()):
-            last = self._ownership.address_of(member)
+            last = self._cluster_view.address_of(member)
             gone = view.boots.get(member.node, member.boot) > member.boot
             there = member.node == me or member.node in view.nodes
             if not gone and not there and (last is None or _takes(last)):

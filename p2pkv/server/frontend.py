@@ -16,7 +16,7 @@ from p2pkv import clock
 from p2pkv._native.puts import Landing
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Lending, Run
 from p2pkv.protocol.requests import Reply, Request
@@ -47,7 +47,7 @@ class Frontend:
         config: NodeConfig,
         handlers: Handlers,
         sessions: Sessions,
-        ownership: Ownership,
+        cluster_view: ClusterView,
         server: ServerSocket,
         welcome: wire.Welcome,
     ) -> None:
@@ -56,7 +56,7 @@ class Frontend:
         self._config = config
         self._handlers = handlers
         self._sessions = sessions
-        self._ownership = ownership
+        self._cluster_view = cluster_view
         self._server = server
         self._welcome = welcome
         self._puts = handlers.usual_puts(self.revision)
@@ -91,7 +91,7 @@ class Frontend:
             )
 
     def _on_routes(self, session: Session, body: wire.Routes, frames: Any, now: int) -> Response:
-        table = self._ownership.table()
+        table = self._cluster_view.table()
         if body.revision > table.revision:
             table = wire.Table(
                 table.fingerprint, table.revision, table.bucket_count, [], [], [], []
@@ -204,7 +204,7 @@ class Frontend:
 
     def revision(self) -> int:
         """Of the ring, as this node knows it."""
-        return int(self._ownership.revision)
+        return int(self._cluster_view.revision)
 
     def land(
         self, session_id: bytes, shared: Shared, kind: int, message: int, have: int

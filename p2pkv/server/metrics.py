@@ -23,7 +23,7 @@ def collect(node: Node) -> wire.NodeStats:
     counters = store.counters
     contact = node._contact_ns()
     fabric = node._fabric
-    factor = node._ownership.view.replication_factor
+    factor = node._cluster_view.view.replication_factor
     assert node.member is not None
     swim, entries = node.liveness.swim, node.liveness.entries()
     labels = {
@@ -33,7 +33,7 @@ def collect(node: Node) -> wire.NodeStats:
         "zone": node.config.zone,
         "arena": str(node._store.arena.path),
         "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
-        "planner": str(node._ownership.view.planner == node.member).lower(),
+        "planner": str(node._cluster_view.view.planner == node.member).lower(),
         "serving": str(node._may_serve(now)).lower(),
         "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),
     }
@@ -53,27 +53,27 @@ def collect(node: Node) -> wire.NodeStats:
         "gossip_refused_total": node._listeners.gossip.refused,
         "replication_factor": factor,
         "buckets_reset_total": node._resets.total,
-        "buckets_owned": node._ownership.owned,
-        "buckets_backed_up": node._ownership.held - node._ownership.owned,
+        "buckets_owned": node._cluster_view.owned,
+        "buckets_backed_up": node._cluster_view.held - node._cluster_view.owned,
         "buckets_served": len(node._replicas.served),
         "buckets_waiting": len(node._replicas.waiting),
         "buckets_lacking_copies": node._replicas.lacking(factor),
-        "buckets_copying": node._mover.under_way,
+        "buckets_copying": node._copier.under_way,
         "buckets_learning": len(node._learning.under_way),
         "buckets_taken_away_total": node._replicas.lost_buckets,
-        "buckets_copied_total": node._mover.copied_total,
-        "buckets_copied_bytes_total": node._mover.copied_bytes_total,
-        "buckets_copy_failures_total": node._mover.failed_total,
+        "buckets_copied_total": node._copier.copied_total,
+        "buckets_copied_bytes_total": node._copier.copied_bytes_total,
+        "buckets_copy_failures_total": node._copier.failed_total,
         "buckets_promoted_total": node._replicas.promotions,
         "copies_dropped_total": node._journal.copies_dropped,
-        "copies_missing": node._comparing.missing,
-        "copies_compared_total": node._comparing.compared_total,
-        "copies_differing_total": node._comparing.differing_total,
-        "copies_stale_total": node._comparing.stale_total,
-        "copies_extra_total": node._comparing.extra_total,
-        "copies_resent_total": node._comparing.resent_total,
-        "copies_resent_bytes_total": node._comparing.resent_bytes_total,
-        "copies_restored_total": node._comparing.restored_total,
+        "copies_missing": node._anti_entropy.missing,
+        "copies_compared_total": node._anti_entropy.compared_total,
+        "copies_differing_total": node._anti_entropy.differing_total,
+        "copies_stale_total": node._anti_entropy.stale_total,
+        "copies_extra_total": node._anti_entropy.extra_total,
+        "copies_resent_total": node._anti_entropy.resent_total,
+        "copies_resent_bytes_total": node._anti_entropy.resent_bytes_total,
+        "copies_restored_total": node._anti_entropy.restored_total,
         "batches_replicated_total": node._replicator.batches_total,
         "batches_lost_total": node._replicator.batches_lost_total,
         "operations_replicated_total": node._replicator.prepared_total,

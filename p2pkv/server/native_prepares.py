@@ -15,12 +15,12 @@ from p2pkv import _native
 from p2pkv._native.prepares import Evicted, Forms, Neighbour, Prepared, PrepareDesk, Wanted
 from p2pkv._native.puts import Landing
 from p2pkv.config import Limits
-from p2pkv.instructions import Entry
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.state_machine import Journal
+from p2pkv.replication import Entry
 from p2pkv.server.native_puts import LANDING_MAX, PASSES, READY_MAX
 from p2pkv.server.peer_memory import Neighbours
 from p2pkv.server.sessions import Session, Shared, Taken

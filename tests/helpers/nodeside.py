@@ -7,16 +7,15 @@ from typing import Any
 
 from p2pkv import ring
 from p2pkv.config import Limits
-from p2pkv.leading import Settings
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
-from p2pkv.protocol.replica_messages import Grant, NewEpochAck, PrepareAck, Talk
-from p2pkv.protocol.replica_messages import Session as InStep
+from p2pkv.protocol.replica_messages import Grant, NewEpochAck, PrepareAck, SyncSession, Talk
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.local_replicas import Pace, Replicas
 from p2pkv.replicas.state_machine import Journal
+from p2pkv.replication import Settings
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
@@ -128,7 +127,7 @@ class Host:
         """B has a copy of these in sync, and grants their reads for an hour. To be called once."""
         record = owned(A, B, epoch=2, revision=2)
         self.replicas.adopt({BucketId(b): record for b in buckets}, now)
-        acks = [NewEpochAck(b, 2, 0, InStep(2)) for b in buckets]
+        acks = [NewEpochAck(b, 2, 0, SyncSession(2)) for b in buckets]
         self.replicas.take_talk(Talk(B, A, new_epoch_acks=acks), now)
         self.replicas.tick(now)
         [beacon] = [talk.beacon for talk in self.replicas.talk() if talk.beacon]
@@ -143,7 +142,7 @@ class Host:
         """B has got everything that it was to get."""
         for batch in self.replicas.batches(now):
             acks = [
-                PrepareAck(p.bucket, p.epoch, p.first + len(p.ops) - 1, InStep(2))
+                PrepareAck(p.bucket, p.epoch, p.first + len(p.ops) - 1, SyncSession(2))
                 for p in batch.prepares
             ]
             self.replicas.take_prepare_acks(B, acks, now)

@@ -8,12 +8,10 @@ from typing import Any
 import msgspec
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
-from p2pkv.instructions import Copy, Entry
-from p2pkv.leading import Settings, Timing
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
-from p2pkv.protocol.replica_messages import Op, OpKind, PrepareAck, Session, Talk
+from p2pkv.protocol.replica_messages import Op, OpKind, PrepareAck, SyncSession, Talk
 from p2pkv.replicas.local_replicas import Batch, Committed, Pace, Replicas
-from p2pkv.replication import Replica
+from p2pkv.replication import Copy, Entry, Replica, Settings, Timing
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 BUCKET = BucketId(7)
@@ -250,5 +248,5 @@ class Cluster:
             node.replicas.validate()
 
 
-def session(epoch: int, nonce: int = 0) -> Session:
-    return Session(epoch, nonce)
+def session(epoch: int, nonce: int = 0) -> SyncSession:
+    return SyncSession(epoch, nonce)

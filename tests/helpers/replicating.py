@@ -10,8 +10,6 @@ import msgspec
 from nodeside import LIMITS, MIB, MS, PLAIN, A, B, C, S, answered, flat, make_store
 
 from p2pkv import ring
-from p2pkv.instructions import Copy
-from p2pkv.leading import Settings, Timing
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import OpKind
@@ -23,6 +21,7 @@ from p2pkv.replicas.local_replicas import Batch, Pace, Replicas
 from p2pkv.replicas.snapshots import Cut, Failed, Outgoing
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, is_alone, send_staged
 from p2pkv.replicas.state_machine import Journal
+from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena

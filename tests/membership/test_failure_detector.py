@@ -15,7 +15,7 @@ from nodeside import A, B, C
 from p2pkv import clock
 from p2pkv.config import Limits, SwimConfig
 from p2pkv.errors import ProtocolError
-from p2pkv.membership.failure_detector import PACKET, Liveness
+from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.members import Alive, Dead, Event, Suspect
 from p2pkv.membership.messages import Digest, Status
 from p2pkv.membership.swim import Swim
@@ -41,7 +41,7 @@ class Party:
         )
         self.address = f"tcp://127.0.0.1:{self.gossip.bind('127.0.0.1')}"
         swim = Swim(LOCAL, member, self.address, random.Random(member.node), clock.monotonic())
-        self.liveness = Liveness(swim, self.gossip, lambda: self.digest)
+        self.liveness = FailureDetector(swim, self.gossip, lambda: self.digest)
         self.unsubscribe = self.liveness.subscribe(self.events.append)
         self.gossip.start()
         self.task = asyncio.create_task(self.liveness.run())

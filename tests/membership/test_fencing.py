@@ -12,7 +12,7 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.config import local
 from p2pkv.errors import ConfigError, InvalidArgument, ProtocolError
 from p2pkv.membership import fencing
-from p2pkv.membership.fencing import Contacts, Heartbeat, Report
+from p2pkv.membership.fencing import Fencing, Heartbeat, Report
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 NEVER = -(1 << 62)
@@ -30,8 +30,8 @@ def s(seconds: float) -> int:
     return round(seconds * SECOND_NS)
 
 
-def contacts(me: Member, *others: Member, **config: Any) -> Contacts:
-    result = Contacts(local(**config), me)
+def contacts(me: Member, *others: Member, **config: Any) -> Fencing:
+    result = Fencing(local(**config), me)
     result.register([me, *others], Revision(1))
     return result
 
@@ -39,14 +39,14 @@ def contacts(me: Member, *others: Member, **config: Any) -> Contacts:
 ASK = Heartbeat(B, 1, 1, (Report(B),), asks=True)
 
 
-def say(who: Contacts, now: int, contact: int) -> Heartbeat:
+def say(who: Fencing, now: int, contact: int) -> Heartbeat:
     """The heartbeat that it sends now: of its own accord, or because it is asked."""
     beat = who.beat(now, contact) or who.answer(ASK, now, contact)
     assert beat is not None
     return beat
 
 
-def exchange(now: float, **contact: tuple[Contacts, float]) -> None:
+def exchange(now: float, **contact: tuple[Fencing, float]) -> None:
     """Those that ask send a heartbeat at ``now``, and the others hear and answer at once."""
     beats = {name: c.beat(s(now), s(at)) for name, (c, at) in contact.items()}
     for name, beat in beats.items():
@@ -73,7 +73,7 @@ def exchange(now: float, **contact: tuple[Contacts, float]) -> None:
 )
 def test_times_that_leave_no_room_are_refused(changes: dict[str, float], field: str) -> None:
     with pytest.raises(ConfigError, match=f"^{field} = "):
-        Contacts(local(**changes), A)
+        Fencing(local(**changes), A)
 
 
 # -- registration
@@ -244,7 +244,7 @@ def test_a_node_asks_while_it_is_asked_about_an_owner_without_session() -> None:
 
 def test_what_is_told_of_sets_of_members_counts_for_this_life_only_and_never_goes_back() -> None:
     def reset_with(*told: tuple[Member, int]) -> set[Member]:
-        def tell(nodes: dict[str, Contacts]) -> None:
+        def tell(nodes: dict[str, Fencing]) -> None:
             nodes["a"].register([A, B], Revision(9), gap=True)
             nodes["a"].register([A, B, C], Revision(10))
             for who, revision in told:
@@ -329,7 +329,7 @@ def test_a_node_serves_for_ten_seconds_after_its_last_contact() -> None:
     assert not a.may_serve(s(110) + 1, s(100))
 
 
-def outage(until: float, **config: Any) -> tuple[Contacts, Contacts]:
+def outage(until: float, **config: Any) -> tuple[Fencing, Fencing]:
     """Two of three nodes go on exchanging heartbeats after everybody's last contact at 100 s."""
     a, b = contacts(A, B, C, **config), contacts(B, A, C, **config)
     now = 100.0
@@ -419,12 +419,12 @@ def test_those_that_are_forgotten_do_not_vouch(monkeypatch: pytest.MonkeyPatch) 
 # -- the Reset rule
 
 
-Action = Callable[[dict[str, Contacts]], None]
+Action = Callable[[dict[str, Fencing]], None]
 
 
 def cluster(
     until: float, quiet: Collection[str] = (), then: Mapping[float, Action] | None = None
-) -> Contacts:
+) -> Fencing:
     """A's contacts at ``until``: A, B and C exchange heartbeats and have contact each second, until
     C dies at 100.5 s. Those that are ``quiet`` send nothing; ``then`` happens at its time."""
     nodes = {"a": contacts(A, B, C), "b": contacts(B, A, C), "c": contacts(C, A, B)}
@@ -450,7 +450,7 @@ def test_a_member_is_lost_when_its_session_was_gone_for_twenty_seconds() -> None
 
 
 def test_a_member_that_left_since_the_last_heartbeat_is_not_lost_yet() -> None:
-    def b_leaves(nodes: dict[str, Contacts]) -> None:
+    def b_leaves(nodes: dict[str, Fencing]) -> None:
         nodes["a"].register([A], Revision(3))
 
     assert cluster(125, then={125.0: b_leaves}).lost(s(125), {B}) == set()
@@ -510,14 +510,14 @@ def test_one_of_two_decides_alone_after_twenty_seconds_of_unbroken_contact() -> 
 
 
 def test_a_gap_in_the_revisions_forbids_to_declare_lost_what_was_lost_before() -> None:
-    def read_anew(nodes: dict[str, Contacts]) -> None:
+    def read_anew(nodes: dict[str, Fencing]) -> None:
         nodes["a"].register([A, B], Revision(9), gap=True)
 
     assert cluster(150, then={110.0: read_anew}).lost(s(150), {C}) == set()
 
 
 def test_a_member_that_registers_again_is_not_lost() -> None:
-    def back(nodes: dict[str, Contacts]) -> None:
+    def back(nodes: dict[str, Fencing]) -> None:
         nodes["a"].register([A, B, C], Revision(3))
 
     assert cluster(125, then={110.0: back}).lost(s(125), {C}) == set()
@@ -526,7 +526,7 @@ def test_a_member_that_registers_again_is_not_lost() -> None:
 def test_members_that_joined_since_do_not_count_for_the_majority() -> None:
     """Of A, B and C, that C counts, only A is left; that D joined does not help."""
 
-    def b_leaves_and_d_joins(nodes: dict[str, Contacts]) -> None:
+    def b_leaves_and_d_joins(nodes: dict[str, Fencing]) -> None:
         nodes["d"] = contacts(D, A)
         nodes["a"].register([A, D], Revision(3))
         del nodes["b"]

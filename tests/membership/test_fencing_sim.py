@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import local
-from p2pkv.membership.fencing import Contacts
+from p2pkv.membership.fencing import Fencing
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 TICK_NS = SECOND_NS // 4
@@ -119,12 +119,12 @@ class Etcd:
 
 
 class Node:
-    """A node's loop around its Contacts."""
+    """A node's loop around its Fencing."""
 
-    def __init__(self, sim: Sim, member: Member, rule: type[Contacts]) -> None:
+    def __init__(self, sim: Sim, member: Member, rule: type[Fencing]) -> None:
         self.sim = sim
         self.member = member
-        self.contacts = rule(CONFIG, member)
+        self.fencing = rule(CONFIG, member)
         self.offset = sim.rng.randrange(1 << 50)
         self.rate = sim.rng.choice([0.99, 1.0, 1.01])
         self.paused_until = 0
@@ -144,7 +144,7 @@ class Node:
         return self.offset + int(self.rate * self.sim.tick * TICK_NS)
 
     def serving(self) -> set[int]:
-        return set(self.owned) if self.contacts.may_serve(self.now, self.contact) else set()
+        return set(self.owned) if self.fencing.may_serve(self.now, self.contact) else set()
 
     def step(self) -> None:
         for message in self.queue:
@@ -153,8 +153,8 @@ class Node:
         if self.sim.linked(self.member.node, ETCD) and self.sim.etcd.up:
             self._talk_to_etcd()
         if self.sim.tick % 2 == 0:
-            heartbeat = self.contacts.beat(self.now, self.contact)
-            for peer in sorted(self.contacts.peers()) if heartbeat else ():
+            heartbeat = self.fencing.beat(self.now, self.contact)
+            for peer in sorted(self.fencing.peers()) if heartbeat else ():
                 self.sim.counts["heartbeats"] += 1
                 self.sim.send(self.member.node, peer, heartbeat)
         if self.sim.tick % TICKS_PER_S == 0:
@@ -162,19 +162,19 @@ class Node:
 
     def _receive(self, message: Any) -> None:
         if isinstance(message, Told):
-            self.contacts.told(*message)
-        elif self.contacts.heard(message, self.now):
-            answer = self.contacts.answer(message, self.now, self.contact)
+            self.fencing.told(*message)
+        elif self.fencing.heard(message, self.now):
+            answer = self.fencing.answer(message, self.now, self.contact)
             if answer is not None:
                 self.sim.counts["answers"] += 1
                 self.sim.send(self.member.node, message.sender, answer)
 
     def _tell_one(self) -> None:
         """What the digests of ``swim`` carry."""
-        peers = sorted(self.contacts.peers())
+        peers = sorted(self.fencing.peers())
         if peers:
             peer = peers[self.sim.tick // TICKS_PER_S % len(peers)]
-            told = Told(self.member, self.contacts.told_revision(self.now))
+            told = Told(self.member, self.fencing.told_revision(self.now))
             self.sim.send(self.member.node, peer, told)
 
     def _talk_to_etcd(self) -> None:
@@ -193,7 +193,7 @@ class Node:
                 etcd.register(self.member, tick)
         self._commit()
         owners = {owner for owner, _ in self.table.values()}
-        for lost in sorted(self.contacts.lost(self.now, owners)):
+        for lost in sorted(self.fencing.lost(self.now, owners)):
             for bucket, (owner, revision) in self.table.items():
                 if owner == lost:
                     delay = self.sim.rng.choice(self.sim.commit_delays)
@@ -211,7 +211,7 @@ class Node:
                 self.sim.etcd.write_back(bucket, owner, revision)
         for revision, members in self.sim.etcd.log:
             if revision > self.view_revision:
-                self.contacts.register(members, Revision(revision))
+                self.fencing.register(members, Revision(revision))
         self.view_revision = self.sim.etcd.log[-1][0]
         self.table = dict(self.sim.etcd.buckets)
         self.owned = {b: rev for b, (owner, rev) in self.table.items() if owner == self.member}
@@ -245,7 +245,7 @@ class Sim:
         count: int,
         faults: list[Fault],
         seed: int = 0,
-        rule: type[Contacts] = Contacts,
+        rule: type[Fencing] = Fencing,
         node: type[Node] = Node,
         ttl_s: int = 5,
         commit_delays: tuple[int, ...] = (0, 0, 1, 8, 60),
@@ -343,7 +343,7 @@ class Sim:
         node = self.nodes[name]
         for revision, members in self.etcd.log:
             if revision > node.view_revision and node.member in members:
-                node.contacts.register(members, Revision(revision))
+                node.fencing.register(members, Revision(revision))
 
     def _back_up(self, _: Any) -> None:
         self.etcd.back_up()
@@ -475,7 +475,7 @@ def test_no_two_owners_in_searched_schedules(data: st.DataObject) -> None:
 # -- the races that the rules are made for ---------------------------------------------------------
 
 
-class SeesNow(Contacts):
+class SeesNow(Fencing):
     """Serves whenever a majority is seen none of which had contact: the rule at its simplest."""
 
     def may_serve(self, now: int, last_etcd_contact_ns: int) -> bool:
@@ -488,7 +488,7 @@ class SeesNow(Contacts):
         return 2 * (len(members) + 1) > len(self._base) and not recent
 
 
-class TakesOldNews(Contacts):
+class TakesOldNews(Fencing):
     """Dates a heartbeat by its arrival."""
 
     def _answered(self, peer: Any, report: Any, now: int) -> None:
@@ -496,12 +496,12 @@ class TakesOldNews(Contacts):
         peer.echo_ns = now
 
 
-class IgnoresContacts(Contacts):
+class IgnoresContacts(Fencing):
     def _is_recent(self, report: Any) -> bool:
         return False
 
 
-class SeesOneWay(Contacts):
+class SeesOneWay(Fencing):
     """Counts who is heard, not who has heard."""
 
     def _is_informed(self, node: NodeId, now: int) -> bool:
@@ -509,13 +509,13 @@ class SeesOneWay(Contacts):
         return peer is None or self._fresh(peer, now)
 
 
-class InformedJustNow(Contacts):
+class InformedJustNow(Fencing):
     def _is_informed(self, node: NodeId, now: int) -> bool:
         peer = self._peers.get(node)
         return peer is None or now <= peer.informed_until_ns
 
 
-class CountsNewcomers(Contacts):
+class CountsNewcomers(Fencing):
     """Takes the majority of those that are registered now."""
 
     def _half_informed(self, revision: Revision, now: int) -> bool:
@@ -523,12 +523,12 @@ class CountsNewcomers(Contacts):
         return 2 * sum(informed) > len(informed)
 
 
-class NeedsNoMajority(Contacts):
+class NeedsNoMajority(Fencing):
     def _half_informed(self, revision: Revision, now: int) -> bool:
         return True
 
 
-class TellsTheNewestSet(Contacts):
+class TellsTheNewestSet(Fencing):
     """Also while it serves on the word of a majority of an older one."""
 
     def told_revision(self, now: int) -> Revision:

@@ -262,7 +262,7 @@ async def test_a_crashed_predecessor_is_waited_for(
 
 
 async def _lose_session(authority: EtcdAuthority, etcd: EtcdClient) -> None:
-    await etcd.revoke(authority._session.lease)
+    await etcd.revoke(authority._registration.lease)
 
 
 async def test_a_lost_session_is_registered_again_with_the_same_boot(

@@ -9,7 +9,7 @@ import pytest
 from nodeside import MIB, A, B, C
 
 from p2pkv.operations.routing import Table
-from p2pkv.placement.cluster_view import News, Ownership
+from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol import wire
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
@@ -36,7 +36,7 @@ def node(member: Member) -> NodeRecord:
 
 
 class Host:
-    """Ownership of node B in a cluster with four buckets, and what it told."""
+    """The view of node B in a cluster with four buckets, and what it told."""
 
     def __init__(self, buckets: dict[BucketId, Versioned] | None = None) -> None:
         view = View(
@@ -45,18 +45,18 @@ class Host:
             nodes={m.node: node(m) for m in (A, B)},
             buckets=buckets or {},
         )
-        self.ownership = Ownership(B, view, "f")
+        self.cluster_view = ClusterView(B, view, "f")
         self.changes = 0
         self.news: list[News] = []
-        self.ownership.on_change = self._changed
-        self.ownership.on_news = self.news.append
+        self.cluster_view.on_change = self._changed
+        self.cluster_view.on_news = self.news.append
 
     def _changed(self) -> None:
         self.changes += 1
 
     def delta(self, revision: int, buckets: dict[BucketId, Versioned | None] | None = None,
               nodes: dict[NodeId, NodeRecord | None] | None = None) -> None:  # fmt: skip
-        self.ownership.take_delta(
+        self.cluster_view.take_delta(
             Delta(revision=Revision(revision), buckets=buckets or {}, nodes=nodes or {})
         )
 
@@ -71,7 +71,7 @@ def owner() -> Host:
 
 
 def test_the_first_view_is_told_as_news(owner: Host) -> None:
-    owner.ownership.begin()
+    owner.cluster_view.begin()
     assert (owner.news, owner.changes) == ([{K: at(9, record(B))}], 1)
 
 
@@ -79,26 +79,26 @@ def test_what_the_watch_tells_is_news(owner: Host) -> None:
     new = at(11, record(A, epoch=2))
     owner.delta(11, {K: new})
     assert (owner.news, owner.changes) == ([{K: new}], 1)
-    assert (owner.ownership.revision, owner.ownership.owned) == (11, 0)
+    assert (owner.cluster_view.revision, owner.cluster_view.owned) == (11, 0)
 
 
 def test_older_news_than_our_own_transaction_do_not_bring_the_old_record_back(
     owner: Host,
 ) -> None:
     ours = at(20, record(A, epoch=2))
-    owner.ownership.take_records([(K, ours)])
+    owner.cluster_view.take_records([(K, ours)])
     owner.delta(15, {K: at(15, record(B, A))})
-    assert owner.ownership.view.buckets[K] == ours
+    assert owner.cluster_view.view.buckets[K] == ours
     assert owner.news == [{K: ours}, {K: ours}]
-    assert owner.ownership.revision == 15
+    assert owner.cluster_view.revision == 15
 
 
 def test_the_result_of_a_transaction_that_is_older_than_the_news_is_passed_over(
     owner: Host,
 ) -> None:
     owner.delta(20, {K: at(20, record(B, epoch=3))})
-    owner.ownership.take_records([(K, at(15, record(A, epoch=2))), (K, None)])
-    assert owner.ownership.view.buckets[K].mod_revision == 20
+    owner.cluster_view.take_records([(K, at(15, record(A, epoch=2))), (K, None)])
+    assert owner.cluster_view.view.buckets[K].mod_revision == 20
     assert (len(owner.news), owner.changes) == (1, 1)
 
 
@@ -119,12 +119,12 @@ def test_in_any_order_of_news_the_newest_record_wins_and_none_before_it_comes_ba
     for _ in range(80):
         if rand.random() < 0.5:
             i = rand.randrange(min(newest + 3, len(history)))
-            host.ownership.take_records([(K, history[i])])
+            host.cluster_view.take_records([(K, history[i])])
         else:
             i = watched = rand.randrange(watched, len(history)) if rand.random() < 0.3 else watched
             host.delta(int(history[i].mod_revision), {K: history[i]})
         newest = max(newest, i)
-        assert host.ownership.view.buckets[K] == history[newest]
+        assert host.cluster_view.view.buckets[K] == history[newest]
         told = [v.mod_revision for news in host.news for v in news.values() if v is not None]
         assert told == sorted(told)
 
@@ -138,7 +138,7 @@ def test_what_it_owns_and_what_it_holds_a_copy_of_are_counted() -> None:
         BucketId(1): at(9, record(A, B)),
         BucketId(2): at(9, record(A, C)),
     })  # fmt: skip
-    assert (host.ownership.owned, host.ownership.held) == (1, 2)
+    assert (host.cluster_view.owned, host.cluster_view.held) == (1, 2)
 
 
 def test_affirmations_are_the_records_of_what_it_has_a_copy_of_as_they_are() -> None:
@@ -148,22 +148,26 @@ def test_affirmations_are_the_records_of_what_it_has_a_copy_of_as_they_are() -> 
         shared: at(10, record(A, B)),
         other: at(11, record(A)),
     })  # fmt: skip
-    changes = host.ownership.affirmations()
+    changes = host.cluster_view.affirmations()
     assert [(c.bucket, c.expected, c.record) for c in changes] == [
-        (b, host.ownership.view.buckets[b].mod_revision, host.ownership.view.buckets[b].record)
+        (
+            b,
+            host.cluster_view.view.buckets[b].mod_revision,
+            host.cluster_view.view.buckets[b].record,
+        )
         for b in (mine, shared)
     ]
     host.delta(12, {mine: at(12, record(A, epoch=2)), shared: at(12, record(A, epoch=2))})
-    assert host.ownership.affirmations() == []
+    assert host.cluster_view.affirmations() == []
 
 
 def test_the_registered_life_of_a_node_is_its_newest_one(owner: Host) -> None:
     again = Member(NodeId("a"), BootId(7))
-    assert owner.ownership.member_of(A.node) == A
+    assert owner.cluster_view.member_of(A.node) == A
     owner.delta(11, nodes={again.node: node(again)})
-    assert owner.ownership.member_of(A.node) == again
+    assert owner.cluster_view.member_of(A.node) == again
     owner.delta(12, nodes={again.node: None})
-    assert owner.ownership.member_of(A.node) is None
+    assert owner.cluster_view.member_of(A.node) is None
 
 
 # -- what others are told
@@ -171,54 +175,54 @@ def test_the_registered_life_of_a_node_is_its_newest_one(owner: Host) -> None:
 
 def test_the_table_names_owners_with_their_addresses() -> None:
     host = Host({BucketId(0): at(9, record(A)), BucketId(3): at(9, record(B, generation=4))})
-    table = Table(host.ownership.table())
+    table = Table(host.cluster_view.table())
     assert [table.owner(b) for b in range(4)] == [A, None, None, B]
     assert table.generations == [0, 0, 0, 4]
     assert table.endpoints == {A: ("tcp://a@1:1",), B: ("tcp://b@1:1",)}
     assert (table.revision, table.fingerprint, table.backups) == (10, "f", [])
-    assert host.ownership.table() is host.ownership.table()
+    assert host.cluster_view.table() is host.cluster_view.table()
 
 
 def test_the_table_names_the_backups_in_sync_and_not_the_eligible() -> None:
     lost = msgspec.structs.replace(record(B, A), eligible=(C,))
     host = Host({BucketId(0): at(9, lost), BucketId(1): at(9, record(A))})
-    table = Table(host.ownership.table())
+    table = Table(host.cluster_view.table())
     assert [[table.members[i] for i in some] for some in table.backups] == [[A], [], [], []]
 
 
 def test_an_owner_that_left_keeps_its_last_address_while_it_owns(owner: Host) -> None:
     owner.delta(11, {K: at(11, record(A, epoch=2))})
     owner.delta(12, nodes={A.node: None})
-    table = Table(owner.ownership.table())
+    table = Table(owner.cluster_view.table())
     assert (table.owner(K), table.endpoints[A]) == (A, ("tcp://a@1:1",))
-    assert owner.ownership.address_of(A) == node(A)
+    assert owner.cluster_view.address_of(A) == node(A)
     owner.delta(13, {K: at(13, record(B, epoch=3))})
-    assert A not in Table(owner.ownership.table()).endpoints
-    assert owner.ownership.address_of(A) is None
+    assert A not in Table(owner.cluster_view.table()).endpoints
+    assert owner.cluster_view.address_of(A) is None
 
 
 def test_an_owner_whose_address_was_never_known_has_none() -> None:
     host = Host({K: at(9, record(C)), BucketId(9): at(9, record(A))})
-    table = Table(host.ownership.table())
+    table = Table(host.cluster_view.table())
     assert (table.owner(K), table.endpoints[C]) == (C, ())
-    assert wire.decode(wire.encode(wire.Kind.TABLE, 1, 1, host.ownership.table()), MIB).body
+    assert wire.decode(wire.encode(wire.Kind.TABLE, 1, 1, host.cluster_view.table()), MIB).body
 
 
 def test_a_change_makes_a_new_table(owner: Host) -> None:
-    before = owner.ownership.table()
-    owner.ownership.take_records([(K, at(11, record(A, epoch=2)))])
-    assert owner.ownership.table() != before
+    before = owner.cluster_view.table()
+    owner.cluster_view.take_records([(K, at(11, record(A, epoch=2)))])
+    assert owner.cluster_view.table() != before
 
 
 def test_only_the_newest_life_that_etcd_knows_has_a_say() -> None:
     host = Host()
-    ownership = host.ownership
-    assert ownership.is_newest(A)
-    assert not ownership.is_newest(C), "a stranger"
+    cluster_view = host.cluster_view
+    assert cluster_view.is_newest(A)
+    assert not cluster_view.is_newest(C), "a stranger"
     again = Member(A.node, BootId(2))
-    assert not ownership.is_newest(again), "its record has yet to come"
+    assert not cluster_view.is_newest(again), "its record has yet to come"
     host.delta(11, nodes={A.node: node(again)})
-    assert ownership.is_newest(again)
-    assert not ownership.is_newest(A)
+    assert cluster_view.is_newest(again)
+    assert not cluster_view.is_newest(A)
     host.delta(12, nodes={A.node: None})
-    assert ownership.is_newest(again), "it is not registered, and may live"
+    assert cluster_view.is_newest(again), "it is not registered, and may live"

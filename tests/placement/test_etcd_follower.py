@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange, BucketRecord, Meta, NodeRecord
 from p2pkv.testing.etcd import EtcdCluster, empty, restore
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
@@ -31,30 +31,30 @@ def server() -> Iterator[EtcdCluster]:
 class Node:
     """A registered node that follows etcd, and what it knows."""
 
-    def __init__(self, authority: EtcdAuthority, ownership: Ownership) -> None:
+    def __init__(self, authority: EtcdAuthority, cluster_view: ClusterView) -> None:
         self.authority = authority
-        self.ownership = ownership
-        self.revisions = [ownership.view.revision]
+        self.cluster_view = cluster_view
+        self.revisions = [cluster_view.view.revision]
 
     async def follow(self) -> None:
-        async with aclosing(self.authority.follow(self.ownership.view)) as deltas:
+        async with aclosing(self.authority.follow(self.cluster_view.view)) as deltas:
             async for delta in deltas:
-                self.ownership.take_delta(delta)
+                self.cluster_view.take_delta(delta)
                 self.revisions.append(delta.revision)
 
     async def change(self, epoch: int) -> None:
-        me, known = self.ownership.me, self.ownership.view.buckets.get(K)
+        me, known = self.cluster_view.me, self.cluster_view.view.buckets.get(K)
         record = BucketRecord(
             epoch=Epoch(epoch), generation=1, primary=me, in_sync=(me,), assigned=(me.node,)
         )
         expected = known.mod_revision if known else Revision(0)
         outcomes = await self.authority.update_buckets([BucketChange(K, expected, record)])
         assert outcomes[0].won
-        self.ownership.take_records((o.bucket, o.current) for o in outcomes)
+        self.cluster_view.take_records((o.bucket, o.current) for o in outcomes)
 
     async def declared(self) -> None:
         end = time.monotonic() + 20
-        while not self.ownership.view.history.mark:
+        while not self.cluster_view.view.history.mark:
             assert time.monotonic() < end, "no other history was declared"
             await asyncio.sleep(0.02)
 
@@ -65,7 +65,7 @@ async def living(server: EtcdCluster, name: NodeId) -> AsyncIterator[Node]:
     async with EtcdAuthority(config, "c", calendar=lambda: CALENDAR) as authority:
         await authority.ensure_meta(META)
         boot = await authority.register(name, NodeRecord(boot=BootId(0), control=("tcp://h:1",)))
-        node = Node(authority, Ownership(Member(name, boot), await authority.load(), "f"))
+        node = Node(authority, ClusterView(Member(name, boot), await authority.load(), "f"))
         following = asyncio.create_task(node.follow())
         try:
             yield node
@@ -85,18 +85,18 @@ async def test_what_an_emptied_etcd_lost_is_known_and_can_be_written_again(
     async with living(server, N1) as node:
         for epoch in (1, 2, 3):
             await node.change(epoch)
-        before = node.ownership.view.buckets[K]
+        before = node.cluster_view.view.buckets[K]
         await asyncio.to_thread(lose, server)
         await node.declared()
-        assert node.ownership.view.meta == META
-        assert node.ownership.view.boots == {N1: 1}
+        assert node.cluster_view.view.meta == META
+        assert node.cluster_view.view.boots == {N1: 1}
         assert node.revisions == sorted(node.revisions)
-        changes = node.ownership.memories()
+        changes = node.cluster_view.memories()
         assert [change.record.epoch for change in changes] == [before.mod_revision]
         outcomes = await node.authority.update_buckets(changes)
         assert outcomes[0].won
-        node.ownership.take_records((o.bucket, o.current) for o in outcomes)
-        assert not node.ownership.memories()
+        node.cluster_view.take_records((o.bucket, o.current) for o in outcomes)
+        assert not node.cluster_view.memories()
         await node.authority.update_node()
         assert N1 in (await node.authority.load()).nodes
         await node.change(before.mod_revision + 1)
@@ -109,7 +109,7 @@ async def test_a_guard_from_before_the_data_were_replaced_does_not_hold(
     async with living(server, N1) as node:
         await node.change(1)
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
-        old = node.ownership.view.buckets[K]
+        old = node.cluster_view.view.buckets[K]
         await node.change(2)
         await asyncio.to_thread(restore, server, tmp_path / "backup")
         outcomes = await node.authority.update_buckets(
@@ -121,7 +121,7 @@ async def test_a_guard_from_before_the_data_were_replaced_does_not_hold(
             [BucketChange(K, old.mod_revision, old.record)]
         )
         assert outcomes[0].lost
-        assert node.ownership.view.buckets[K].record.epoch == 2
+        assert node.cluster_view.view.buckets[K].record.epoch == 2
 
 
 async def test_a_restored_etcd_gives_no_number_of_a_life_again(
@@ -133,7 +133,7 @@ async def test_a_restored_etcd_gives_no_number_of_a_life_again(
             await first.change(epoch)
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
         async with living(server, N2) as second:
-            assert second.ownership.me.boot == 1
+            assert second.cluster_view.me.boot == 1
             await second.authority.deregister()
         await asyncio.to_thread(restore, server, tmp_path / "backup")
         await first.declared()
@@ -141,7 +141,7 @@ async def test_a_restored_etcd_gives_no_number_of_a_life_again(
         await first.authority.deregister()
     await asyncio.to_thread(restore, server, tmp_path / "backup")
     async with living(server, N2) as third:
-        assert third.ownership.me.boot == CALENDAR
+        assert third.cluster_view.me.boot == CALENDAR
 
 
 async def test_a_restart_of_etcd_is_no_loss(server: EtcdCluster) -> None:
@@ -149,5 +149,5 @@ async def test_a_restart_of_etcd_is_no_loss(server: EtcdCluster) -> None:
         await node.change(1)
         await asyncio.to_thread(server.members[0].restart)
         await node.change(2)
-        assert not node.ownership.view.history.mark
+        assert not node.cluster_view.view.history.mark
         assert not (await node.authority.load()).history.mark

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from nodeside import A, B, C
 
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.histories import (
     MARGIN,
     brought_back,
@@ -175,14 +175,14 @@ class Node:
     """What one node knows, and an etcd that it reads and writes."""
 
     def __init__(self, me: Member, known: View) -> None:
-        self.ownership = Ownership(me, msgspec.convert(msgspec.to_builtins(known), View), "f")
+        self.cluster_view = ClusterView(me, msgspec.convert(msgspec.to_builtins(known), View), "f")
 
     def reads(self, found: View, newcomer: bool = False) -> None:
-        delta = difference(self.ownership.view, found)
-        self.ownership.take_delta(msgspec.structs.replace(delta, newcomer=newcomer))
+        delta = difference(self.cluster_view.view, found)
+        self.cluster_view.take_delta(msgspec.structs.replace(delta, newcomer=newcomer))
 
     def changes(self) -> dict[BucketId, BucketChange]:
-        return {change.bucket: change for change in self.ownership.memories()}
+        return {change.bucket: change for change in self.cluster_view.memories()}
 
 
 def write(etcd: View, change: BucketChange) -> Versioned:
@@ -203,16 +203,16 @@ def test_nodes_write_back_what_etcd_lost_and_agree_on_the_newest() -> None:
     etcd = view(history.since, history=history, buckets={K: at(history.base + 3, record(C))})
     a.reads(etcd)
     b.reads(etcd)
-    assert a.ownership.view.buckets[K].record.epoch == 5  # goes on as it was
-    a.ownership.take_records([(K, write(etcd, a.changes()[K]))])
-    a.ownership.take_records([(L, write(etcd, a.changes()[L]))])
+    assert a.cluster_view.view.buckets[K].record.epoch == 5  # goes on as it was
+    a.cluster_view.take_records([(K, write(etcd, a.changes()[K]))])
+    a.cluster_view.take_records([(L, write(etcd, a.changes()[L]))])
     assert not a.changes()
     b.reads(etcd)
     assert b.changes().keys() == {K}  # that of the other bucket was as new
-    b.ownership.take_records([(K, write(etcd, b.changes()[K]))])
+    b.cluster_view.take_records([(K, write(etcd, b.changes()[K]))])
     assert not b.changes()
     a.reads(etcd)
-    assert a.ownership.view.buckets == b.ownership.view.buckets == etcd.buckets
+    assert a.cluster_view.view.buckets == b.cluster_view.view.buckets == etcd.buckets
     assert etcd.buckets[K].record.primary == B
 
 
@@ -222,7 +222,7 @@ def test_a_member_stays_in_sync_whose_joining_etcd_did_not_confirm_before_it_los
     """Others may have heard that C counts; then A must not have written without it."""
     known = view(30, buckets={K: at(28, record(A, epoch=2))})
     a = Node(A, known)
-    a.ownership.proposed = lambda bucket: record(A, C, epoch=2) if bucket == K else None
+    a.cluster_view.proposed = lambda bucket: record(A, C, epoch=2) if bucket == K else None
     history = declared(view(1000), raw=5)
     etcd = view(history.since, history=history)
     a.reads(etcd)
@@ -230,8 +230,8 @@ def test_a_member_stays_in_sync_whose_joining_etcd_did_not_confirm_before_it_los
     assert change.record.in_sync == (A, C)
     assert change.record.epoch == 28
     from_others = at(history.since + 1, written_back(at(28, record(A, epoch=2))))
-    a.ownership.take_records([(K, from_others)])
-    assert a.ownership.view.buckets[K].record.in_sync == (A, C)
+    a.cluster_view.take_records([(K, from_others)])
+    assert a.cluster_view.view.buckets[K].record.in_sync == (A, C)
     assert a.changes()[K].expected == from_others.mod_revision
 
 
@@ -243,8 +243,8 @@ def test_a_newcomer_writes_nothing_back_and_takes_what_others_do() -> None:
     newcomer.reads(etcd, newcomer=True)
     assert not newcomer.changes()
     back = at(history.since + 1, record(B, epoch=30))
-    newcomer.ownership.take_records([(K, back)])
-    assert newcomer.ownership.view.buckets[K] == back
+    newcomer.cluster_view.take_records([(K, back)])
+    assert newcomer.cluster_view.view.buckets[K] == back
 
 
 def test_a_cluster_that_lost_its_place_writes_nothing_back() -> None:
@@ -253,5 +253,5 @@ def test_a_cluster_that_lost_its_place_writes_nothing_back() -> None:
     etcd = view(history.since, history=history)
     etcd.meta = Meta(bucket_count=2, hash_scheme="x", fingerprint="another")
     node.reads(etcd)
-    assert node.ownership.is_refounded
+    assert node.cluster_view.is_refounded
     assert not node.changes()

@@ -11,7 +11,7 @@ from replicated import Cluster, member
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.placement.detours import Detours
-from p2pkv.placement.link_monitor import Hearing, Patience
+from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.links import Links, Verdict, goes_on_without
 from p2pkv.placement.records import BucketRecord, LinkReport, NodeRecord, View
 from p2pkv.types import BootId, BucketId, Epoch, NodeId
@@ -68,11 +68,11 @@ class Ears:
         self.together = names
         self.with_etcd = names
         self.with_clients = ""
-        self.of = {name: self._hearing(name) for name in names}
+        self.of = {name: self._link_monitor(name) for name in names}
         self.run(1.5)
 
-    def _hearing(self, name: str) -> Hearing:
-        return Hearing(
+    def _link_monitor(self, name: str) -> LinkMonitor:
+        return LinkMonitor(
             self.cluster[name].replicas,
             Patience.within(2 * SECOND_NS, 125 * MILLISECOND_NS),
             lambda: self.cluster.now if name in self.with_clients else 0,
@@ -82,24 +82,24 @@ class Ears:
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds * 40)):
             self.cluster.now += 25 * MILLISECOND_NS
-            for name, hearing in self.of.items():
-                self._tick(name, hearing)
+            for name, link_monitor in self.of.items():
+                self._tick(name, link_monitor)
             self.cluster.talk(self.together)
 
-    def _tick(self, name: str, hearing: Hearing) -> None:
+    def _tick(self, name: str, link_monitor: LinkMonitor) -> None:
         replicas, now = self.cluster[name].replicas, self.cluster.now
-        for peer in hearing.tick(now):
+        for peer in link_monitor.tick(now):
             if name in self.together and peer.node in self.together:
-                hearing.take_pong(peer)
-        replicas.tick(now, True, hearing.verdicts)
+                link_monitor.take_pong(peer)
+        replicas.tick(now, True, link_monitor.verdicts)
         if name not in self.together:
             replicas.talk()
         if name in self.with_etcd:
-            if hearing.is_report_due():
+            if link_monitor.is_report_due():
                 self.view.links.pop(NodeId(name), None)
-                if hearing.report is not None:
-                    self.view.links[NodeId(name)] = hearing.report
-            hearing.adopt(self.view)
+                if link_monitor.report is not None:
+                    self.view.links[NodeId(name)] = link_monitor.report
+            link_monitor.adopt(self.view)
 
     @property
     def proposers(self) -> str:

@@ -17,8 +17,7 @@ from p2pkv.errors import BatchError, CorruptValue, P2PKVError, ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import Op, OpKind
-from p2pkv.protocol.replica_messages import Session as CopySession
+from p2pkv.protocol.replica_messages import Op, OpKind, SyncSession
 from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
@@ -524,7 +523,7 @@ def store() -> Iterator[Store]:
 
 
 def learner(store: Store, check: bool) -> Incoming:
-    return Incoming(store, MOVED, A, CopySession(Epoch(1), 1), check)
+    return Incoming(store, MOVED, A, SyncSession(Epoch(1), 1), check)
 
 
 def piece(seq: int, *entries: wire.Entry) -> wire.Snapshot:
@@ -563,7 +562,7 @@ def test_an_owner_whose_value_arrives_damaged_looks_at_its_own_and_begins_again(
     store.put_batch([MOVED] * 2, list(values), list(values.values()), PLAIN, 1, checksums=sums)
     store.value(store.buckets[MOVED].objects[b"rots"])[0] ^= 1
     bucket = store.buckets[MOVED]
-    outgoing = Outgoing(store, bucket, B, CopySession(Epoch(1), 1), MIB)
+    outgoing = Outgoing(store, bucket, B, SyncSession(Epoch(1), 1), MIB)
     copying = outgoing.run(lambda: 1)
     assert isinstance(copying.send(None), Cut)
     copying.send(0)

@@ -17,7 +17,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas import state_machine
-from p2pkv.replicas.anti_entropy import Comparing
+from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.store.digests import key_hash
 from p2pkv.store.objects import Object
 from p2pkv.types import BucketId, Member
@@ -61,18 +61,20 @@ class Compared(Cluster):
         config = NodeConfig(cluster="c", node_id="a", etcd=("127.0.0.1:1",), beacon_s=0.004,
                             limits=LIMITS)  # fmt: skip
         self.sides = {
-            me: Comparing(config, node.journal, self.peers[me], random.Random(1), lambda: self.now)
+            me: AntiEntropy(
+                config, node.journal, self.peers[me], random.Random(1), lambda: self.now
+            )
             for me, node in self.nodes.items()
         }
         for me, node in self.nodes.items():
             node.handlers.answer_also(self.sides[me].handlers)
 
-    def compare(self, primary: Member = A, rounds: int = 1) -> Comparing:
+    def compare(self, primary: Member = A, rounds: int = 1) -> AntiEntropy:
         """The primary compares the bucket, and everything that comes of it happens."""
         asyncio.run(self._compare(self.sides[primary], rounds))
         return self.sides[primary]
 
-    async def _compare(self, side: Comparing, rounds: int) -> None:
+    async def _compare(self, side: AntiEntropy, rounds: int) -> None:
         for _ in range(rounds):
             members = side.in_step()[BUCKET]
             task = asyncio.create_task(side.compare(BUCKET, members))

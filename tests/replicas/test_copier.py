@@ -15,12 +15,12 @@ from replicating import BEACON_NS, BUCKETS, Cluster, keys_in, same
 from p2pkv import clock
 from p2pkv.config import ClientConfig, Limits, NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.instructions import Copy
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas import copier, snapshots
-from p2pkv.replicas.copier import Mover
+from p2pkv.replicas.copier import Copier
+from p2pkv.replication import Copy
 from p2pkv.types import BucketId
 
 LIMITS = Limits(
@@ -53,7 +53,7 @@ class Setting:
         )
         self.woken = 0
         config = NodeConfig(limits=LIMITS, moves_max=2, move_bytes_per_s=64 * MIB)
-        self.mover = Mover(
+        self.copier = Copier(
             config, self.source.store, self.source.replicas, self.driver, Random(1), self._wake
         )
 
@@ -80,7 +80,7 @@ class Setting:
 
     async def make(self, copies: list[Copy]) -> None:
         async with asyncio.timeout(30), asyncio.TaskGroup() as group:
-            self.mover.start(copies, group)
+            self.copier.start(copies, group)
 
     def check(self) -> None:
         """Everything is in sync on both."""
@@ -113,14 +113,14 @@ async def test_all_copies_that_are_asked_for_are_made_side_by_side(setting: Sett
 
     def watch(body: wire.Snapshot) -> None:
         nonlocal most
-        most = max(most, setting.mover.under_way)
+        most = max(most, setting.copier.under_way)
 
     setting.before = watch
     await setting.make(copies)
     assert most > 1
-    assert (setting.mover.under_way, setting.woken) == (0, BUCKETS)
-    assert (setting.mover.copied_total, setting.mover.failed_total) == (BUCKETS, 0)
-    assert setting.mover.copied_bytes_total == BUCKETS * 20_000
+    assert (setting.copier.under_way, setting.woken) == (0, BUCKETS)
+    assert (setting.copier.copied_total, setting.copier.failed_total) == (BUCKETS, 0)
+    assert setting.copier.copied_bytes_total == BUCKETS * 20_000
     setting.check()
 
 
@@ -137,7 +137,7 @@ async def test_a_learner_that_does_not_know_of_it_yet_is_asked_again_at_once(
 
     setting.before = knows_later
     await setting.make(setting.wanted())
-    assert setting.mover.failed_total == 0
+    assert setting.copier.failed_total == 0
     setting.check()
 
 
@@ -154,7 +154,7 @@ async def test_a_learner_that_never_knows_of_it_is_given_up(
     setting.before = never
     await setting.make(setting.wanted())
     assert set(asked.values()) == {3}
-    assert setting.mover.failed_total == BUCKETS
+    assert setting.copier.failed_total == BUCKETS
     assert setting.source.replicas.served == set(range(BUCKETS))
 
 
@@ -162,14 +162,14 @@ async def test_a_copy_that_fails_is_asked_for_again(setting: Setting) -> None:
     setting.before = lambda body: refusal(body, Status.CONFLICT)
     first = setting.wanted()
     await setting.make(first)
-    assert (setting.mover.failed_total, setting.mover.copied_total) == (BUCKETS, 0)
+    assert (setting.copier.failed_total, setting.copier.copied_total) == (BUCKETS, 0)
     assert setting.source.replicas.served == set(range(BUCKETS))
     setting.before = lambda body: None
     second = setting.wanted()
     assert [copy.bucket for copy in second] == [copy.bucket for copy in first]
     assert all(b.session > a.session for a, b in zip(first, second, strict=True))
     await setting.make(second)
-    assert setting.mover.copied_total == BUCKETS
+    assert setting.copier.copied_total == BUCKETS
     setting.check()
 
 
@@ -189,7 +189,7 @@ async def test_a_bucket_that_is_taken_away_under_way_ends_its_copy(setting: Sett
         setting.cluster.write(bucket, primary=B, in_sync=(B,), assigned=(B.node,), epoch=2)
     go_on.set()
     await making
-    assert (setting.mover.copied_total, setting.mover.failed_total) == (0, BUCKETS)
+    assert (setting.copier.copied_total, setting.copier.failed_total) == (0, BUCKETS)
     assert not setting.source.store.buckets
 
 
@@ -198,7 +198,7 @@ async def test_a_bucket_that_is_gone_before_its_copy_begins_does_no_harm(setting
     for bucket in range(BUCKETS):
         setting.cluster.write(bucket, primary=B, in_sync=(B,), assigned=(B.node,), epoch=2)
     await setting.make(copies)
-    assert (setting.mover.copied_total, setting.mover.failed_total) == (0, BUCKETS)
+    assert (setting.copier.copied_total, setting.copier.failed_total) == (0, BUCKETS)
 
 
 async def test_values_larger_than_a_message_go_in_pieces_that_fit(

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, member, put
 
-from p2pkv.instructions import Drop, Entry, Tell
 from p2pkv.protocol.replica_messages import (
     Beacon,
     Commit,
@@ -16,11 +15,11 @@ from p2pkv.protocol.replica_messages import (
     NewEpoch,
     NewEpochAck,
     PrepareAck,
-    Session,
     SteppedDown,
+    SyncSession,
     Talk,
 )
-from p2pkv.replication import Role
+from p2pkv.replication import Drop, Entry, Role, Tell
 
 
 @pytest.fixture
@@ -116,10 +115,10 @@ def test_an_acknowledgement_of_another_time_counts_for_nothing(pair: Cluster, fi
     a.write("k")
     [batch] = a.batches()
     [ack] = b.takes(batch, a)
-    other: Any = 7 if field == "epoch" else Session(1, 99)
+    other: Any = 7 if field == "epoch" else SyncSession(1, 99)
     a.acknowledged([msgspec.structs.replace(ack, **{field: other})], b)
     assert a.objects.applied == []
-    a.acknowledged([ack, PrepareAck(BUCKET + 1, 1, 5, Session(1))], b)
+    a.acknowledged([ack, PrepareAck(BUCKET + 1, 1, 5, SyncSession(1))], b)
     a.acknowledged([ack], b)
     assert a.objects.applied == ["k"]
 
@@ -214,11 +213,11 @@ def test_a_confirmation_from_elsewhere_counts_for_nothing(pair: Cluster) -> None
     a.learns_record()
     for sender, epoch in [(member("x"), 2), (pair["b"].me, 1)]:
         a.replicas.take_talk(
-            Talk(sender, a.me, new_epoch_acks=[NewEpochAck(BUCKET, epoch, 0, Session(epoch))]),
+            Talk(sender, a.me, new_epoch_acks=[NewEpochAck(BUCKET, epoch, 0, SyncSession(epoch))]),
             pair.now,
         )
     assert a.replica.role is Role.RECONCILING
-    assert a.replicas.copy_cut(BUCKET, Session(2, 1), pair.now) is None
+    assert a.replicas.copy_cut(BUCKET, SyncSession(2, 1), pair.now) is None
 
 
 def test_the_word_of_the_predecessor_may_come_before_the_record(pair: Cluster) -> None:

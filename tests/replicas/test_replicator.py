@@ -18,16 +18,16 @@ from p2pkv.config import ClientConfig, Limits, NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import ProtocolError
-from p2pkv.instructions import Entry
 from p2pkv.operations.routing import Router
-from p2pkv.placement.cluster_view import Ownership
-from p2pkv.placement.link_monitor import Hearing, Patience
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.records import View
 from p2pkv.protocol.replica_messages import Beacon, Grant, Op, OpKind, Prepare, Talk, decode, encode
 from p2pkv.protocol.requests import Reply, Request
-from p2pkv.replicas.link_prober import Prober
+from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Batch
 from p2pkv.replicas.replicator import OP_BYTES_MAX, Replicator, fitting
+from p2pkv.replication import Entry
 from p2pkv.transport.datagrams import Gossip
 from p2pkv.types import BootId, Member
 
@@ -124,13 +124,13 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     context: zmq.Context[Any] = zmq.Context()
     sockets = Gossip(context, Limits(), b"token", {}, lambda member: None)
     driver = AsyncDriver(ClientConfig(seeds=("tcp://127.0.0.1:1",)), Router(), member=A)
-    mover: Any = None
+    copier: Any = None
     silent: Any = Silent()
-    hearing = Hearing(node.replicas, Patience.within(2 * 10**9, 10**8), lambda: 0, 0)
-    prober = Prober(A, hearing, driver, silent, random.Random(1))
+    link_monitor = LinkMonitor(node.replicas, Patience.within(2 * 10**9, 10**8), lambda: 0, 0)
+    link_prober = LinkProber(A, link_monitor, driver, silent, random.Random(1))
     yield Replicator(
-        NodeConfig(), node.journal, node.learning, Ownership(A, view, "f"), driver, sockets,
-        mover, prober, silent, random.Random(1),
+        NodeConfig(), node.journal, node.learning, ClusterView(A, view, "f"), driver, sockets,
+        copier, link_prober, silent, random.Random(1),
     )  # fmt: skip
     driver.close()
     sockets.close()

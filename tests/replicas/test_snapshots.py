@@ -12,14 +12,14 @@ from nodeside import KIB, MIB, MS, PLAIN, A, B, S, make_store
 from replicating import BEACON_NS, PIECE_BYTES, Cluster, Content, keys_in, same
 
 from p2pkv.errors import ProtocolError
-from p2pkv.instructions import Copy
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import State
-from p2pkv.protocol.replica_messages import Session
+from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replicas import snapshots
 from p2pkv.replicas.snapshots import Cut, Failed, Incoming, NotYet
+from p2pkv.replication import Copy
 from p2pkv.store.arena import Arena
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId
@@ -458,7 +458,7 @@ class Learner:
 
     def __init__(self, arena: Arena, check: bool = False) -> None:
         self.store: Store = make_store(arena, [BUCKET])
-        self.incoming = Incoming(self.store, BUCKET, A, Session(1, 1), check)
+        self.incoming = Incoming(self.store, BUCKET, A, SyncSession(1, 1), check)
 
     def take(self, seq: int, *entries: Entry, frames: tuple[bytes, ...] = (), last: bool = False,
              now: int = 1) -> Status:  # fmt: skip

@@ -133,13 +133,13 @@ def test_answers_that_are_lost_cost_no_bytes(cluster: Cluster) -> None:
         staged: Staged = cluster.send(node, B, Kind.STAGE, body, frames)
         return None if body.start == 4 * PIECE_OF_LARGE else staged
 
-    def hearing(body: wire.Stage, frames: list[bytes]) -> Staged | None:
+    def link_monitor(body: wire.Stage, frames: list[bytes]) -> Staged | None:
         nonlocal sent
         sent += sum(map(len, frames))
         return cluster.send(node, B, Kind.STAGE, body, frames)
 
     cluster.send_staged(node, batch, deaf)
-    assert cluster.send_staged(node, batch, hearing)
+    assert cluster.send_staged(node, batch, link_monitor)
     assert sent == SIZE
 
 

@@ -16,11 +16,11 @@ from nodeside import MIB, A, B, S, make_store
 from p2pkv import clock
 from p2pkv.config import SwimConfig
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.membership.failure_detector import Liveness
+from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.members import Left
 from p2pkv.membership.messages import Digest
 from p2pkv.membership.swim import Swim
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
 from p2pkv.server.draining import Draining
 from p2pkv.server.sessions import Sessions
@@ -50,16 +50,16 @@ class Leaving:
             nodes={m.node: node(m) for m in (A, B)},
             buckets={BucketId(0): bucket(A), BucketId(1): bucket(B)},
         )
-        self.ownership = Ownership(A, view, "f")
+        self.cluster_view = ClusterView(A, view, "f")
         self.outages = 0
         self.draining: bool | None = None
         swim = Swim(SwimConfig().resolved(), A, "", random.Random(1), clock.monotonic())
         sessions = Sessions(
             make_store(arena), ttl_ns=S, alloc_ns=S, read_ns=S, sessions_max=4, answers_max=8
         )
-        liveness = Liveness(swim, Any, Digest)
+        liveness = FailureDetector(swim, Any, Digest)
         authority: Any = self
-        self.part = Draining(authority, self.ownership, sessions, liveness, random.Random(1))
+        self.part = Draining(authority, self.cluster_view, sessions, liveness, random.Random(1))
         self.liveness = liveness
 
     async def update_node(self, draining: bool) -> None:
@@ -69,8 +69,8 @@ class Leaving:
         self.draining = draining
 
     def change(self, **fields: Any) -> None:
-        revision = Revision(self.ownership.view.revision + 1)
-        self.ownership.take_delta(Delta(revision=revision, **fields))
+        revision = Revision(self.cluster_view.view.revision + 1)
+        self.cluster_view.take_delta(Delta(revision=revision, **fields))
 
 
 @pytest.fixture

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from p2pkv.instructions import Entry
 from p2pkv.placement.records import BucketRecord, Versioned
-from p2pkv.replication import Replica
+from p2pkv.replication import Entry, Replica
 from p2pkv.types import BucketId, Member
 
 if TYPE_CHECKING:

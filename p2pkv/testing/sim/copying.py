@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from p2pkv.instructions import Copy
-from p2pkv.protocol.replica_messages import Session
+from p2pkv.protocol.replica_messages import SyncSession
+from p2pkv.replication import Copy
 from p2pkv.testing.sim import plan as measures
 from p2pkv.types import Member
 
@@ -24,7 +24,7 @@ class Piece(msgspec.Struct, frozen=True):
     sender: Member
     to: Member
     bucket: Any
-    session: Session
+    session: SyncSession
     index: int
     items: dict[bytes, Any]
     base: int | None = None

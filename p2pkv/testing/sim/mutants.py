@@ -12,20 +12,25 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pkv.following import Following
-from p2pkv.instructions import Changed, Discard
-from p2pkv.leading import Copying, Follower, Leading
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement import cluster_view
 from p2pkv.placement.detours import Detours
 from p2pkv.placement.histories import counts
-from p2pkv.placement.link_monitor import Hearing
+from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.links import Links, Verdict
 from p2pkv.placement.planner import Planner
-from p2pkv.protocol.replica_messages import Session
-from p2pkv.reconfiguring import Reconfiguring
+from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replication import Replica
+from p2pkv.replication import (
+    Changed,
+    Copying,
+    Discard,
+    Follower,
+    Following,
+    Leading,
+    Reconfiguring,
+    Replica,
+)
 from p2pkv.testing.linearizability import Kind
 from p2pkv.testing.sim import etcd_model, node
 from p2pkv.testing.sim.clients import NOT_HERE, Served
@@ -176,7 +181,7 @@ def nosid() -> list[Patch]:
 
 @mutant("a copy may begin before the learner knows the record that it goes by (I11)")
 def norevision() -> list[Patch]:
-    return [(Session, "revision", property(lambda self: 0))]
+    return [(SyncSession, "revision", property(lambda self: 0))]
 
 
 @mutant("a complete copy is dropped when the planner wants others")
@@ -198,7 +203,7 @@ def snapregress() -> list[Patch]:
 
     def may_learn(self: Any, epoch: int, session: Any, sender: Any) -> bool:
         floor, own = self._copy_floor, self.session
-        self._copy_floor = self.session = Session(0)
+        self._copy_floor = self.session = SyncSession(0)
         allowed = may(self, epoch, session, sender)
         self._copy_floor, self.session = floor, own
         return allowed
@@ -287,7 +292,7 @@ def releasedbyany() -> list[Patch]:
 @mutant("an eligible member is taken back although it is named no more (I15)")
 def takenback() -> list[Patch]:
     def take_back(self: Any, member: Any, now: int) -> None:
-        self.copying = Copying(member, Session(self.tenure))
+        self.copying = Copying(member, SyncSession(self.tenure))
         self.copying.cut = True
         self.followers[member] = Follower(0, None, now)
         self._offer_epoch(now)
@@ -351,16 +356,16 @@ def primarywins() -> list[Patch]:
 def bothyield() -> list[Patch]:
     compare = Links.compare
 
-    def comparing(self: Any, me: Any, peer: Any) -> Verdict:
+    def anti_entropy(self: Any, me: Any, peer: Any) -> Verdict:
         verdict = compare(self, me, peer)
         return Verdict.STRONGER if verdict is Verdict.EQUAL else verdict
 
-    return [(Links, "compare", comparing)]
+    return [(Links, "compare", anti_entropy)]
 
 
 @mutant("a peer has no time to answer in etcd")
 def noanswer() -> list[Patch]:
-    return [(Hearing, "_time_to_answer", lambda self: 0)]
+    return [(LinkMonitor, "_time_to_answer", lambda self: 0)]
 
 
 @mutant("the ranks count before all links of a fault are reported")
@@ -370,29 +375,29 @@ def nosettle() -> list[Patch]:
 
 @mutant("who was outranked goes on as soon as its first links are back")
 def comeback() -> list[Patch]:
-    rank = Hearing._rank
+    rank = LinkMonitor._rank
 
     def ranking(self: Any, member: Any, link: Any) -> Verdict:
         link.outranked_ns = 0
         return rank(self, member, link)
 
-    return [(Hearing, "_rank", ranking)]
+    return [(LinkMonitor, "_rank", ranking)]
 
 
 @mutant("a link that refuses is judged before those that fail in silence are reported")
 def refusalfirst() -> list[Patch]:
-    return [(Hearing, "_head_start", lambda self, member, link: 0)]
+    return [(LinkMonitor, "_head_start", lambda self, member, link: 0)]
 
 
 @mutant("data connections are not probed")
 def noping() -> list[Patch]:
-    probe = Hearing._probe
+    probe = LinkMonitor._probe
 
     def probing(self: Any, member: Any, link: Any, now: int) -> None:
         probe(self, member, link, now)
         self.take_pong(member)
 
-    return [(Hearing, "_probe", probing)]
+    return [(LinkMonitor, "_probe", probing)]
 
 
 @mutant("the planner takes no notice of broken links")
@@ -402,7 +407,7 @@ def nodetour() -> list[Patch]:
 
 @mutant("a node is given buckets before anybody has tried to reach it")
 def untried() -> list[Patch]:
-    return [(Hearing, "untried", property(lambda self: set()))]
+    return [(LinkMonitor, "untried", property(lambda self: set()))]
 
 
 # -- an etcd that lost its data

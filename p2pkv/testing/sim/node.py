@@ -8,11 +8,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2pkv.instructions import Entry
-from p2pkv.leading import Settings, Timing
-from p2pkv.placement.cluster_view import Ownership
+from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.histories import brought_back, following, is_ahead
-from p2pkv.placement.link_monitor import Hearing, Patience
+from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.records import (
     BucketChange,
     Delta,
@@ -25,6 +23,7 @@ from p2pkv.placement.records import (
 from p2pkv.protocol.replica_messages import Op, OpKind, Prepare, PrepareAck, Talk
 from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Batch, Pace, Replicas
+from p2pkv.replication import Entry, Settings, Timing
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Auditor
 from p2pkv.testing.sim.copying import Copier, Piece, Student
@@ -148,7 +147,7 @@ class Life:
         self.world, self.network = around.world, around.network
         self.etcd, self.auditor = around.etcd, around.auditor
         self.round_trips = around.plan.round_trips
-        self.ownership = Ownership(me, around.etcd.snapshot(), "sim")
+        self.cluster_view = ClusterView(me, around.etcd.snapshot(), "sim")
         self.objects = SimObjects(self, around.auditor)
         timing = Timing(
             resend_ns=measures.RESEND_NS,
@@ -163,12 +162,14 @@ class Life:
         )  # fmt: skip
         self.asked_ns = 0
         """When a client last came."""
-        self.hearing = Hearing(self.replicas, PATIENCE, lambda: self.asked_ns, node.clock())
+        self.link_monitor = LinkMonitor(
+            self.replicas, PATIENCE, lambda: self.asked_ns, node.clock()
+        )
         self.copiers: dict[int, Copier] = {}
         self.students: dict[int, Student] = {}
         self.contact_ns = node.clock()
         """When the last sign of life that etcd confirmed was sent."""
-        self._contacts: list[tuple[int, int]] = []
+        self._fencing: list[tuple[int, int]] = []
         """Signs of life, and the revisions at which they were confirmed, that do not count yet."""
         self._seen = len(self.etcd.events)
         """How much of etcd's history has been followed."""
@@ -183,9 +184,9 @@ class Life:
 
     def start(self) -> None:
         self.auditor.lives[self.me] = self
-        self.ownership.on_news = lambda news: self.replicas.adopt(news, self.now)
-        self.ownership.proposed = self.replicas.proposed
-        self.ownership.begin()
+        self.cluster_view.on_news = lambda news: self.replicas.adopt(news, self.now)
+        self.cluster_view.proposed = self.replicas.proposed
+        self.cluster_view.begin()
         self._adopt_links()
         self.world.after(self.world.rng.random() * measures.TICK_NS, self._ticking)
         self.world.after(self.network.delay_ns(), self._watching)
@@ -197,7 +198,7 @@ class Life:
 
     @property
     def view(self) -> View:
-        return self.ownership.view
+        return self.cluster_view.view
 
     @property
     def over(self) -> bool:
@@ -230,7 +231,7 @@ class Life:
         self._write_back()
         answers = now - self.contact_ns < measures.SESSION_NS // 2
         self._probe(now)
-        self.replicas.tick(now, answers, self.hearing.verdicts)
+        self.replicas.tick(now, answers, self.link_monitor.verdicts)
         self._make_room(now)
         for copier in list(self.copiers.values()):
             copier.tick(now)
@@ -242,13 +243,13 @@ class Life:
 
     def _adopt_links(self) -> None:
         if self.node.number >= self.node.around.plan.older:
-            self.hearing.adopt(self.view)
+            self.link_monitor.adopt(self.view)
 
     def _probe(self, now: int) -> None:
-        for member in self.hearing.tick(now):
+        for member in self.link_monitor.tick(now):
             self.send(member, "take_ping", self.me, member)
-        if self.hearing.is_report_due():
-            report = self.hearing.report
+        if self.link_monitor.is_report_due():
+            report = self.link_monitor.report
             self.ask_etcd(lambda: self._write_report(report, now), lambda _: None)
 
     def _write_report(self, report: LinkReport | None, sent_ns: int) -> None:
@@ -262,7 +263,7 @@ class Life:
             self.send(sender, "take_pong", self.me)
 
     def take_pong(self, sender: Member) -> None:
-        self.hearing.take_pong(sender)
+        self.link_monitor.take_pong(sender)
 
     def _make_room(self, now: int) -> None:
         """Evict a value now and then, and give up what has lived long enough."""
@@ -281,14 +282,14 @@ class Life:
 
     def _in_contact(self, sent_ns: int, revision: int) -> None:
         """etcd has answered. It counts once what stood there then has been read."""
-        self._contacts.append((sent_ns, revision))
+        self._fencing.append((sent_ns, revision))
         self._count_contacts()
 
     def _count_contacts(self) -> None:
-        if self.ownership.memories():
+        if self.cluster_view.memories():
             return
-        while self._contacts and self._contacts[0][1] <= self.view.revision:
-            self.contact_ns = max(self.contact_ns, self._contacts.pop(0)[0])
+        while self._fencing and self._fencing[0][1] <= self.view.revision:
+            self.contact_ns = max(self.contact_ns, self._fencing.pop(0)[0])
 
     # -- sending
 
@@ -401,7 +402,7 @@ class Life:
                 self.world.after(measures.TICK_NS, self.node.do, self, self.propose, change)
                 return
             self.world.note(self.me, "proposed", change.record, "stands", current)
-            self.ownership.take_records([(change.bucket, current)])
+            self.cluster_view.take_records([(change.bucket, current)])
             known = self.view.buckets.get(change.bucket)
             self.replicas.decided(change, known, self.now)
 
@@ -415,7 +416,7 @@ class Life:
 
         def done(outcome: tuple[bool, Versioned | None]) -> None:
             if outcome[0]:
-                self.ownership.take_records([(change.bucket, outcome[1])])
+                self.cluster_view.take_records([(change.bucket, outcome[1])])
 
         self.ask_etcd(lambda: self.etcd.restart_lost(change, history), done)
 
@@ -457,7 +458,7 @@ class Life:
         self._take_delta(Delta(revision=Revision(base + news[-1][0]), **changes))
 
     def _take_delta(self, delta: Delta) -> None:
-        self.ownership.take_delta(delta)
+        self.cluster_view.take_delta(delta)
         if delta.nodes or delta.links:
             self._adopt_links()
         boots = self.view.boots
@@ -512,7 +513,7 @@ class Life:
         history = self.view.history
         if not history.mark or self._data != self.etcd.data:
             return
-        for change in self.ownership.memories():
+        for change in self.cluster_view.memories():
             if change.bucket not in self._returning:
                 self._returning.add(change.bucket)
                 self._return(change, history)
@@ -521,7 +522,7 @@ class Life:
         def done(outcome: tuple[bool, Versioned | None] | None) -> None:
             self._returning.discard(change.bucket)
             if outcome is not None and outcome[0]:
-                self.ownership.take_records([(change.bucket, outcome[1])])
+                self.cluster_view.take_records([(change.bucket, outcome[1])])
 
         self.ask_etcd(lambda: self.etcd.change(change, history), done, done)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from p2pkv.instructions import Entry
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.replicas.local_replicas import Committed
+from p2pkv.replication import Entry
 from p2pkv.testing.sim.audit import Auditor
 from p2pkv.types import BucketId
 

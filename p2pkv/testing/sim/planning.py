@@ -34,9 +34,9 @@ class Planning:
             life = self._elected = self.world.rng.choice(lives) if lives else None
             self.planner = Planner(self._limits)
         if life is not None and not life.node.paused:
-            view = life.ownership.view
+            view = life.cluster_view.view
             changes = self.planner.step(
-                view, registered(view), self.etcd.lost(), self.world.now, life.hearing.untried
+                view, registered(view), self.etcd.lost(), self.world.now, life.link_monitor.untried
             )
             for change in changes:
                 life.plan(change)
