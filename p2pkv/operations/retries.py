@@ -13,8 +13,8 @@ Rules of retrying, for each request that got no answer:
 * An answer that makes no sense is an error for its keys, and no reason to ask again; for a write
   the outcome is Indeterminate.
 * An owner that is cut off from this client (``Context.cut_off``) is not waited for.
-* Everything ends at the deadline, and waits between rounds with jitter. A round that made progress
-  needs no wait.
+* Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
+  progress needs no wait.
 """
 
 from __future__ import annotations

@@ -7,9 +7,15 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
+from p2pkv.operations.backoff import (
+    PATIENCE_FIRST_NS,
+    ROUTES_TIMEOUT_NS,
+    SEARCH_NS,
+    backoff_ns,
+    read_patience,
+)
 from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.node_limits import Welcomes
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
@@ -33,21 +39,8 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.client")
 
 
-BACKOFF_FIRST_NS = 1 * MILLISECOND_NS
-BACKOFF_LAST_NS = 200 * MILLISECOND_NS
-ROUTES_TIMEOUT_NS = 1 * SECOND_NS
-PATIENCE_FIRST_NS = 5 * SECOND_NS
-"""So long an owner may be silent before the ring is looked at; doubled each time, since what is
-asked for may be large and the way slow."""
-PATIENCE_WITH_COPIES_NS = 1 * SECOND_NS
-"""The same where a copy could answer, or take over."""
-PATIENCE_PARTS = 3
-"""A read that a copy may answer gives its owner at most this part of the time that is left, so that
-the copy gets its chance."""
 ROUTES_PEERS_MAX = 3
 """Members that are asked for the ring before the seeds, or etcd, are."""
-SEARCH_NS = 1200 * MILLISECOND_NS
-"""So long a client looks for its cluster before it says why there is none."""
 
 NOBODY: Mapping[Peer, bool] = {}
 
@@ -122,11 +115,8 @@ class Table:
         return [m for m in self.members if self.endpoints[m]]
 
     def patience(self, any_copy: bool) -> tuple[int, int]:
-        """How long an owner may take to answer a read: nanoseconds, and which part of the time that
-        is left."""
-        if not self.backups:
-            return PATIENCE_FIRST_NS, 1
-        return PATIENCE_WITH_COPIES_NS, PATIENCE_PARTS if any_copy else 1
+        """``read_patience`` in this ring."""
+        return read_patience(backups=bool(self.backups), any_copy=any_copy)
 
     def split(self, buckets: Sequence[int], items: Sequence[int]) -> dict[int, list[int]]:
         """Items by index of their bucket's owner; -1: no owner."""
@@ -405,10 +395,9 @@ class Context:
         return 0 < (self.brief or 0) < self.patience
 
     def backoff(self) -> Operation[None]:
-        """Wait a little: exponential, full jitter, never past the deadline."""
-        cap = min(BACKOFF_LAST_NS, BACKOFF_FIRST_NS << min(self.attempt, 16))
+        """Wait a little, never past the deadline."""
+        wait = min(backoff_ns(self.attempt, self.random), self.deadline - self.clock())
         self.attempt += 1
-        wait = min(self.random.randint(cap // 2, cap), self.deadline - self.clock())
         if wait > 0:
             yield Pause(wait)
 

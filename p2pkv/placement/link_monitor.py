@@ -7,18 +7,35 @@ PING where values go. Both are round trips, and nodes of every version answer th
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol
 
 import msgspec
 
+from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.links import Links, Verdict
 from p2pkv.placement.records import LinkReport, View
-from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.types import Member, NodeId
 
 PROBES_AT_ONCE = 4
 """Of the peers that share no bucket with us, about so many are probed in one ``probe_ns``."""
 
 _NEVER = 1 << 62
+
+
+class Beacons(Protocol):
+    """The replicas of this node, as far as they send beacons and hear the answers."""
+
+    me: Member
+    leases: Leases
+    dead: set[Member]
+    """Peers that are thought to be gone."""
+
+    @property
+    def partners(self) -> set[Member]:
+        """Peers that share a bucket with us."""
+
+    def probe(self, member: Member, now: int) -> None:
+        """See to it that it gets a beacon."""
 
 
 class Patience(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,7 +98,7 @@ class LinkMonitor:
     """See the module. ``clients_ns()``: when a client of another host was last heard."""
 
     def __init__(
-        self, replicas: Replicas, patience: Patience, clients_ns: Callable[[], int], now: int
+        self, replicas: Beacons, patience: Patience, clients_ns: Callable[[], int], now: int
     ) -> None:
         self.verdicts: dict[Member, Verdict] = {}
         self.links = Links(View())

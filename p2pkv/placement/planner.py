@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Set
 import msgspec
 
 from p2pkv.clock import seconds
+from p2pkv.config import NodeConfig, default
 from p2pkv.errors import InvalidArgument
 from p2pkv.placement.detours import Detours
 from p2pkv.placement.histories import counts, next_epoch
@@ -64,7 +65,7 @@ class PlannerLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The same for one node, as source and as target."""
     settle_s: float = 0.5
     """A change of the nodes is acted upon so much later: others may come or go with it."""
-    rebuild_delay_s: float = 10.0
+    rebuild_delay_s: float = default(NodeConfig, "rebuild_delay_s")
     """A node that is gone keeps its place for so long, where there are other copies: it may be
     back, and what it held need not be copied all over the cluster."""
     return_s: float = 20.0

@@ -14,7 +14,8 @@ from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.drivers.direct_reads import QuickReads
 from p2pkv.drivers.read_routes import ReadRoutes
 from p2pkv.errors import BatchError, Unreachable
-from p2pkv.operations.routing import PATIENCE_PARTS, Router
+from p2pkv.operations.backoff import PATIENCE_PARTS
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 
 

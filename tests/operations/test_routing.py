@@ -41,9 +41,10 @@ from p2pkv.errors import (
     TooLarge,
     Unreachable,
 )
+from p2pkv.operations.backoff import BACKOFF_LAST_NS
 from p2pkv.operations.outcomes import error_of
 from p2pkv.operations.retries import Keyed
-from p2pkv.operations.routing import BACKOFF_LAST_NS, Location, Router, Table
+from p2pkv.operations.routing import Location, Router, Table
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere, Pause, Rediscover, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status

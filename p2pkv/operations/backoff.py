@@ -1,0 +1,41 @@
+"""How long a client waits: for the answer to an attempt, and between two attempts. Pure.
+
+``retries`` says what may be sent again, and ``node_health`` which nodes are not waited for.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+
+BACKOFF_FIRST_NS = 1 * MILLISECOND_NS
+BACKOFF_LAST_NS = 200 * MILLISECOND_NS
+
+PATIENCE_FIRST_NS = 5 * SECOND_NS
+"""So long an owner may be silent before the ring is looked at; doubled each time, since what is
+asked for may be large and the way slow."""
+PATIENCE_WITH_COPIES_NS = 1 * SECOND_NS
+"""The same where a copy could answer, or take over."""
+PATIENCE_PARTS = 3
+"""A read that a copy may answer gives its owner at most this part of the time that is left, so that
+the copy gets its chance."""
+
+ROUTES_TIMEOUT_NS = 1 * SECOND_NS
+"""For a node that is asked for the ring."""
+SEARCH_NS = 1200 * MILLISECOND_NS
+"""So long a client looks for its cluster before it says why there is none."""
+
+
+def backoff_ns(attempt: int, random: Random) -> int:
+    """The pause after an attempt, counted from 0: exponential, with jitter."""
+    cap = min(BACKOFF_LAST_NS, BACKOFF_FIRST_NS << min(attempt, 16))
+    return random.randint(cap // 2, cap)
+
+
+def read_patience(*, backups: bool, any_copy: bool) -> tuple[int, int]:
+    """How long an owner may take to answer a read: nanoseconds, and which part of the time that is
+    left."""
+    if not backups:
+        return PATIENCE_FIRST_NS, 1
+    return PATIENCE_WITH_COPIES_NS, PATIENCE_PARTS if any_copy else 1
