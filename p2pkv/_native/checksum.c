@@ -5,6 +5,10 @@
  * Values of more than 240 bytes go through eight accumulators, 64 bytes (a stripe) at a time. Sixteen
  * stripes are a block, after which the accumulators are scrambled. The last 64 bytes are a stripe of
  * their own that may overlap the one before, so a stripe is taken only once a byte follows it.
+ *
+ * XXH3 measured faster than CRC32C by the processor's instruction, and the package xxhash gives the
+ * same sums where this is not built. No build dependency on both PyPI and Debian has its source, so
+ * this is our own, tested against that package.
  */
 #include "native.h"
 

@@ -20,6 +20,41 @@
  *
  * Readers in the node's process that use a value where it lies `hold` it: the store frees no extent
  * of which `p2pkv_index_held` is true. Others copy, and look at the value's header afterwards.
+ * A holder counts itself in and then checks the entry; the store withdraws the entry and then checks
+ * the count. So one of them sees the other.
+ *
+ * Why a hit is linearizable
+ *
+ * - At one moment the entry stood there and the gate said "until t". The node publishes a commit
+ *   before it acknowledges it, and withdraws an object before it acknowledges that it left. So the
+ *   entry was the key's committed value, unless another node had taken over.
+ * - None does before t, when fence or read leases end if the node hears nothing more. The clock is
+ *   read later and is before t, so that moment was, too. It is CLOCK_BOOTTIME, since CLOCK_MONOTONIC
+ *   stands still while the host is suspended; a client in another time namespace asks the node.
+ * - A hand-over closes the gate before the new owner is proposed, and withdraws the entries before
+ *   the bucket can come back.
+ * - A killed node may be replaced by its next boot before t. But the kernel marks `mutex` before it
+ *   frees the lock that the next boot needs, and readers look at that mark after the slot.
+ *
+ * Why a miss is linearizable
+ *
+ * The reader reads, in this order: the gate's `closings`; `serve_until`, open until t; `unpublished`,
+ * 0; the tags and matching slots of both groups, without the key; `closings`, unchanged; the clock,
+ * before t; and that the node lives.
+ *
+ * - There was a moment without the key. An entry never moves: an overwrite goes into its slot, and
+ *   withdrawing the replaced version then does nothing. So an entry that stood there throughout would
+ *   have been seen, or found being written, which is no miss. Either the key left meanwhile, or it
+ *   was not in the index at first. Then it was not in the store either: a put is published, or
+ *   counted as left out, before it is acknowledged.
+ * - The node spoke for the bucket at that moment. The gate is set to 0 before `closings` rises, and
+ *   that rises before anything is withdrawn or another owner is proposed. So a bucket that left and
+ *   came back while the reader was stopped has another count.
+ * - A gate opens only when the store has all of the bucket: copies are published behind a closed
+ *   gate, and served once the whole log is committed. Of several nodes on a host, at most one living
+ *   one has an open gate for a bucket.
+ * - An expired entry is no miss, but left to the node, which may be prolonging it at that moment.
+ * - A node that fails in the middle of publishing sets `broken`, which ends all misses.
  */
 
 #include <stdatomic.h>
@@ -36,9 +71,9 @@ enum {
     P2PKV_VALUE_COMMITTED = 1
 };
 
-#define P2PKV_VALUE_MAGIC 0x31766b703270ull /* "p2pkv1", as in objects.py */
+#define P2PKV_VALUE_MAGIC 0x31766b703270ull /* "p2pkv1", as in arena_layout.py */
 
-/* The 64 bytes before a value, as in objects.py. */
+/* The 64 bytes before a value, as in arena_layout.py. */
 struct p2pkv_value_header {
     uint64_t magic, key_hash, size, version, checksum;
     uint32_t state, has_checksum;

@@ -2,8 +2,8 @@
  * Usual operations of a primary, in one call: the message is looked into, the values are taken from
  * the memory of their sender (or are in our room already), the operations go into the logs, the
  * answer leaves. Whatever is not usual about one of them is told before anything is done, and left to
- * Python, which says what it means (receiving.py, following.py). As in python_pieces.c this wants the
- * GIL.
+ * Python, which says what it means (peer_requests.py, replication.py). As in python_pieces.c this
+ * wants the GIL.
  */
 #include <pyconfig.h>
 #ifndef Py_GIL_DISABLED

@@ -2,7 +2,7 @@
  * Usual puts of a data connection, in one call: a message that names values in the connection's room
  * is looked into, the objects are made and committed, the answer leaves. Whatever is not usual about a
  * put (options, checksums, copies elsewhere, an object that may not simply be replaced, a repeated
- * message) is told before anything is done, and left to Python, which says what it means (rooms.py).
+ * message) is told before anything is done, and left to Python (reservations.py).
  */
 #include <pyconfig.h>
 #ifndef Py_GIL_DISABLED
@@ -244,7 +244,7 @@ static PyObject *take_put(size_t address, PyObject *given, size_t message, Py_ss
     return taken;
 }
 
-/* -- puts that others must have, too: made here, decided by Python (usual_puts.py) */
+/* -- puts that others must have, too: made here, decided by Python (native_puts.py) */
 
 /* Its bucket, its place in the log's books, its operation, and its object, which is not visible yet. */
 static int propose(const struct things *things, PyObject *operation, struct put_item *item, int once,

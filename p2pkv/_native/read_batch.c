@@ -2,7 +2,7 @@
  * Reads of whole batches from the owners of their keys, by read connections: arguments in, results
  * out, in one call that gives the GIL away once. It does what is usual. What is wrong with the
  * arguments, what the owners' indexes do not tell, and what gets no answer is left to an operation of
- * the client (see quick_reads.py), which says what is wrong, or asks again.
+ * the client (see direct_reads.py), which says what is wrong, or asks again.
  */
 #include <pyconfig.h>
 #ifndef Py_GIL_DISABLED

@@ -103,7 +103,7 @@ int p2pkv_ucx_region_unmap(p2pkv_ucx_region *region);
 
 /* -- links: an endpoint and the remote keys that were unpacked for it */
 
-/* `address`: a worker address from an authenticated peer; UCX trusts it. */
+/* `address`: a worker address from a trusted peer; UCX does not check it. */
 int p2pkv_ucx_link_open(p2pkv_ucx_engine *engine, uint64_t id, const uint8_t *address,
                         p2pkv_ucx_link **out);
 /* Makes the peer's region number `key`. `packed` has the remote keys one after the other, `ends`

@@ -3,7 +3,7 @@
 A tensor is stored as a small header and its elements, packed in the order in which they lie in
 memory (see ``header``, ``layouts``). Host tensors are gathered from where they are and
 scattered to where they shall be; those of GPUs go straight from and to the memory of nodes on this
-host (``direct``), or else through pinned memory (``staging``).
+host (``direct_copies``), or else through pinned memory (``staging``).
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ the node's index, copies from there, waits for the GPU, and then looks whether t
 value is still that of the version that was found: as in ``shared_memory``, only that what is
 between finding and looking is the GPU's work. What cannot be had like this goes through
 ``staging``.
+
+Whatever goes wrong in a put, all copies that were begun are waited for before the room goes back.
 """
 
 from __future__ import annotations

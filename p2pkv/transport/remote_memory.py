@@ -7,6 +7,9 @@ the caller's again when the call ends.
 
 What is read begins with the header before each value: it tells whether the copy is good, as it does
 in shared memory (``shared_memory``). The node holds the values meanwhile; see ``RemotePlace.hold``.
+
+A slot that a node was asked to write to (PUSH), without word of the end, is never used again: the
+write may still arrive. ``server.quarantine`` has the same argument for the node's memory.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ the reader's side). A put asks for room, fills it, and commits. Nothing depends 
 alive while bytes are copied.
 
 That a host is the same is proven by content: the file must hold the proof that the node sent.
+
+The node keeps what a client fills until that is committed, aborted, or the kernel closes the
+connection. So a client that wakes after an hour in the middle of a copy harms nobody.
 """
 
 from __future__ import annotations

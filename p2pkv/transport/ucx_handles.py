@@ -1,7 +1,8 @@
 """What peers tell each other about UCX: worker addresses and registered regions, as bytes.
 
-UCX itself trusts what it unpacks, so these travel only between authenticated peers. The digest
-finds what was cut or damaged on the way; sizes are checked before anything is allocated.
+UCX itself trusts what it unpacks, so these travel only on the control connection. The digest
+finds what was cut or damaged on the way; sizes are checked before anything is allocated. Whoever
+has a region's handle may read and write all of it, so register only what peers may have.
 
 Both are little endian and end with xxh3_64 of all that is before::
 

@@ -4,6 +4,15 @@ UCX cannot be unloaded and two of it in one process get into each other's way, s
 the life of the process. Taken, in this order: the file named by ``P2PKV_UCX_LIBRARY`` and no
 other; one that the process has loaded already; the system's, if it has verbs (RDMA); that of the
 wheel ``libucx-cu12`` or ``libucx-cu13``, which has CUDA and no verbs; the system's.
+
+UCX's settings come from its own variables and from ``UcxConfig.options``, which win. It leaves
+signals alone and logs to standard error, unless ``UCX_HANDLE_ERRORS`` or ``UCX_LOG_FILE`` is set.
+
+**A dying peer.** Over TCP, UCX emulates one-sided access by messages, and 1.22 does not expect the
+answers to fail. A killed writer aborted its target in 10 of 16 tries (``ucp_request.inl:356 Fatal:
+unexpected error: Endpoint timeout``); a killed reader crashed it in all 16 (SIGSEGV in
+``ucp_request_dt_dereg``). Neither ``UCP_ERR_HANDLING_MODE_PEER`` with error handlers on both sides
+nor ``UCX_HANDLE_ERRORS=none`` prevents it. RDMA has no such answers. So "auto" never takes TCP.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ A peer is known by the name that it gives itself. One that comes again under its
 place of its old connection, which is closed. One that does not read its answers is not read from.
 The kernel finds peers that are silently gone, the server those that do not finish their handshake,
 or stand still in the middle of something.
+
+The abort is ``!_io_error`` in ``stream_engine_base.cpp`` of libzmq 4.3.5: it stops the input of a
+connection whose routing id has come again, the connection breaks, and a heartbeat follows.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Of a request there are, in this order: blocks that the engine has itself; blocks that are found in
 the store, and loaded; the rest, which is computed, and saved when it is full. A request waits
 beside the others while it is looked up and loaded. What fails is computed: a load is tried once.
+
+Only the workers know how bytes lie in a block. They tell the scheduler before anything is loaded,
+and it becomes part of the fingerprint.
 """
 
 from __future__ import annotations
