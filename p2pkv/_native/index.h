@@ -20,8 +20,6 @@
  *
  * Readers in the node's process that use a value where it lies `hold` it: the store frees no extent
  * of which `p2pkv_index_held` is true. Others copy, and look at the value's header afterwards.
- * A holder counts itself in and then checks the entry; the store withdraws the entry and then checks
- * the count. So one of them sees the other.
  *
  * Why a hit is linearizable
  *
