@@ -9,9 +9,8 @@ A replica is told what happened (a record from etcd, a message, the time) by met
 appends what is to be done to ``out``: values, carried out in order by whoever owns it. It holds
 neither objects nor sockets: operations and staged values are opaque to it.
 
-It is made in steps, each of which knows nothing of those built on it: ``replication`` (the log),
-``replication`` (the log as the primary has it), ``replication`` (whom the primary waits for), and
-here what the record in etcd makes of it all.
+``Replica`` has five sections: what the record in etcd makes of it, its part as a follower, its part
+as primary, whom a primary waits for, and promotion.
 """
 
 from __future__ import annotations
@@ -38,9 +37,48 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.types import BucketId, Epoch, Member, NodeId, Revision
 
-# What a replica wants done, in values.
-#
-# They are all that goes out of it, and are carried out in order by whoever owns it.
+HEAD_START_STEPS = 2
+"""A primary that may live is so much earlier to do without a silent backup than that to take over:
+enough for a tick, and a transaction of etcd."""
+_FOR_EVER = 1 << 62
+
+
+class Timing(msgspec.Struct, frozen=True, kw_only=True):
+    """When a replica loses patience. Safety depends on none of these."""
+
+    resend_ns: int = 300 * MILLISECOND_NS
+    """What was sent and is not acknowledged for so long is sent again."""
+    slow_ns: int = 2 * SECOND_NS
+    """A member that grants nothing, or acknowledges nothing, for so long leaves the ack set."""
+    promote_step_ns: int = 100 * MILLISECOND_NS
+    """The second of several backups waits so much longer than the first."""
+    copy_ns: int = 10 * SECOND_NS
+    """A copy that was complete and does not catch up for so long is given up."""
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """What is the same for all buckets of a node."""
+
+    me: Member
+    min_in_sync: int = 1
+    timing: Timing = Timing()
+
+
+class Role(Enum):
+    """What a replica is to its bucket."""
+
+    ABSENT = "absent"
+    LEARNER = "learner"
+    BACKUP = "backup"
+    RECONCILING = "reconciling"
+    """Primary, not sure yet that all others know and have its log."""
+    GRACE = "grace"
+    """Primary, while an older one may still be serving on what we granted."""
+    ACTIVE = "active"
+    STALLED = "stalled"
+    """Primary without a grant of every other member: it cannot answer reads."""
+    HANDING = "handing"
+    """Primary on its way to somebody else: clients ask again in a moment."""
 
 
 class Entry(msgspec.Struct, eq=False):
@@ -57,6 +95,9 @@ class Entry(msgspec.Struct, eq=False):
 
     def __repr__(self) -> str:
         return f"Entry({self.seq}, epoch {self.origin}, {self.op})"
+
+
+# -- what a replica wants done: all that goes out of it
 
 
 class Tell(msgspec.Struct, frozen=True, gc=False):
@@ -127,18 +168,69 @@ class Changed(msgspec.Struct, frozen=True, gc=False):
 Instruction = Tell | Apply | Discard | Abandon | Open | Drop | Propose | Copy | Changed
 
 
-# A replica's part as a follower: the log, epochs, and how it comes by the bucket's data.
-#
-# The log has the operations behind ``applied``, which are prepared and not committed. What is
-# committed is applied to the objects at once and leaves the log.
+# -- the replica
 
 
-class Following:
-    """See the module. A primary has the same log, and takes nothing of others (``tenure``)."""
+class Follower:
+    """Another member of the ack set, as the primary knows it."""
 
-    def __init__(self, bucket: BucketId, me: Member, out: list[Instruction]) -> None:
+    __slots__ = (
+        "acked",
+        "confirmed",
+        "progress_ns",
+        "sent",
+        "sent_ns",
+        "session",
+        "since_ns",
+        "staged",
+        "tried",
+    )
+
+    def __init__(self, acked: int, session: SyncSession | None, now: int) -> None:
+        self.acked = acked
+        self.sent = acked
+        self.tried = acked
+        """Up to where it was ever sent, whether or not that has to be sent again."""
+        self.session = session
+        """Of its acknowledgements; None until it has confirmed our epoch."""
+        self.confirmed = session is not None
+        self.progress_ns = now
+        self.sent_ns = now
+        self.since_ns = now
+        self.staged = (0, 0)
+        """Of the last value that went in pieces: its operation, and the bytes that got there."""
+
+
+class Copying:
+    """A member that is being sent the bucket's objects, or was eligible and is ``taken_back``."""
+
+    __slots__ = ("cut", "member", "session", "taken_back")
+
+    def __init__(self, member: Member, session: SyncSession, taken_back: bool = False) -> None:
+        self.member = member
+        self.session = session
+        self.taken_back = taken_back
+        self.cut = taken_back
+        """All objects are on their way, and it is a follower."""
+
+
+class Replica:
+    """See the module. ``member_of`` tells the registered life of a node, if it seems to live."""
+
+    def __init__(
+        self,
+        bucket: BucketId,
+        settings: Settings,
+        leases: Leases,
+        member_of: Callable[[NodeId], Member | None],
+        out: list[Instruction],
+    ) -> None:
         self.bucket = bucket
-        self.me = me
+        self.me = settings.me
+        self.min_in_sync = settings.min_in_sync
+        self.timing = settings.timing
+        self.leases = leases
+        self._member_of = member_of
         self.out = out
         self.record: BucketRecord | None = None
         self.revision = Revision(0)
@@ -156,6 +248,121 @@ class Following:
         """The epoch in which we are primary; 0: we are not."""
         self._copy_floor = SyncSession(0)
         """Copies up to this one are over (invariant I11)."""
+        self._adopted_ns = 0
+        self._spared: tuple[int, SyncSession] | None = None
+        """Since when we keep a copy that the record does not name, and which one that is."""
+
+        # As primary:
+        self.active = False
+        self.followers: dict[Member, Follower] = {}
+        self.handing: Member | None = None
+        """Who is to be primary next, once all is committed."""
+        self.copying: Copying | None = None
+        self.proposing: BucketChange | None = None
+        """What etcd has not answered yet."""
+        self._reconcile_to = 0
+        self._released = 0
+        """The epoch whose primary told us that it serves no more."""
+        self._predecessor: Member | None = None
+        """The primary of the epoch before that of the record, if we know."""
+        self._offered_ns = 0
+        self._nonce = 0
+        self.patient_ns = 0
+        """Until then nobody is left behind, as the record may have been written back to an etcd
+        that lost it, and others may know a newer one."""
+
+    @property
+    def role(self) -> Role:
+        if self.tenure:
+            if self.handing is not None:
+                return Role.HANDING
+            if self.active:
+                return Role.ACTIVE
+            return Role.RECONCILING if self._unconfirmed() else Role.GRACE
+        if not self.synced:
+            return Role.ABSENT
+        return Role.BACKUP if self._counted(self.me) else Role.LEARNER
+
+    # == The record
+
+    def adopt(self, new: Versioned | None, now: int) -> None:
+        """What stands in etcd; older news are passed over."""
+        if new is None or new.mod_revision < self.revision:
+            return
+        if new.mod_revision == self.revision and new.record == self.record:
+            return  # else etcd has lost it, and we remember what we had proposed, too
+        before, record = self.record, new.record
+        self.record, self.revision = record, new.mod_revision
+        if before is None or before.epoch != record.epoch:
+            self._adopted_ns = now
+            known = before is not None and before.epoch + 1 == record.epoch
+            self._predecessor = before.primary if before is not None and known else None
+        if before is not None and record.epoch > before.epoch + 1:
+            self.patient_ns = now + self.timing.slow_ns
+        self.epoch_seen = max(self.epoch_seen, record.epoch)
+        if record.generation != self.generation and self.generation:
+            self._void(lost=True)
+        if record.primary == self.me:
+            self._lead(record, now)
+        else:
+            self._follow(before, record, now)
+        self.out.append(Changed(self.bucket))
+
+    def _lead(self, record: BucketRecord, now: int) -> None:
+        if self.tenure == record.epoch:
+            if self.proposing is None:
+                self._drop_shrunk(record)
+            self.advance(now)
+            return
+        if not self.synced:
+            if record.in_sync != (self.me,) or self.generation:
+                return  # an in-sync member without data cannot be: it is out by its progress
+            self._start_empty(record)
+        self._begin_tenure(record, now)
+
+    def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:
+        resigned = self.tenure if self.handing == record.primary else 0
+        self._end_tenure()
+        spared, self._spared = self._spared, None
+        if resigned and record.epoch == resigned + 1:
+            self.out.append(Tell(record.primary, SteppedDown(self.bucket, Epoch(resigned))))
+        if not self.generation or self._named(record):
+            return
+        left = before is not None and self._named(before)
+        over = record.epoch != (self.synced or self._copy_floor.epoch)
+        # A copy that is complete may count already for the primary, whoever else is wanted now.
+        unwanted = not self.synced and self.me.node not in record.assigned
+        leapt = before is not None and record.epoch > before.epoch + 1
+        if self.synced and (leapt or spared):
+            # Maybe written back to an etcd that lost it, by one who had not heard that we count.
+            self._spared = spared or (now, self.session)
+        elif left or over or unwanted:
+            self._void(lost=False)
+
+    def drop_spared(self, now: int) -> None:
+        """Let go of a copy that no record has named for some time."""
+        if self._spared is None or now - self._spared[0] <= self.timing.copy_ns:
+            return
+        spared, self._spared = self._spared[1], None
+        if self.synced and self.session == spared and not self._counted(self.me):
+            self._void(lost=False)
+
+    def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
+        """What became of a proposal is known: ``current`` is what stands in etcd after it."""
+        if self.proposing is change:
+            self.proposing = None
+            if current is not None and current.record != change.record:
+                self._hand_to(None)
+        self.adopt(current, now)
+        if self.tenure and self.proposing is None and not self.inferior:
+            assert self.record is not None
+            self._drop_shrunk(self.record)
+            self.advance(now)
+
+    # == As a follower
+    # The log has the operations behind ``applied``, which are prepared and not committed. What is
+    # committed is applied to the objects at once and leaves the log. A primary has the same log,
+    # and takes nothing of others (``tenure``).
 
     def _counted(self, member: Member) -> bool:
         record = self.record
@@ -181,6 +388,7 @@ class Following:
 
     def _void(self, lost: bool) -> None:
         """The data here is nobody's any more."""
+        self._end_tenure()
         for entry in self.log.values():
             self.out.append(Discard(self.bucket, entry))
         self.log = {}
@@ -318,101 +526,10 @@ class Following:
         if self.learning == session and not self.synced:
             self._void(lost=False)
 
-
-# A replica's part as primary, while those who follow it stay the same.
-#
-# It brings the followers into step with its epoch, sends them the log, commits what all of them
-# have, and knows what may be served: with which grants, and when what an older primary was granted
-# has lapsed.
-
-
-class Timing(msgspec.Struct, frozen=True, kw_only=True):
-    """When a replica loses patience. Safety depends on none of these."""
-
-    resend_ns: int = 300 * MILLISECOND_NS
-    """What was sent and is not acknowledged for so long is sent again."""
-    slow_ns: int = 2 * SECOND_NS
-    """A member that grants nothing, or acknowledges nothing, for so long leaves the ack set."""
-    promote_step_ns: int = 100 * MILLISECOND_NS
-    """The second of several backups waits so much longer than the first."""
-    copy_ns: int = 10 * SECOND_NS
-    """A copy that was complete and does not catch up for so long is given up."""
-
-
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """What is the same for all buckets of a node."""
-
-    me: Member
-    min_in_sync: int = 1
-    timing: Timing = Timing()
-
-
-class Follower:
-    """Another member of the ack set, as the primary knows it."""
-
-    __slots__ = (
-        "acked",
-        "confirmed",
-        "progress_ns",
-        "sent",
-        "sent_ns",
-        "session",
-        "since_ns",
-        "staged",
-        "tried",
-    )
-
-    def __init__(self, acked: int, session: SyncSession | None, now: int) -> None:
-        self.acked = acked
-        self.sent = acked
-        self.tried = acked
-        """Up to where it was ever sent, whether or not that has to be sent again."""
-        self.session = session
-        """Of its acknowledgements; None until it has confirmed our epoch."""
-        self.confirmed = session is not None
-        self.progress_ns = now
-        self.sent_ns = now
-        self.since_ns = now
-        self.staged = (0, 0)
-        """Of the last value that went in pieces: its operation, and the bytes that got there."""
-
-
-class Copying:
-    """A member that is being sent the bucket's objects, or was eligible and is ``taken_back``."""
-
-    __slots__ = ("cut", "member", "session", "taken_back")
-
-    def __init__(self, member: Member, session: SyncSession, taken_back: bool = False) -> None:
-        self.member = member
-        self.session = session
-        self.taken_back = taken_back
-        self.cut = taken_back
-        """All objects are on their way, and it is a follower."""
-
-
-class Leading(Following):
-    """See the module."""
-
-    def __init__(
-        self, bucket: BucketId, settings: Settings, leases: Leases, out: list[Instruction]
-    ) -> None:
-        super().__init__(bucket, settings.me, out)
-        self.min_in_sync = settings.min_in_sync
-        self.timing = settings.timing
-        self.leases = leases
-        self.active = False
-        self.followers: dict[Member, Follower] = {}
-        self.handing: Member | None = None
-        """Who is to be primary next, once all is committed."""
-        self.copying: Copying | None = None
-        self.proposing: BucketChange | None = None
-        """What etcd has not answered yet."""
-        self._reconcile_to = 0
-        self._released = 0
-        """The epoch whose primary told us that it serves no more."""
-        self._predecessor: Member | None = None
-        """The primary of the epoch before that of the record, if we know."""
-        self._offered_ns = 0
+    # == As primary
+    # It brings the followers into step with its epoch, sends them the log, commits what all of them
+    # have, and knows what may be served: with which grants, and when what an older primary was
+    # granted has lapsed.
 
     # -- what may be served
 
@@ -624,10 +741,6 @@ class Leading(Following):
                 self.out.append(Abandon(self.bucket, entry))
         self.out.append(Changed(self.bucket))
 
-    def _void(self, lost: bool) -> None:
-        self._end_tenure()
-        super()._void(lost)
-
     def _offer_epoch(self, now: int) -> None:
         self._offered_ns = now
         origins = [self.log[s].origin for s in range(self.applied + 1, self._reconcile_to + 1)]
@@ -671,33 +784,9 @@ class Leading(Following):
             if self.tenure:
                 self.advance(now)
 
-
-_FOR_EVER = 1 << 62
-
-
-# Whom a primary waits for: it brings members in, leaves them behind, and hands over.
-#
-# What it decides on, it proposes to etcd; it counts from when etcd has confirmed it. Members that
-# are not in sync yet are copied to first, or taken back.
-
-
-class Reconfiguring(Leading):
-    """See the module. ``member_of`` tells the registered life of a node, if it seems to live."""
-
-    def __init__(
-        self,
-        bucket: BucketId,
-        settings: Settings,
-        leases: Leases,
-        member_of: Callable[[NodeId], Member | None],
-        out: list[Instruction],
-    ) -> None:
-        super().__init__(bucket, settings, leases, out)
-        self._member_of = member_of
-        self._nonce = 0
-        self.patient_ns = 0
-        """Until then nobody is left behind, as the record may have been written back to an etcd
-        that lost it, and others may know a newer one."""
+    # == Whom a primary waits for
+    # What it decides on, it proposes to etcd; it counts from when etcd has confirmed it. Members
+    # that are not in sync yet are copied to first, or taken back.
 
     @property
     def restless(self) -> bool:
@@ -929,134 +1018,7 @@ class Reconfiguring(Leading):
             )
         )
 
-
-HEAD_START_STEPS = 2
-"""A primary that may live is so much earlier to do without a silent backup than that to take over:
-enough for a tick, and a transaction of etcd."""
-
-
-class Role(Enum):
-    """What a replica is to its bucket."""
-
-    ABSENT = "absent"
-    LEARNER = "learner"
-    BACKUP = "backup"
-    RECONCILING = "reconciling"
-    """Primary, not sure yet that all others know and have its log."""
-    GRACE = "grace"
-    """Primary, while an older one may still be serving on what we granted."""
-    ACTIVE = "active"
-    STALLED = "stalled"
-    """Primary without a grant of every other member: it cannot answer reads."""
-    HANDING = "handing"
-    """Primary on its way to somebody else: clients ask again in a moment."""
-
-
-class Replica(Reconfiguring):
-    """See the module. ``member_of`` tells the registered life of a node, if it seems to live."""
-
-    def __init__(
-        self,
-        bucket: BucketId,
-        settings: Settings,
-        leases: Leases,
-        member_of: Callable[[NodeId], Member | None],
-        out: list[Instruction],
-    ) -> None:
-        super().__init__(bucket, settings, leases, member_of, out)
-        self._adopted_ns = 0
-        self._spared: tuple[int, SyncSession] | None = None
-        """Since when we keep a copy that the record does not name, and which one that is."""
-
-    @property
-    def role(self) -> Role:
-        if self.tenure:
-            if self.handing is not None:
-                return Role.HANDING
-            if self.active:
-                return Role.ACTIVE
-            return Role.RECONCILING if self._unconfirmed() else Role.GRACE
-        if not self.synced:
-            return Role.ABSENT
-        return Role.BACKUP if self._counted(self.me) else Role.LEARNER
-
-    # -- the record
-
-    def adopt(self, new: Versioned | None, now: int) -> None:
-        """What stands in etcd; older news are passed over."""
-        if new is None or new.mod_revision < self.revision:
-            return
-        if new.mod_revision == self.revision and new.record == self.record:
-            return  # else etcd has lost it, and we remember what we had proposed, too
-        before, record = self.record, new.record
-        self.record, self.revision = record, new.mod_revision
-        if before is None or before.epoch != record.epoch:
-            self._adopted_ns = now
-            known = before is not None and before.epoch + 1 == record.epoch
-            self._predecessor = before.primary if before is not None and known else None
-        if before is not None and record.epoch > before.epoch + 1:
-            self.patient_ns = now + self.timing.slow_ns
-        self.epoch_seen = max(self.epoch_seen, record.epoch)
-        if record.generation != self.generation and self.generation:
-            self._void(lost=True)
-        if record.primary == self.me:
-            self._lead(record, now)
-        else:
-            self._follow(before, record, now)
-        self.out.append(Changed(self.bucket))
-
-    def _lead(self, record: BucketRecord, now: int) -> None:
-        if self.tenure == record.epoch:
-            if self.proposing is None:
-                self._drop_shrunk(record)
-            self.advance(now)
-            return
-        if not self.synced:
-            if record.in_sync != (self.me,) or self.generation:
-                return  # an in-sync member without data cannot be: it is out by its progress
-            self._start_empty(record)
-        self._begin_tenure(record, now)
-
-    def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:
-        resigned = self.tenure if self.handing == record.primary else 0
-        self._end_tenure()
-        spared, self._spared = self._spared, None
-        if resigned and record.epoch == resigned + 1:
-            self.out.append(Tell(record.primary, SteppedDown(self.bucket, Epoch(resigned))))
-        if not self.generation or self._named(record):
-            return
-        left = before is not None and self._named(before)
-        over = record.epoch != (self.synced or self._copy_floor.epoch)
-        # A copy that is complete may count already for the primary, whoever else is wanted now.
-        unwanted = not self.synced and self.me.node not in record.assigned
-        leapt = before is not None and record.epoch > before.epoch + 1
-        if self.synced and (leapt or spared):
-            # Maybe written back to an etcd that lost it, by one who had not heard that we count.
-            self._spared = spared or (now, self.session)
-        elif left or over or unwanted:
-            self._void(lost=False)
-
-    def drop_spared(self, now: int) -> None:
-        """Let go of a copy that no record has named for some time."""
-        if self._spared is None or now - self._spared[0] <= self.timing.copy_ns:
-            return
-        spared, self._spared = self._spared[1], None
-        if self.synced and self.session == spared and not self._counted(self.me):
-            self._void(lost=False)
-
-    def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
-        """What became of a proposal is known: ``current`` is what stands in etcd after it."""
-        if self.proposing is change:
-            self.proposing = None
-            if current is not None and current.record != change.record:
-                self._hand_to(None)
-        self.adopt(current, now)
-        if self.tenure and self.proposing is None and not self.inferior:
-            assert self.record is not None
-            self._drop_shrunk(self.record)
-            self.advance(now)
-
-    # -- promotion
+    # == Promotion
 
     def may_promote(
         self, now: int, dead: Collection[Member], verdicts: Verdicts = ALL_WELL

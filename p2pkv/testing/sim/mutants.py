@@ -26,9 +26,6 @@ from p2pkv.replication import (
     Copying,
     Discard,
     Follower,
-    Following,
-    Leading,
-    Reconfiguring,
     Replica,
 )
 from p2pkv.testing.linearizability import Kind
@@ -69,7 +66,7 @@ def mutant(description: str) -> Callable[[Callable[[], list[Patch]]], Callable[[
 
 @mutant("whoever says so is taken for the primary, in any epoch (I2)")
 def noepoch() -> list[Patch]:
-    return [(Following, "is_led_by", lambda self, sender, epoch: True)]
+    return [(Replica, "is_led_by", lambda self, sender, epoch: True)]
 
 
 @mutant("a suffix is compared by its length, not by origin (I9)")
@@ -80,12 +77,12 @@ def origins() -> list[Patch]:
             self.out.append(Discard(self.bucket, self.log.pop(seq)))
         self.last = max(end, self.applied)
 
-    return [(Following, "_keep_common", keep)]
+    return [(Replica, "_keep_common", keep)]
 
 
 @mutant("a new primary drops what it has prepared (I9)")
 def dropstaged() -> list[Patch]:
-    begin = Leading._begin_tenure
+    begin = Replica._begin_tenure
 
     def dropping(self: Any, record: Any, now: int) -> None:
         for seq in range(self.applied + 1, self.last + 1):
@@ -93,18 +90,18 @@ def dropstaged() -> list[Patch]:
         self.last = self.applied
         begin(self, record, now)
 
-    return [(Leading, "_begin_tenure", dropping)]
+    return [(Replica, "_begin_tenure", dropping)]
 
 
 @mutant("a new primary serves before the others know of it (I9)")
 def servebeforerec() -> list[Patch]:
-    begin = Leading._begin_tenure
+    begin = Replica._begin_tenure
 
     def serving(self: Any, record: Any, now: int) -> None:
         begin(self, record, now)
         self.active = True
 
-    return [(Leading, "_begin_tenure", serving)]
+    return [(Replica, "_begin_tenure", serving)]
 
 
 # -- the ack set
@@ -112,18 +109,18 @@ def servebeforerec() -> list[Patch]:
 
 @mutant("a member need not acknowledge from when its removal is proposed (I3)")
 def eagershrink() -> list[Patch]:
-    propose = Reconfiguring._propose_shrunk
+    propose = Replica._propose_shrunk
 
     def eager(self: Any, record: Any, gone: Any) -> None:
         propose(self, record, gone)
         for member in gone:
             self.followers.pop(member, None)
 
-    return [(Reconfiguring, "_propose_shrunk", eager)]
+    return [(Replica, "_propose_shrunk", eager)]
 
 
 def _advance_without(skipped: Callable[[Any, Any, Any], bool]) -> list[Patch]:
-    advance = Leading.advance
+    advance = Replica.advance
 
     def advancing(self: Any, now: int) -> None:
         followers = self.followers
@@ -131,7 +128,7 @@ def _advance_without(skipped: Callable[[Any, Any, Any], bool]) -> list[Patch]:
         advance(self, now)
         self.followers = followers
 
-    return [(Leading, "advance", advancing)]
+    return [(Replica, "advance", advancing)]
 
 
 @mutant("a learner has to acknowledge only when it is known to be in sync (I3)")
@@ -146,7 +143,7 @@ def cutnotwaited() -> list[Patch]:
 
 @mutant("a learner counts as in step before its last piece has arrived")
 def earlylearner() -> list[Patch]:
-    cut = Reconfiguring.copy_cut
+    cut = Replica.copy_cut
 
     def cutting(self: Any, session: Any, now: int) -> Any:
         base = cut(self, session, now)
@@ -154,19 +151,19 @@ def earlylearner() -> list[Patch]:
             self.followers[self.copying.member] = Follower(self.applied, session, now)
         return base
 
-    return [(Reconfiguring, "copy_cut", cutting)]
+    return [(Replica, "copy_cut", cutting)]
 
 
 @mutant("an old confirmation of the epoch counts for a member that is copied anew (I11)")
 def lateconfirm() -> list[Patch]:
-    take = Leading.take_new_epoch_ack
+    take = Replica.take_new_epoch_ack
 
     def taking(self: Any, sender: Any, ack: Any, now: int) -> None:
         copying, self.copying = self.copying, None
         take(self, sender, ack, now)
         self.copying = copying
 
-    return [(Leading, "take_new_epoch_ack", taking)]
+    return [(Replica, "take_new_epoch_ack", taking)]
 
 
 @mutant("acknowledgements of an earlier session count (I11)")
@@ -176,7 +173,7 @@ def nosid() -> list[Patch]:
         if ack.epoch == self.tenure and follower is not None:
             self._acknowledge(follower, ack.last, now)
 
-    return [(Leading, "take_prepare_ack", take)]
+    return [(Replica, "take_prepare_ack", take)]
 
 
 @mutant("a copy may begin before the learner knows the record that it goes by (I11)")
@@ -199,7 +196,7 @@ def voidunwanted() -> list[Patch]:
 
 @mutant("a copy that was begun before is begun again by a late message (I11)")
 def snapregress() -> list[Patch]:
-    may = Following.may_learn
+    may = Replica.may_learn
 
     def may_learn(self: Any, epoch: int, session: Any, sender: Any) -> bool:
         floor, own = self._copy_floor, self.session
@@ -208,17 +205,17 @@ def snapregress() -> list[Patch]:
         self._copy_floor, self.session = floor, own
         return allowed
 
-    return [(Following, "may_learn", may_learn)]
+    return [(Replica, "may_learn", may_learn)]
 
 
 @mutant("a follower leaves only for silence, not for lack of progress (I14)")
 def hbonly() -> list[Patch]:
-    return [(Reconfiguring, "_stuck", lambda self, follower, now: False)]
+    return [(Replica, "_stuck", lambda self, follower, now: False)]
 
 
 @mutant("below min_in_sync is committed what an eligible member lacks (I15)")
 def bound() -> list[Patch]:
-    return [(Leading, "_bound", property(lambda self: False))]
+    return [(Replica, "_bound", property(lambda self: False))]
 
 
 @mutant("the result of one's own transaction is not adopted (I12)")
@@ -245,7 +242,7 @@ def commitonce() -> list[Patch]:
 
 @mutant("a primary reads without grants (I7)")
 def nolease() -> list[Patch]:
-    return [(Leading, "serve_until", lambda self: 1 << 62 if self.serving else 0)]
+    return [(Replica, "serve_until", lambda self: 1 << 62 if self.serving else 0)]
 
 
 @mutant("a grant counts from its arrival (I7)")
@@ -278,7 +275,7 @@ def norecheck() -> list[Patch]:
 
 @mutant("the word of any earlier primary ends the waiting for grants to lapse")
 def releasedbyany() -> list[Patch]:
-    take = Leading.take_stepped_down
+    take = Replica.take_stepped_down
 
     def taking(self: Any, sender: Any, message: Any, now: int) -> None:
         take(self, sender, message, now)
@@ -286,7 +283,7 @@ def releasedbyany() -> list[Patch]:
             self._released = self.tenure - 1
             self.advance(now)
 
-    return [(Leading, "take_stepped_down", taking)]
+    return [(Replica, "take_stepped_down", taking)]
 
 
 @mutant("an eligible member is taken back although it is named no more (I15)")
@@ -298,7 +295,7 @@ def takenback() -> list[Patch]:
         self._offer_epoch(now)
         self.out.append(Changed(self.bucket))
 
-    return [(Reconfiguring, "_take_back", take_back)]
+    return [(Replica, "_take_back", take_back)]
 
 
 @mutant("an eligible member is not asked for grants (I15)")
@@ -306,7 +303,7 @@ def eligiblenotasked() -> list[Patch]:
     def rivals(self: Any) -> list[Any]:
         return [m for m in self.followers if not self._is_learner(m)]
 
-    return [(Leading, "rivals", rivals)]
+    return [(Replica, "rivals", rivals)]
 
 
 @mutant("a learner that is proposed to be in sync is not asked for grants (I7)")
@@ -314,12 +311,12 @@ def proposednotasked() -> list[Patch]:
     def is_learner(self: Any, member: Any) -> bool:
         return not self._counted(member)
 
-    return [(Leading, "_is_learner", is_learner)]
+    return [(Replica, "_is_learner", is_learner)]
 
 
 @mutant("a learner may be promoted (I6)")
 def promoteany() -> list[Patch]:
-    return [(Following, "_named", lambda self, record: bool(self.synced)),
+    return [(Replica, "_named", lambda self, record: bool(self.synced)),
             (Replica, "_rank", lambda self, record: 0)]  # fmt: skip
 
 
