@@ -26,8 +26,8 @@ from p2pkv.transport.remote_memory import (
     Staging,
     runs,
 )
-from p2pkv.transport.ucx_peers import PeerLost, Transfer, TransferTimeout
-from p2pkv.ucx_transfer import UcxEngine
+from p2pkv.transport.ucx_errors import PeerLost, TransferTimeout
+from p2pkv.ucx_transfer import Transfer, UcxEngine
 
 if TYPE_CHECKING:
     from p2pkv.drivers.async_path import AsyncPath, Call

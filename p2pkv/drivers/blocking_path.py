@@ -33,7 +33,7 @@ from p2pkv.transport.shared_memory import (
     message_for,
 )
 from p2pkv.transport.stream import Closed, DataLink, Late, wait_for_ever
-from p2pkv.transport.ucx_peers import TransferTimeout
+from p2pkv.transport.ucx_errors import TransferTimeout
 from p2pkv.transport.views import Lessor
 from p2pkv.transport.zeromq import IDLE_NS, ClientSession
 

@@ -11,7 +11,7 @@ from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.remote_memory import RemotePlace, RemotePut, RemoteValues, runs
 from p2pkv.transport.ucx_blocking import BlockingEngine, BlockingPeer
-from p2pkv.transport.ucx_peers import PeerLost, TransferTimeout
+from p2pkv.transport.ucx_errors import PeerLost, TransferTimeout
 
 FAILURES = (PeerLost, TransferTimeout, OutOfMemory, ClosedClient)
 """Of one attempt, after which there may be another."""

@@ -28,8 +28,7 @@ from p2pkv.store.store import Store
 from p2pkv.transport import ucx_library
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.ucx_memory import Region
-from p2pkv.transport.ucx_peers import Peer, RemoteRegion
-from p2pkv.ucx_transfer import UcxConfig, UcxEngine, UcxUnavailable
+from p2pkv.ucx_transfer import Peer, RemoteRegion, UcxConfig, UcxEngine, UcxUnavailable
 
 log = logging.getLogger("p2pkv.node")
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 from p2pkv.clock import monotonic
 from p2pkv.errors import ClosedClient, OutOfMemory
 from p2pkv.transport.remote_memory import Slot, Staging
+from p2pkv.transport.ucx_errors import VERBS, PeerLost, TransferTimeout
 from p2pkv.transport.ucx_handles import (
     ADDRESS_BYTES_MAX,
     pack_address,
@@ -23,7 +24,6 @@ from p2pkv.transport.ucx_handles import (
 )
 from p2pkv.transport.ucx_library import UcxUnavailable, extension, open_native, say
 from p2pkv.transport.ucx_memory import Regions
-from p2pkv.transport.ucx_peers import VERBS, PeerLost, TransferTimeout
 
 CHUNK_BYTES: Final = 1 << 30
 EVENTS: Final = 16
