@@ -20,6 +20,10 @@ PATIENCE_WITH_COPIES_NS = 1 * SECOND_NS
 PATIENCE_PARTS = 3
 """A read that a copy may answer gives its owner at most this part of the time that is left, so that
 the copy gets its chance."""
+PATIENCE_IN_FAILOVER_NS = 250 * MILLISECOND_NS
+"""For an owner that has just ceased to take connections: the ring may name another any moment."""
+PATIENCE_CUT_OFF_NS = 10 * MILLISECOND_NS
+"""For one that has taken none for long, before a call fails because of it: enough to connect."""
 
 ROUTES_TIMEOUT_NS = 1 * SECOND_NS
 """For a node that is asked for the ring."""

@@ -38,6 +38,10 @@ class Absence(NamedTuple):
         """Whether it is too early for another attempt."""
         return now < self.tried_ns + self.rest_ns
 
+    def awaits_failover(self, now: int) -> bool:
+        """Whether no connection comes about, and the cluster may be about to find the same."""
+        return self.unconnected_ns is not None and now - self.unconnected_ns < FAILOVER_NS
+
     def outlasts(self, timeout_ns: int, now: int) -> bool:
         """Whether a call would have waited in vain, had it begun when the node was lost."""
         since = self.unconnected_ns

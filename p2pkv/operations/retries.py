@@ -12,7 +12,8 @@ Rules of retrying, for each request that got no answer:
   did is gone); else its outcome is Indeterminate.
 * An answer that makes no sense is an error for its keys, and no reason to ask again; for a write
   the outcome is Indeterminate.
-* An owner that is cut off from this client (``Context.cut_off``) is not waited for.
+* An owner that is cut off from this client (``Context.cut_off``) is not waited for, if it fails
+  one more ping. A read that a copy may answer still waits for a copy that has just gone missing.
 * Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
   progress needs no wait.
 """
@@ -164,7 +165,7 @@ def keyed(
             if table.bucket_count != former.bucket_count:
                 run.sort_anew(table)
             run.reconsider(table)
-            run.leave_cut_off(table)
+            yield from run.leave_cut_off(table)
         if ctx.expired():
             run.give_up(table)
             return
@@ -361,19 +362,28 @@ class _Run:
         buckets = self.op.buckets
         return all(table.owner(buckets[i]) != one.request.to for i in one.items)
 
-    def leave_cut_off(self, table: Table) -> None:
+    def leave_cut_off(self, table: Table) -> Operation[None]:
         """End the items that only an owner could answer which is not waited for."""
         still: list[int] = []
-        for index, items in table.split(self.op.buckets, self.pending).items():
+        groups = table.split(self.op.buckets, self.pending)
+        yield from self.ctx.confirm_cut_off(table.members[i] for i in groups if i >= 0)
+        for index, items in groups.items():
             owner = table.members[index] if index >= 0 else None
             absence = self.ctx.cut_off(owner)
             for i in items:
-                if absence is None or self.why.get(i) == DEFERRED:
+                if absence is None or self.why.get(i) == DEFERRED or self._awaits_copy(i, table):
                     still.append(i)
                 else:
                     name = name_of(self.op.keys[i])
                     self.op.results[i] = out_of_reach(str(owner), absence.reason, name)
         self.pending = still
+
+    def _awaits_copy(self, item: int, table: Table) -> bool:
+        """Whether a copy that could answer is missing, and not cut off itself."""
+        if not (self.op.any_copy and table.backups):
+            return False
+        ctx, copies = self.ctx, (table.members[i] for i in table.backups[self.op.buckets[item]])
+        return any(ctx.router.absence(m, ctx.clock()) and not ctx.cut_off(m) for m in copies)
 
     def _at_deadline(self, item: int, table: Table) -> P2PKVError:
         """That a copy is not the owner does not hide why the owner did not answer."""

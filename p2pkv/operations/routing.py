@@ -10,7 +10,9 @@ from typing import Any, NamedTuple, Protocol
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
 from p2pkv.operations.backoff import (
+    PATIENCE_CUT_OFF_NS,
     PATIENCE_FIRST_NS,
+    PATIENCE_IN_FAILOVER_NS,
     ROUTES_TIMEOUT_NS,
     SEARCH_NS,
     backoff_ns,
@@ -333,10 +335,23 @@ class Context:
         absence = None if peer is None or router.nowhere else router.absence(peer, now)
         return absence if absence and absence.outlasts(self.deadline - self.began, now) else None
 
+    def confirm_cut_off(self, peers: Iterable[Peer | None]) -> Operation[None]:
+        """Ping those of them that are cut off: no call is to fail by what is over."""
+        pings = [Request(p, Kind.PING, wire.Empty()) for p in peers if p and self.cut_off(p)]
+        if not pings or self.expired():
+            return
+        began = self.clock()
+        answers = yield Exchange(pings, min(self.deadline, began + PATIENCE_CUT_OFF_NS))
+        for ping, answer in zip(pings, answers, strict=True):
+            # So brief an attempt proves no absence, and must not put the next full one off.
+            if not (isinstance(answer, Lost) and answer.unconnected):
+                self.router.note(ping.to, answer, began, self.clock())
+
     def try_again(self, owner: Member | None, answered: bool, what: str) -> Operation[None]:
         """Wait, and look at the ring. Raises Unreachable if it leaves us with one cut off."""
         yield from self.backoff()
         newer = yield from self.refresh(NOBODY if owner is None else {owner: answered})
+        yield from self.confirm_cut_off([owner])
         if not newer and (absence := self.cut_off(owner)):
             raise out_of_reach(str(owner), absence.reason, what)
 
@@ -348,8 +363,11 @@ class Context:
         spared = self._spared(requests) if self.router.absences else None
         asked = [r for r in requests if r.to not in spared] if spared else requests
         began = self.clock()
-        answers: list[Answer] = yield Exchange(asked, self._until(began))
-        self._note(asked, answers, began)
+        until = self._until(began)
+        if failover := bool(self.router.absences) and self._await_failover(asked, began):
+            until = min(until, began + PATIENCE_IN_FAILOVER_NS)
+        answers: list[Answer] = yield Exchange(asked, until)
+        self._note(asked, answers, began, cut_short=failover)
         if not spared:
             return answers
         got = iter(answers)
@@ -368,6 +386,12 @@ class Context:
     def _until(self, now: int) -> int:
         return min(self.deadline, now + (self.brief or self.patience))
 
+    def _await_failover(self, requests: Sequence[Request], now: int) -> bool:
+        """Whether all go to nodes that copies may replace soon: healthy ones keep their time."""
+        table = self.router.table
+        absences = (self.router.absence(request.to, now) for request in requests)
+        return bool(table and table.backups) and all(a and a.awaits_failover(now) for a in absences)
+
     def _spared(self, requests: Sequence[Request]) -> dict[Peer, Lost]:
         """Those that are cut off and were tried a moment ago, with what came of that."""
         return {
@@ -376,13 +400,19 @@ class Context:
             if (absence := self.cut_off(request.to)) and absence.rests(self.clock())
         }
 
-    def _note(self, requests: Sequence[Request], answers: Sequence[Answer], began: int) -> None:
+    def _note(
+        self,
+        requests: Sequence[Request],
+        answers: Sequence[Answer],
+        began: int,
+        cut_short: bool = False,
+    ) -> None:
         lost = Lost in map(type, answers)
         if lost or self.router.absences:
             now = self.clock()
             for peer, answer in {r.to: a for r, a in zip(requests, answers, strict=True)}.items():
                 self.router.note(peer, answer, began, now)
-        if lost and not self.hedged:
+        if lost and not (self.hedged or cut_short):
             self.patience *= 2
         if self.brief is not None:
             self.brief = 0

@@ -25,7 +25,7 @@ from p2pkv import Indeterminate, ProtocolError, Unreachable
 from p2pkv.clock import SECOND_NS
 from p2pkv.operations.routing import Table
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Exchange, Lost, Pause
+from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.wire import Kind, Status
 
 K0, K1 = key_in(0), key_in(1)
@@ -249,6 +249,7 @@ def test_numbers_of_copies_that_do_not_fit_the_keys_are_an_error(desk: Desk) -> 
 # -- what one call leaves to the next
 
 DROPPED = Lost("its host does not answer", unconnected=True)
+PONG = Reply(Kind.PONG, wire.Empty(), ())
 
 
 @pytest.mark.parametrize(("usual_s", "waited_s"), [(0.001, 0.25), (0.1, 0.4), (0.9, 1.0)])
@@ -314,6 +315,36 @@ def test_a_failover_within_the_timeout_is_waited_for(
 ) -> None:
     put_without_a(desk, first)
     assert put_without_a(desk, timeout, over_s)[0] == 1
+
+
+def test_a_write_sees_a_failover_within_a_quarter_of_a_second(desk: Desk) -> None:
+    put_without_a(desk, 1)
+    result, took = put_without_a(desk, 1, over_s=0.02)
+    assert (result, round(took, 2)) == (1, 0.25)
+
+
+def test_healthy_owners_keep_their_time_beside_one_that_fails_over(desk: Desk) -> None:
+    put_without_a(desk, 1)
+    script = desk.start(desk.ops.batch_put({K0: b"0", K1: b"1"}, wire.PutOptions(), 5)).routes()
+    assert script.effect.deadline_ns - desk.now == 5 * SECOND_NS
+
+
+def test_an_owner_that_was_cut_off_serves_the_first_call_after_it_is_back(desk: Desk) -> None:
+    for _ in range(2):
+        put_without_a(desk, 5)
+    script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions(), 5)).answer().pause().routes()
+    assert (script.request.to, script.request.kind) == (A, Kind.PING)
+    assert script.answer(PONG).answer(statuses()).result == 1
+
+
+def test_a_read_does_not_fail_at_once_if_the_copy_of_a_cut_off_owner_goes_missing(
+    desk: Desk,
+) -> None:
+    for _ in range(2):
+        put_without_a(desk, 5)
+    script = desk.start(desk.ops.get(K0, 3)).answer(BROKEN).answer().answer().pause().routes()
+    assert script.request.kind == Kind.PING
+    assert not script.answer(DROPPED).done
 
 
 # -- the ring
