@@ -6,6 +6,9 @@ which of its writes are not to be run any more (CANCEL). What the node has begun
 before whatever is sent afterwards.
 
 Drivers send what follows a CANCEL in an exchange behind it on one connection, the control link.
+
+Other nodes are told nothing: where a bucket has a new primary, epochs keep the old one from
+changing it. Nodes from before CANCEL may still run such writes late.
 """
 
 from __future__ import annotations

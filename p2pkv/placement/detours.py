@@ -3,6 +3,9 @@
 The plan stays as it is, so buckets return to it when the links do. Copies are made by the primary:
 a bucket that cannot go straight to its planned primary goes by a node that reaches both. That ends,
 since each hand-over is to a node that stands earlier in the bucket's plan.
+
+No copy is assigned across a broken link or to a node that is cut off. A planner from before
+``links/<id>`` makes no detours.
 """
 
 from __future__ import annotations

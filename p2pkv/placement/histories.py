@@ -16,6 +16,18 @@ that is written back: the newest memory among the living has the highest epoch, 
 and no node takes a record that was made from an older memory than its own. No epoch is above the
 revision of its record, as both rise with each change, so the new epoch is above all that any member
 has seen, and begins like every epoch: each member in sync has to confirm it.
+
+*Noticing it.* A watch ends when etcd's data are replaced, and a node reads everything again before
+it changes a record or counts a contact. Bucket records, boots and ``meta`` are never deleted, and
+no revision goes back; a node that knows nothing newer than the backup sees etcd's log begin again.
+
+*What others may know better.* A primary keeps the members that an unanswered proposal would have
+brought in. A copy that a record written back does not name is kept for a while: its author may not
+have heard that it counts. The planner waits for all records before it takes the backup's. A node
+that registers takes the calendar's seconds as its boot, since later boots may not be back yet.
+
+A cluster that was founded in the emptied etcd gives way to the former one: its nodes drop what they
+hold, and join.
 """
 
 from __future__ import annotations

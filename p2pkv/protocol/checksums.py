@@ -3,6 +3,9 @@
 0 stands for "none". A value whose checksum happens to be 0 counts as one that has none: one in
 2^64. The native module sums a batch in one call, without the GIL; where it was not built, the
 package xxhash does, value by value.
+
+The writer makes the checksum, and it stays with the object on all copies. Ranges cannot be
+compared, and heads of messages have no checksum.
 """
 
 from __future__ import annotations
