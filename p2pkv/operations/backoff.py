@@ -27,6 +27,9 @@ PATIENCE_CUT_OFF_NS = 10 * MILLISECOND_NS
 
 ROUTES_TIMEOUT_NS = 1 * SECOND_NS
 """For a node that is asked for the ring."""
+REPORT_TIMEOUT_NS = 100 * MILLISECOND_NS
+REPORT_INTERVAL_NS = 5 * SECOND_NS
+"""For a node that is told whom this client cannot connect to, and between two such reports."""
 SEARCH_NS = 1200 * MILLISECOND_NS
 """So long a client looks for its cluster before it says why there is none."""
 

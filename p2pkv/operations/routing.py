@@ -13,6 +13,8 @@ from p2pkv.operations.backoff import (
     PATIENCE_CUT_OFF_NS,
     PATIENCE_FIRST_NS,
     PATIENCE_IN_FAILOVER_NS,
+    REPORT_INTERVAL_NS,
+    REPORT_TIMEOUT_NS,
     ROUTES_TIMEOUT_NS,
     SEARCH_NS,
     backoff_ns,
@@ -210,6 +212,7 @@ class Router:
         self.heard: Peer | None = None
         """Who has answered since somebody went missing: others may be out of reach as well."""
         self.usual = Usual()
+        self._report_due_ns = 0
         self.welcomes = Welcomes()
         self.nowhere: Nowhere | None = None
         """Why nobody gave the ring, if nobody did when it was last asked for."""
@@ -228,6 +231,17 @@ class Router:
         """Members whose copies are better asked first."""
         members = self.table.members if self.table else ()
         return [m for m in members if (absence := self.absence(m, now)) and absence.rests(now)]
+
+    def take_unreached(self, now: int) -> list[Member]:
+        """Members that take no connections for longer than a failover, if a report is due."""
+        if not self.absences or self.table is None or now < self._report_due_ns:
+            return []
+        members = [
+            m for m in self.table.members if (a := self.absence(m, now)) and a.outlasts(0, now)
+        ]
+        if members:
+            self._report_due_ns = now + REPORT_INTERVAL_NS
+        return members
 
     def note(self, peer: Peer, answer: Answer, began: int, now: int) -> None:
         """What came of asking a peer."""
@@ -508,9 +522,17 @@ class Context:
                 break
             failure = self._take_routes(peer, (yield from self._routes_of(peer)))
             if failure is None:
+                yield from self._report_unreached(peer)
                 return None
             failed.append(failure)
         return failed
+
+    def _report_unreached(self, to: Peer) -> Operation[None]:
+        """Nodes cannot see who fails to connect to them. Whatever comes of it, the call goes on."""
+        now, endpoint = self.clock(), self.router.endpoint(to)
+        if endpoint and not self.expired() and (members := self.router.take_unreached(now)):
+            reports = [Request(endpoint, Kind.UNREACHED, wire.Unreached(m)) for m in members]
+            yield Exchange(reports, now + min(REPORT_TIMEOUT_NS, (self.deadline - now) // 2))
 
     def _routes_of(self, peer: Peer, whole: bool = False) -> Operation[Answer]:
         table = None if whole else self.router.table

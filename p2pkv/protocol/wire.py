@@ -137,6 +137,7 @@ class Kind(IntEnum):
     SCRUB = 39
     ATTACH = 40
     CANCEL = 41
+    UNREACHED = 42
     VALUES = 50
     STATUSES = 51
     MATCHED = 52
@@ -563,6 +564,15 @@ class Drain(Body, frozen=True):
     draining: bool = True
 
 
+class Unreached(Body, frozen=True):
+    """A client cannot connect to this member (``client_reach``). Answered by PONG.
+
+    It is sent to an endpoint, so by a control link: there an older node only refuses it.
+    """
+
+    member: Member
+
+
 class NodeStats(Body, frozen=True):
     """What one node says of itself. Names of figures end in their unit."""
 
@@ -726,6 +736,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.SCRUB: Scrub,
     Kind.ATTACH: Attach,
     Kind.CANCEL: Cancel,
+    Kind.UNREACHED: Unreached,
     Kind.VALUES: Values,
     Kind.STATUSES: Statuses,
     Kind.MATCHED: Matched,

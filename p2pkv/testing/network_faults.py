@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from math import ceil
 from random import Random
 
 import msgspec
 
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
+from p2pkv.placement.client_reach import BUCKETS_KEPT
 from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.faultplan import CLIENTS, Cut, FaultKind, both_ways, directions
 from p2pkv.testing.rounds import Round
@@ -30,7 +32,8 @@ def inject(this: Round) -> None:
     """Let the links fail and heal them; start again who was ended meanwhile."""
     hosts = this.scene.target
     assert isinstance(hosts, OwnCluster), "other targets refuse these faults"
-    with _witness(this, hosts):
+    # A witness would reach the hidden node, which then rightly keeps its share.
+    with nullcontext() if this.fault.kind is FaultKind.JOIN_HIDDEN else _witness(this, hosts):
         try:
             _ACTS[this.fault.kind](this, hosts)
         finally:
@@ -128,17 +131,37 @@ def _hide(this: Round, hosts: OwnCluster) -> None:
     this.last()
 
 
-def _join(this: Round, hosts: OwnCluster) -> None:
+def _join_isolated(this: Round, hosts: OwnCluster) -> None:
+    observer = this.scene.observer
+    with _joined(this, hosts, apart_from=hosts.nodes()) as name:
+        given = observer.wait(lambda: name in observer.assigned(), this.fault.duration_s)
+        this.expect(not given, "it was given buckets")
+
+
+def _join_hidden(this: Round, hosts: OwnCluster) -> None:
+    observer = this.scene.observer
+
+    def has_share() -> bool:
+        return sum(m.node == name for m in observer.primaries().values()) > ceil(BUCKETS_KEPT)
+
+    with _joined(this, hosts, apart_from=[CLIENTS]) as name:
+        this.expect(observer.wait(has_share, PATIENCE_S), "it was not given its share on trust")
+        this.expect(observer.wait(lambda: not has_share(), PATIENCE_S), "it kept its share")
+        this.scene.say(f"{name} is reached after {this.elapsed_s():.1f} s")
+        hosts.network.heal()
+        this.expect(observer.wait(has_share, PATIENCE_S), "it did not get its share again")
+
+
+@contextmanager
+def _joined(this: Round, hosts: OwnCluster, apart_from: list[str]) -> Iterator[str]:
+    """The name of a new node, which leaves in order afterwards."""
     name = f"new{this.number}"
     this.begin(name)
     hosts.network.add(name)
-    far = [CLIENTS] if this.fault.kind is FaultKind.JOIN_HIDDEN else hosts.nodes()
-    hosts.drop(both_ways(name, far))
+    hosts.drop(both_ways(name, apart_from))
     hosts.join(name)
     this.expect(this.scene.registered(name), "it did not register")
-    observer = this.scene.observer
-    given = observer.wait(lambda: name in observer.assigned(), this.fault.duration_s)
-    this.expect(not given, "it was given buckets")
+    yield name
     hosts.network.heal()
     hosts.terminate(name, this.scene.repair_timeout_s)
 
@@ -163,8 +186,8 @@ _ACTS: dict[FaultKind, Callable[[Round, OwnCluster], None]] = {
     FaultKind.FLAP: _flap,
     FaultKind.SLOW: _slow,
     FaultKind.HIDE: _hide,
-    FaultKind.JOIN_HIDDEN: _join,
-    FaultKind.JOIN_ISOLATED: _join,
+    FaultKind.JOIN_HIDDEN: _join_hidden,
+    FaultKind.JOIN_ISOLATED: _join_isolated,
 }
 
 __all__ = ["inject"]

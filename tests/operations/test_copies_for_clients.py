@@ -347,6 +347,20 @@ def test_a_read_does_not_fail_at_once_if_the_copy_of_a_cut_off_owner_goes_missin
     assert not script.answer(DROPPED).done
 
 
+def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seldom(
+    desk: Desk,
+) -> None:
+    began, reports = desk.now, []
+    script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions(), 30))
+    for _ in range(12):
+        script.pass_time(1).answer(DROPPED, sent=False).pause().routes()
+        if script.request.kind == Kind.UNREACHED:
+            reports.append((script.request.body.member, (desk.now - began) // SECOND_NS))
+            script.answer(reply(wire.Error(wire.Fault.BAD_REQUEST, "unknown message kind")))
+    assert reports == [(A, 4), (A, 9)]
+    assert script.answer(statuses()).result == 1
+
+
 # -- the ring
 
 
