@@ -54,6 +54,7 @@ from p2pkv.replicas.local_replicas import BATCH_BYTES, Pace, Replicas
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
+from p2pkv.server import replica_requests
 from p2pkv.server.draining import Draining
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
@@ -268,7 +269,7 @@ class Node:
         self.liveness = FailureDetector(swim, listeners.gossip, self._digest)
         self.liveness.subscribe(self._on_member)
         self._heartbeats = Heartbeats(
-            authority, self._fencing, self.liveness, listeners.gossip, config.heartbeat_s,
+            self._contact_ns, self._fencing, self.liveness, listeners.gossip, config.heartbeat_s,
             self._cluster_view.is_newest,
         )  # fmt: skip
         self._router = Router()
@@ -277,7 +278,7 @@ class Node:
         self._learning.check = config.checksums in ARRIVING
         self._scrub = Scrub(store, give=config.checksums != "never")
         self._handlers = Handlers(
-            journal, limits, meta.bucket_count, self._may_serve,
+            journal, self._sessions, limits, meta.bucket_count, self._may_serve,
             {Kind.STATS: self._on_stats},
             ARRIVING.get(config.checksums, Checksums.NONE),
             config.view_quota_bytes,
@@ -326,10 +327,8 @@ class Node:
             authority, self._cluster_view, self._sessions, self.liveness, self._random
         )
         one_sided = OneSided(self._fabric, self._sessions, store)
-        for part in (
-            self._frontend, self._learning, self._scrub, self._anti_entropy, self._draining,
-            one_sided,
-        ):  # fmt: skip
+        self._handlers.answer_also(replica_requests.handlers(self._learning, self._anti_entropy))
+        for part in (self._frontend, self._scrub, self._draining, one_sided):
             self._handlers.answer_also(part.handlers)
         self._cluster_view.on_change = self._on_ring_change
         self._cluster_view.on_news = self._adopt
@@ -359,7 +358,7 @@ class Node:
         )
         if self._fabric is not None:
             self._sessions.on_end = self._fabric.forget
-        journal = self._journal = Journal(store, self._sessions, clock.monotonic)
+        journal = self._journal = Journal(store, self._sessions.pins, clock.monotonic)
         journal.replicas = self._replicas = Replicas(
             Settings(
                 me=member,

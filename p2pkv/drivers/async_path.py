@@ -20,8 +20,8 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.drivers.async_ucx import SLOT_BYTES, Fetch, Job, RemoteArena, Store
 from p2pkv.errors import P2PKVError, ProtocolError
-from p2pkv.operations.node_limits import for_answers
 from p2pkv.protocol import wire
+from p2pkv.protocol.node_limits import for_answers
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.transport.async_views import Views

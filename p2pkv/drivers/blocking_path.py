@@ -19,8 +19,8 @@ from p2pkv.config import Limits
 from p2pkv.drivers.blocking_ucx import FAILURES, RemoteArena
 from p2pkv.drivers.preallocation import Ahead, Behind, Filled, Filling
 from p2pkv.errors import DeviceError, ProtocolError
-from p2pkv.operations.node_limits import for_answers
 from p2pkv.protocol import wire
+from p2pkv.protocol.node_limits import for_answers
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport.read_connection import ReadLink, kind_of

@@ -6,23 +6,22 @@ import asyncio
 from collections.abc import Callable
 
 from p2pkv import clock
-from p2pkv.membership import fencing
 from p2pkv.membership.failure_detector import FailureDetector
-from p2pkv.membership.fencing import HEARTBEAT, Fencing
-from p2pkv.placement.authority import Authority
+from p2pkv.membership.fencing import HEARTBEAT, Fencing, decode, encode
 from p2pkv.transport.datagrams import Gossip
 from p2pkv.types import Member, Revision
 
 
 class Heartbeats:
-    """Sends what ``contacts`` wants to be said, and gives it what others say. Lossy.
+    """Sends what ``fencing`` wants to be said, and gives it what others say. Lossy.
 
+    ``contact_ns`` tells when this node was last in contact with etcd.
     ``is_newest`` tells whether etcd knows a member as the present life of its node.
     """
 
     def __init__(
         self,
-        authority: Authority,
+        contact_ns: Callable[[], int],
         fencing: Fencing,
         detector: FailureDetector,
         gossip: Gossip,
@@ -30,7 +29,7 @@ class Heartbeats:
         is_newest: Callable[[Member], bool],
     ) -> None:
         self.sent_total = 0
-        self._authority = authority
+        self._contact_ns = contact_ns
         self._fencing = fencing
         self._detector = detector
         self._gossip = gossip
@@ -42,17 +41,17 @@ class Heartbeats:
         while True:
             for entry in self._detector.entries():
                 self._fencing.told(entry.member, Revision(entry.digest.revision))
-            heartbeat = self._fencing.beat(clock.monotonic(), self._authority.contact_ns)
+            heartbeat = self._fencing.beat(clock.monotonic(), self._contact_ns())
             if heartbeat is not None:
                 self.sent_total += 1
-                self._gossip.send_all(HEARTBEAT, fencing.encode(heartbeat))
+                self._gossip.send_all(HEARTBEAT, encode(heartbeat))
             await asyncio.sleep(self._every_s)
 
     def take(self, frame: bytes) -> None:
         """A heartbeat of another node. Raises ProtocolError."""
-        heartbeat, now = fencing.decode(frame), clock.monotonic()
+        heartbeat, now = decode(frame), clock.monotonic()
         if self._is_newest(heartbeat.sender) and self._fencing.heard(heartbeat, now):
-            answer = self._fencing.answer(heartbeat, now, self._authority.contact_ns)
+            answer = self._fencing.answer(heartbeat, now, self._contact_ns())
             if answer is not None:
                 self.sent_total += 1
-                self._gossip.send(heartbeat.sender, HEARTBEAT, fencing.encode(answer))
+                self._gossip.send(heartbeat.sender, HEARTBEAT, encode(answer))

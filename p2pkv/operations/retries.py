@@ -26,7 +26,6 @@ from typing import Any
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
-from p2pkv.operations.node_limits import limit_of
 from p2pkv.operations.outcomes import (
     DEADLINE,
     DEFERRED,
@@ -40,6 +39,7 @@ from p2pkv.operations.outcomes import (
 )
 from p2pkv.operations.routing import Context, Table, reason_of
 from p2pkv.protocol import wire
+from p2pkv.protocol.node_limits import limit_of
 from p2pkv.protocol.requests import Answer, Lost, Operation, Peer, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import Member

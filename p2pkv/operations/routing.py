@@ -21,9 +21,9 @@ from p2pkv.operations.backoff import (
     read_patience,
 )
 from p2pkv.operations.node_health import Absence, Absences, Usual
-from p2pkv.operations.node_limits import Welcomes
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
 from p2pkv.protocol import wire
+from p2pkv.protocol.node_limits import Welcomes
 from p2pkv.protocol.requests import (
     Answer,
     Exchange,

@@ -29,7 +29,6 @@ from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import entry_of, options_of
 from p2pkv.replicas.state_machine import Journal, Outcome
-from p2pkv.server.sessions import Session
 from p2pkv.store.digests import (
     Difference,
     Note,
@@ -101,15 +100,6 @@ class AntiEntropy:
         self.resent_total = 0
         self.resent_bytes_total = 0
         self.restored_total = 0
-
-    @property
-    def handlers(self) -> Mapping[Kind, Callable[[Session, Any, Any, int], Response]]:
-        """What other nodes may ask."""
-        return {
-            Kind.COMPARE: self._on_compare,
-            Kind.FETCH: self._on_fetch,
-            Kind.DROPPED: self._on_dropped,
-        }
 
     @property
     def missing(self) -> int:
@@ -359,8 +349,8 @@ class AntiEntropy:
         if requests:
             await self._driver.exchange(requests, self._now() + ANSWER_TIMEOUT_NS)
 
-    def _on_dropped(self, session: Session, body: wire.Dropped, frames: Any, now: int) -> Response:
-        member = _member_of(session)
+    def on_dropped(self, member: Member, body: wire.Dropped) -> Response:
+        """A backup tells how many copies it has given up."""
         in_step = self.in_step()
         for bucket, count in body.copies.items():
             if member in in_step.get(bucket, ()):
@@ -368,8 +358,8 @@ class AntiEntropy:
                 self._turns.doubt(bucket)
         return Kind.PONG, wire.Empty(), ()
 
-    def _on_compare(self, session: Session, body: wire.Compare, frames: Any, now: int) -> Response:
-        _member_of(session)
+    def on_compare(self, body: wire.Compare) -> Response:
+        """A primary asks what this copy held at a point of the log."""
         note = self._journal.notes.at(body.bucket, body.position)
         if note is None:
             return Kind.COMPARED, wire.Compared(Status.MOVING), ()
@@ -385,8 +375,8 @@ class AntiEntropy:
             return 0, 0
         return max(0, space.free_bytes - space.size // SPARE_SHARE), space.largest_free
 
-    def _on_fetch(self, session: Session, body: wire.Fetch, frames: Any, now: int) -> Response:
-        _member_of(session)
+    def on_fetch(self, body: wire.Fetch, now: int) -> Response:
+        """A primary asks for objects that it lacks. Raises ProtocolError."""
         wanted, bound = set(body.hashes), self._config.limits.message_bytes_max
         if body.start and len(wanted) != 1:
             raise ProtocolError(f"a part of {len(wanted)} values")
@@ -417,10 +407,3 @@ async def _told(outcome: Outcome) -> Status:
             return Status(await told)
     except TimeoutError:
         return Status.STALLED
-
-
-def _member_of(session: Session) -> Member:
-    """Raises ProtocolError if it is not another node that asks."""
-    if session.member is None:
-        raise ProtocolError("only nodes ask for this")
-    return session.member

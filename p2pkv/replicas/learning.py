@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import SyncSession
-from p2pkv.protocol.responses import Response
-from p2pkv.protocol.wire import Kind, Status
+from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import Incoming
-from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.sessions import Session
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
@@ -27,16 +24,6 @@ class Learning:
         """Pieces that did not arrive as they were sent."""
         self._store = store
         self._replicas = replicas
-
-    @property
-    def handlers(self) -> Mapping[Kind, Handler]:
-        """What primaries send of copies that are made."""
-        return {Kind.SNAPSHOT: self._on_snapshot}
-
-    def _on_snapshot(
-        self, session: Session, body: wire.Snapshot, frames: Frames, now: int
-    ) -> Response:
-        return Kind.SNAPSHOT_ACK, self.take(body, session.member, frames, now), ()
 
     def take(
         self, body: wire.Snapshot, sender: Member | None, frames: Sequence[wire.Buffer], now: int

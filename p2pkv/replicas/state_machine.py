@@ -34,9 +34,9 @@ from p2pkv.protocol.wire import PLAIN, PutOptions, Status
 from p2pkv.replicas.local_replicas import Committed, Replicas
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication import Entry, Replica
-from p2pkv.server.sessions import Sessions
 from p2pkv.store.digests import MissingCopies, Notes, Slice, key_hash, stamp_of, take_note
 from p2pkv.store.objects import Object, Pin, Reason, kept
+from p2pkv.store.pins import Pins
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
@@ -126,7 +126,7 @@ Ticket = tuple[Outcome, int, int]
 class Journal:
     """See the module. It is the ``Objects`` that the replicas change."""
 
-    def __init__(self, store: Store, sessions: Sessions, clock: Callable[[], int]) -> None:
+    def __init__(self, store: Store, pins: Pins, clock: Callable[[], int]) -> None:
         self.replicas: Replicas
         """To be set before use; each needs the other."""
         self.wake: Callable[[], object] = lambda: None
@@ -134,7 +134,7 @@ class Journal:
         self.hurry: Callable[[], object] = lambda: None
         """Called instead when a client waits for it, and all is there that it asked for."""
         self.store = store
-        self.sessions = sessions
+        self._pins = pins
         self._clock = clock
         self.staged: dict[tuple[int, bytes], Entry] = {}
         """By bucket and key the last operation that is not committed."""
@@ -673,9 +673,9 @@ class Journal:
         if item is None:
             return
         if op.kind == _PIN:
-            self.sessions.pins.pin(op.extra, item, now + op.ttl_ms * MILLISECOND_NS)
+            self._pins.pin(op.extra, item, now + op.ttl_ms * MILLISECOND_NS)
         else:
-            self.sessions.pins.unpin(op.extra, op.key)
+            self._pins.unpin(op.extra, op.key)
             self.store.set_pin(item, Pin.NONE)
 
     def _unstage(self, bucket: int, entry: Entry) -> None:

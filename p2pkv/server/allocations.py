@@ -13,7 +13,7 @@ from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
-from p2pkv.server.sessions import ALLOCS_MAX, Session
+from p2pkv.server.sessions import ALLOCS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
@@ -23,7 +23,12 @@ class Allocating:
     """Allocations of sessions, from the first word to the last."""
 
     def __init__(
-        self, admission: Admission, sharing: Sharing, arrivals: Arrivals, journal: Journal
+        self,
+        admission: Admission,
+        sharing: Sharing,
+        arrivals: Arrivals,
+        journal: Journal,
+        sessions: Sessions,
     ) -> None:
         self.one_sided = True
         """Whether clients on other hosts can write to the arena: not if the node has no UCX."""
@@ -34,7 +39,7 @@ class Allocating:
         self._arrivals = arrivals
         self._journal = journal
         self._store: Store = journal.store
-        self._sessions = journal.sessions
+        self._sessions = sessions
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:

@@ -28,7 +28,7 @@ from p2pkv.server.peer_requests import Arriving, Receiving
 from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.reads import Reading
 from p2pkv.server.reservations import Rooms
-from p2pkv.server.sessions import Session
+from p2pkv.server.sessions import Session, Sessions
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.server.writes import Filling, Writing
 
@@ -50,6 +50,7 @@ class Handlers:
     def __init__(
         self,
         journal: Journal,
+        sessions: Sessions,
         limits: Limits,
         bucket_count: int,
         may_serve: Callable[[int], bool],
@@ -58,7 +59,7 @@ class Handlers:
         view_quota_bytes: int = 0,
         quarantine_ns: int = 30 * SECOND_NS,
     ) -> None:
-        store, sessions = journal.store, journal.sessions
+        store = journal.store
         self._journal = journal
         self.requests: dict[int, int] = {}
         """How many came, by kind."""
@@ -68,8 +69,8 @@ class Handlers:
             self.admission, store, sessions, Quarantine(store, quarantine_ns), view_quota_bytes
         )
         self.reading = Reading(self.admission, self.sharing, store, sessions)
-        self.writing = Writing(self.admission, self.arrivals, journal)
-        self.allocating = Allocating(self.admission, self.sharing, self.arrivals, journal)
+        self.writing = Writing(self.admission, self.arrivals, journal, sessions)
+        self.allocating = Allocating(self.admission, self.sharing, self.arrivals, journal, sessions)
         self.receiving = Receiving(self.admission, self.arrivals, journal)
         self._kinds: dict[int, Handler] = {Kind.PING: lambda *_: (Kind.PONG, wire.Empty(), ())}
         self.rooms = Rooms(self.admission, self.arrivals, self.writing, journal)

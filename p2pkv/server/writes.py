@@ -19,7 +19,7 @@ from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
-from p2pkv.server.sessions import Session
+from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.objects import Object, Pin
 from p2pkv.store.store import Store
 
@@ -27,14 +27,16 @@ from p2pkv.store.store import Store
 class Writing:
     """Puts that come whole, and changes by key or prefix."""
 
-    def __init__(self, admission: Admission, arrivals: Arrivals, journal: Journal) -> None:
+    def __init__(
+        self, admission: Admission, arrivals: Arrivals, journal: Journal, sessions: Sessions
+    ) -> None:
         self._admission = admission
         self._limits = admission.limits
         self._arrivals = arrivals
         self._journal = journal
         self._replicas = journal.replicas
         self._store: Store = journal.store
-        self._sessions = journal.sessions
+        self._sessions = sessions
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:

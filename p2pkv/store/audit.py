@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, State, read_header
+from p2pkv.store.catalog import Catalog
 from p2pkv.store.digests import mark
 from p2pkv.store.objects import Object, extent_bytes
 
-if TYPE_CHECKING:
-    from p2pkv.store.store import Store
 
-
-def audit(store: Store) -> None:
+def audit(store: Catalog) -> None:
     """Raises AssertionError with the first disagreement."""
     committed = _check_index(store)
     allocated = list(store.allocated)
@@ -24,7 +20,7 @@ def audit(store: Store) -> None:
     _check_extents(store, committed + allocated)
 
 
-def _check_index(store: Store) -> list[Object]:
+def _check_index(store: Catalog) -> list[Object]:
     committed: list[Object] = []
     for number, bucket in store.buckets.items():
         assert bucket.id == number, f"bucket {number} calls itself {bucket.id}"
@@ -44,7 +40,7 @@ def _check_index(store: Store) -> list[Object]:
     return committed
 
 
-def _check_policy(store: Store, committed: list[Object]) -> None:
+def _check_policy(store: Catalog, committed: list[Object]) -> None:
     for item in committed:
         assert (item in store.policy) != item.hard_pinned, f"candidate or pinned: {item}"
     candidates = [item for item in committed if not item.hard_pinned]
@@ -52,7 +48,7 @@ def _check_policy(store: Store, committed: list[Object]) -> None:
     assert store.evictable_bytes == sum(o.extent_bytes for o in candidates), "evictable_bytes"
 
 
-def _check_pins(store: Store, live: list[Object]) -> None:
+def _check_pins(store: Catalog, live: list[Object]) -> None:
     hard = [item for item in live if item.hard_pinned]
     assert store.hard_pinned == len(hard), f"hard_pinned = {store.hard_pinned}, not {len(hard)}"
     assert store.hard_pinned_bytes == sum(o.extent_bytes for o in hard), "hard_pinned_bytes"
@@ -60,13 +56,13 @@ def _check_pins(store: Store, live: list[Object]) -> None:
     assert within or store.extents.missing_bytes, "over the quota of hard pins"
 
 
-def _check_expiry(store: Store, committed: list[Object]) -> None:
+def _check_expiry(store: Catalog, committed: list[Object]) -> None:
     timed = {id(item) for item in committed if item.expires_at}
     assert store.expiry.timed == len(timed), f"timed = {store.expiry.timed}, not {len(timed)}"
     assert {id(item) for item in store.expiry.entries()} == timed, "expiry heap and index differ"
 
 
-def _check_extents(store: Store, live: list[Object]) -> None:
+def _check_extents(store: Catalog, live: list[Object]) -> None:
     extents = store.extents
     extents.allocator.validate()
     retiring = list(extents.retiring)

@@ -28,8 +28,8 @@ from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, TooManyOpenFiles
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import DESCRIPTORS, Context
-from p2pkv.operations.node_limits import limit_of
 from p2pkv.protocol import wire
+from p2pkv.protocol.node_limits import limit_of
 from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.scatter_gather import joined
 from p2pkv.protocol.wire import Kind

@@ -55,7 +55,7 @@ def make_replicas(
     **settings: Any,
 ) -> tuple[Journal, Replicas]:
     """The replicas of one node, and the journal that they change."""
-    journal = Journal(store, sessions, lambda: 1)
+    journal = Journal(store, sessions.pins, lambda: 1)
     registered = {member.node: member for member in members}
     journal.replicas = Replicas(
         Settings(me=me, **settings), Pace(), lease_ns, journal, registered.get, may_grant
@@ -115,7 +115,7 @@ class Host:
         self.journal, self.replicas = make_replicas(self.store, self.sessions, lease_ns=3600 * S)
         self.replicas.adopt({BucketId(b): owned(A) for b in range(self.BUCKETS)}, 1)
         self.handlers = Handlers(
-            self.journal, limits, self.BUCKETS,
+            self.journal, self.sessions, limits, self.BUCKETS,
             lambda now: not self.fenced,
             {Kind.STATS: lambda *_: (Kind.NODE_STATS, wire.NodeStats(A, {}, {"x": 1.0}), ())},
         )  # fmt: skip

@@ -53,7 +53,7 @@ class Node:
             answers_max=99,
         )  # fmt: skip
         self.fenced = False
-        self.journal = Journal(self.store, self.sessions, lambda: cluster.now)
+        self.journal = Journal(self.store, self.sessions.pins, lambda: cluster.now)
         self.replicas = self.journal.replicas = Replicas(
             Settings(me=me, min_in_sync=min_in_sync, timing=Timing(slow_ns=SLOW_NS)),
             Pace(beacon_ns=BEACON_NS, batch_bytes=LIMITS.message_bytes_max), LEASE_NS,
@@ -62,7 +62,7 @@ class Node:
         )  # fmt: skip
         self.learning = Learning(self.store, self.replicas)
         self.handlers = Handlers(
-            self.journal, LIMITS, BUCKETS, lambda now: not self.fenced,
+            self.journal, self.sessions, LIMITS, BUCKETS, lambda now: not self.fenced,
             {Kind.SNAPSHOT: self._snapshot},
         )  # fmt: skip
         self.client = self.session(b"client")

@@ -18,6 +18,7 @@ from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas import state_machine
 from p2pkv.replicas.anti_entropy import AntiEntropy
+from p2pkv.server import replica_requests
 from p2pkv.store.digests import key_hash
 from p2pkv.store.objects import Object
 from p2pkv.types import BucketId, Member
@@ -67,7 +68,7 @@ class Compared(Cluster):
             for me, node in self.nodes.items()
         }
         for me, node in self.nodes.items():
-            node.handlers.answer_also(self.sides[me].handlers)
+            node.handlers.answer_also(replica_requests.handlers(node.learning, self.sides[me]))
 
     def compare(self, primary: Member = A, rounds: int = 1) -> AntiEntropy:
         """The primary compares the bucket, and everything that comes of it happens."""

@@ -1087,7 +1087,7 @@ def test_a_failure_in_a_handler_is_not_an_answer(host: Host) -> None:
         raise OSError("broken")
 
     handlers = Handlers(
-        host.journal, LIMITS, 4, lambda now: True,
+        host.journal, host.sessions, LIMITS, 4, lambda now: True,
         {Kind.ROUTES: fails},
     )  # fmt: skip
     with pytest.raises(OSError, match="broken"):

@@ -2,18 +2,38 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-from p2pkv.placement.records import BucketRecord, Versioned
+from p2pkv.placement.records import BucketRecord, Versioned, View
+from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Entry, Replica
+from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.types import BucketId, Member
-
-if TYPE_CHECKING:
-    from p2pkv.testing.sim.etcd_model import EtcdModel
-    from p2pkv.testing.sim.node import Life
 
 Operation = tuple[int, Any, Any]
 """Origin, operation, value. With its place in the history it is one of its kind."""
+
+
+class Held(Protocol):
+    """The objects of a process, and how many values it has staged."""
+
+    stores: dict[int, dict[bytes, Any]]
+    staged: int
+
+
+class Audited(Protocol):
+    """What the auditor sees of a process."""
+
+    me: Member
+    replicas: Replicas
+
+    @property
+    def objects(self) -> Held: ...
+
+    @property
+    def view(self) -> View: ...
+
+    def may_read(self, bucket: int) -> bool: ...
 
 
 class Violation(Exception):
@@ -35,7 +55,7 @@ class Auditor:
 
     def __init__(self, etcd: EtcdModel) -> None:
         self.etcd = etcd
-        self.lives: dict[Member, Life] = {}
+        self.lives: dict[Member, Audited] = {}
         """Those whose process is there, paused or not."""
         self.histories: dict[tuple[int, int], History] = {}
         self.committed = 0
@@ -54,7 +74,7 @@ class Auditor:
 
     # -- committing
 
-    def applied(self, life: Life, bucket: int, entry: Entry, value: Any, copies: int) -> None:
+    def applied(self, life: Audited, bucket: int, entry: Entry, value: Any, copies: int) -> None:
         """A node has carried out what it takes to be committed."""
         self.in_force(bucket)
         if bucket in self.forgotten:
@@ -80,7 +100,7 @@ class Auditor:
         self.committed += 1
         self._members_have(bucket, self.in_force(bucket))
 
-    def _compare(self, life: Life, bucket: int, history: History, seq: int) -> None:
+    def _compare(self, life: Audited, bucket: int, history: History, seq: int) -> None:
         store = life.objects.stores.get(bucket)
         if store != history.states[seq]:
             raise Violation(
@@ -88,7 +108,7 @@ class Auditor:
                 f"not {history.states[seq]}"
             )
 
-    def learned(self, life: Life, bucket: int) -> None:
+    def learned(self, life: Audited, bucket: int) -> None:
         """A copy is complete."""
         if bucket in self.forgotten:
             return
@@ -126,7 +146,7 @@ class Auditor:
                 self.forgotten.add(bucket)
         return newest.record
 
-    def dropped(self, life: Life, bucket: int) -> None:
+    def dropped(self, life: Audited, bucket: int) -> None:
         if BucketId(bucket) in self.etcd.in_force:
             self._members_have(bucket, self.in_force(bucket))
 
@@ -146,7 +166,7 @@ class Auditor:
 
     # -- serving
 
-    def check(self, life: Life) -> None:
+    def check(self, life: Audited) -> None:
         """After anything that may have changed who serves."""
         life.replicas.validate()
         expected = sum(len(r.log) for r in life.replicas.by_bucket.values())
@@ -162,7 +182,7 @@ class Auditor:
             if life.may_read(bucket):
                 self.may_read(life, bucket)
 
-    def may_read(self, life: Life, bucket: int) -> None:
+    def may_read(self, life: Audited, bucket: int) -> None:
         """A node is about to answer a read: nobody else could."""
         replica = life.replicas.by_bucket[bucket]
         record = self.in_force(bucket)

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.replication import Copy
 from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Audited, Auditor
+from p2pkv.testing.sim.objects import SimObjects
+from p2pkv.testing.sim.world import World
 from p2pkv.types import Member
-
-if TYPE_CHECKING:
-    from p2pkv.testing.sim.node import Life
 
 ROUNDS_MAX = 3
 """Rounds of objects that changed meanwhile, before the rest is cut."""
@@ -30,10 +30,27 @@ class Piece(msgspec.Struct, frozen=True):
     base: int | None = None
 
 
+class Process(Audited, Protocol):
+    """What both sides of a copy need of the process that they run in."""
+
+    world: World
+    auditor: Auditor
+    copiers: dict[int, Copier]
+    students: dict[int, Student]
+
+    @property
+    def objects(self) -> SimObjects: ...
+
+    @property
+    def now(self) -> int: ...
+
+    def send(self, to: Member, what: str, *arguments: Any) -> None: ...
+
+
 class Copier:
     """The sending side, in the primary."""
 
-    def __init__(self, life: Life, copy: Copy) -> None:
+    def __init__(self, life: Process, copy: Copy) -> None:
         self.life = life
         self.bucket = copy.bucket
         self.to = copy.to
@@ -112,7 +129,7 @@ class Copier:
 class Student:
     """The receiving side, in the learner."""
 
-    def __init__(self, life: Life, piece: Piece) -> None:
+    def __init__(self, life: Process, piece: Piece) -> None:
         self.life = life
         self.bucket = piece.bucket
         self.session = piece.session

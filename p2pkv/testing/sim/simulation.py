@@ -122,7 +122,8 @@ class Simulation:
             self._compare(bucket)
 
     def _primary(self, bucket: BucketId) -> Life:
-        return self.auditor.lives[self.etcd.view.buckets[bucket].record.primary]
+        primary = self.etcd.view.buckets[bucket].record.primary
+        return next(life for life in self.lives() if life.me == primary)
 
     def _compare(self, bucket: BucketId) -> None:
         record = self.etcd.view.buckets[bucket].record
@@ -146,7 +147,7 @@ class Simulation:
         return "\n".join(lines)
 
     def lives(self) -> list[Life]:
-        return [self.auditor.lives[m] for m in sorted(self.auditor.lives)]
+        return sorted((n.life for n in self.nodes if n.life), key=lambda life: life.me)
 
     def verdict(self) -> Verdict:
         """Run it all."""

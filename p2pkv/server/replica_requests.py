@@ -1,0 +1,47 @@
+"""What other nodes ask in order to make, compare and mend copies, and which part answers it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.anti_entropy import AntiEntropy
+from p2pkv.replicas.learning import Learning
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.sessions import Session
+from p2pkv.types import Member
+
+
+def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Handler]:
+    """A handler for each of these kinds of request."""
+
+    def snapshot(session: Session, body: wire.Snapshot, frames: Frames, now: int) -> Response:
+        return Kind.SNAPSHOT_ACK, learning.take(body, session.member, frames, now), ()
+
+    def compare(session: Session, body: wire.Compare, frames: Frames, now: int) -> Response:
+        _member_of(session)
+        return anti_entropy.on_compare(body)
+
+    def fetch(session: Session, body: wire.Fetch, frames: Frames, now: int) -> Response:
+        _member_of(session)
+        return anti_entropy.on_fetch(body, now)
+
+    def dropped(session: Session, body: wire.Dropped, frames: Frames, now: int) -> Response:
+        return anti_entropy.on_dropped(_member_of(session), body)
+
+    return {
+        Kind.SNAPSHOT: snapshot,
+        Kind.COMPARE: compare,
+        Kind.FETCH: fetch,
+        Kind.DROPPED: dropped,
+    }
+
+
+def _member_of(session: Session) -> Member:
+    """Raises ProtocolError if it is not another node that asks."""
+    if session.member is None:
+        raise ProtocolError("only nodes ask for this")
+    return session.member
