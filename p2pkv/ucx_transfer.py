@@ -1,7 +1,7 @@
 """Bulk bytes between hosts by UCX: one-sided reads and writes in batches.
 
 An engine is one UCX context and worker on the running event loop. ``register`` makes memory
-reachable, ``address`` and a region's ``handle`` go to the peer over an authenticated channel,
+reachable, ``address`` and a region's ``handle`` go to the peer over a trusted channel,
 ``connect`` and ``attach`` take the peer's, ``write`` and ``read`` move a batch::
 
     engine = UcxEngine(UcxConfig())
@@ -22,6 +22,9 @@ left in the peer's memory is undefined.
 
 Everything here belongs to the loop's thread; only ``register`` and ``Region.close`` may be called
 on others, and should be where gigabytes are pinned (``asyncio.to_thread``).
+
+A restarted peer has a new address: close the old ``Peer`` and connect anew. Before a region is
+closed, its owner has to end what peers have under way into it.
 """
 
 from __future__ import annotations

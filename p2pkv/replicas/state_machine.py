@@ -6,6 +6,10 @@ bucket's log that needs no condition any more. So all copies do the same, whatev
 evicted. The outcome is told once the operation is committed.
 
 Where nobody else has to have a write, as with one copy, it takes effect at once, without a log.
+
+Evictions travel with the next batch, and nobody waits for them. A backup drops what they name
+before it makes room for the batch, or it would evict something else and lack that. A backup without
+room for a value says so in its acknowledgement, and is not counted as a copy.
 """
 
 from __future__ import annotations

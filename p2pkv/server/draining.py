@@ -1,4 +1,9 @@
-"""Giving everything away before a node leaves, asked by its own program or by an administrator."""
+"""Giving everything away before a node leaves, asked by its own program or by an administrator.
+
+An empty node still names the new owners until clients stop asking: a write that reached it as it
+ends would be Indeterminate. A node that sees no other registered waits for them, since all sessions
+lapse at once when etcd's leader stalls, and are back a moment later.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,10 @@ gone; never before, as the client may be writing.
 
 Nothing in a room can be evicted, so rooms take a small share of the arena (``store.ROOMS_SHARE``).
 Who gets none asks for each extent (ALLOC).
+
+In a full arena only old, unpinned objects are evicted for a room, so it never costs what was just
+acknowledged. Conditions, pins and expiry are decided when FILLED arrives. A put without an answer
+is repeated as a plain one, under the same number.
 """
 
 from __future__ import annotations

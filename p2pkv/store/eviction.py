@@ -1,4 +1,9 @@
-"""Which entry to give up first. Pure."""
+"""Which entry to give up first. Pure.
+
+The store gives up expired objects first, then the least recently used, soft pins last, hard pins
+never. A batch touches its keys in reverse, so that a chain of blocks loses its tail first.
+``exists`` and ``match`` count as no use.
+"""
 
 from __future__ import annotations
 

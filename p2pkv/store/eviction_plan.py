@@ -1,4 +1,10 @@
-"""What has to go so that values find room: decided before anything goes. Pure."""
+"""What has to go so that values find room: decided before anything goes. Pure.
+
+Candidates are looked at in eviction order until they and free memory make runs that are long
+enough; only those inside the runs go. If no run comes about nothing goes, so a refused put evicts
+nothing. Among very many small objects that search would take seconds: it is bounded, and then the
+neighbours of one of the oldest go.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ KNOWN_FAULT = 464
 FOUND_SOON = {
     "noepoch": 200, "dropstaged": 50, "eagershrink": 20, "lateexpand": 60, "nolease": 200,
 }  # fmt: skip
-"""Mutants, and within how many schedules they have to be found; the page on testing has all."""
+"""Mutants, and within how many schedules they have to be found; the simulator's README has all."""
 LINK_MUTANTS = [
     "primarywins",
     "bothyield",
@@ -69,7 +69,7 @@ def test_a_mistake_in_who_gives_way_is_found(pool: Pool, mutant: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(strict=True, reason="see 'A known fault' in docs/testing-replication.md")
+@pytest.mark.xfail(strict=True, reason="see 'A known fault' in p2pkv/testing/sim/README.md")
 def test_a_bucket_starts_again_while_its_newest_memory_is_away(pool: Pool) -> None:
     assert not pool.apply(run, [Order(KNOWN_FAULT)]).violation
 
