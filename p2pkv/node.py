@@ -60,6 +60,7 @@ from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load
+from p2pkv.server.metrics import Metrics
 from p2pkv.server.one_sided import Fabric, OneSided
 from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Session, Sessions
@@ -95,7 +96,6 @@ class Node:
         self._ready: asyncio.Future[None] | None = None
         self._main: asyncio.Task[None] | None = None
         self._published: Writer | None = None
-        self._started_ns = 0
 
     # -- life
 
@@ -377,6 +377,30 @@ class Node:
         )
         return store, journal
 
+    def _make_metrics(self) -> Metrics:
+        return Metrics(
+            config=self.config,
+            cluster_view=self._cluster_view,
+            resets=self._resets,
+            detector=self.liveness,
+            heartbeats=self._heartbeats,
+            store=self._store,
+            journal=self._journal,
+            replicator=self._replicator,
+            copier=self._copier,
+            learning=self._learning,
+            anti_entropy=self._anti_entropy,
+            listeners=self._listeners,
+            frontend=self._frontend,
+            handlers=self._handlers,
+            sessions=self._sessions,
+            scrub=self._scrub,
+            fabric=self._fabric,
+            started_ns=clock.monotonic(),
+            contact_ns=self._contact_ns,
+            may_serve=self._may_serve,
+        )
+
     def _welcome(self, member: Member, arena: Arena) -> wire.Welcome:
         """What clients are told as their sessions begin."""
         limits = self.config.limits
@@ -399,7 +423,7 @@ class Node:
 
     async def _serve(self, authority: Authority) -> None:
         """Run all tasks until ``stop``, or until one of them fails."""
-        self._started_ns = clock.monotonic()
+        self._metrics = self._make_metrics()
         self._listeners.start(self._frontend, self._store.arena, self._published)
         assert self._ready is not None
         async with asyncio.TaskGroup() as group:
@@ -529,10 +553,7 @@ class Node:
 
     def stats(self) -> wire.NodeStats:
         """Labels and figures of this node; units end the names, counters end in ``_total``."""
-        from p2pkv.server.metrics import collect
-
-        assert self.member is not None
-        return collect(self)
+        return self._metrics.collect(clock.monotonic())
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """The client's calls, from within this process: no socket for this node's own share."""

@@ -13,7 +13,6 @@ from p2pkv.errors import AuthorityUnavailable, ClosedClient, ForkedClient, P2PKV
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.node_thread import LoopDriver
 from p2pkv.protocol.requests import Operation, Pause
-from p2pkv.server import metrics
 
 
 @pytest.fixture(scope="module")
@@ -155,7 +154,7 @@ async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCl
         await kv.get("k")
         await kv.get("none")
         await kv.delete("k")
-        stats = metrics.collect(node)
+        stats = node.stats()
     assert stats.member == node.member
     assert {"version", "endpoint", "host", "zone", "arena", "planner", "serving"} <= set(
         stats.labels

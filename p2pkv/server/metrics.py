@@ -1,142 +1,240 @@
-"""The figures of a node, by name. Units end the names; what only rises ends in ``_total``."""
+"""The figures of a node, by name: what ``stats()`` returns and ``p2pkv status`` shows.
+
+To add one, count it in a public attribute of the part where it happens, and give it a line in the
+method for its topic here. Units end the names; what only rises ends in ``_total``.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from dataclasses import dataclass
 
-from p2pkv import clock
 from p2pkv._version import __version__
+from p2pkv.config import NodeConfig
+from p2pkv.membership.failure_detector import FailureDetector
+from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import Status
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.resets import Resets
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.anti_entropy import AntiEntropy
+from p2pkv.replicas.copier import Copier
+from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.replicator import Replicator
+from p2pkv.replicas.state_machine import Journal
+from p2pkv.server.frontend import Frontend
+from p2pkv.server.handlers import Handlers
+from p2pkv.server.listeners import Listeners
+from p2pkv.server.one_sided import Fabric
+from p2pkv.server.scrub import Scrub
+from p2pkv.server.sessions import Sessions
 from p2pkv.store.objects import Reason
+from p2pkv.store.store import Store
 from p2pkv.transport.paths import Ability
 
-if TYPE_CHECKING:
-    from p2pkv.node import Node
+Figures = dict[str, float]
 
 
-def collect(node: Node) -> wire.NodeStats:
-    """Everything that ``p2pkv status`` and the metrics show."""
-    now = clock.monotonic()
-    store, extents = node._store.stats(), node._store.extents
-    counters = store.counters
-    contact = node._contact_ns()
-    fabric = node._fabric
-    factor = node._cluster_view.view.replication_factor
-    assert node.member is not None
-    swim, entries = node.liveness.swim, node.liveness.entries()
-    labels = {
-        "version": __version__,
-        "endpoint": node.endpoint,
-        "host": node.config.host,
-        "zone": node.config.zone,
-        "arena": str(node._store.arena.path),
-        "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
-        "planner": str(node._cluster_view.view.planner == node.member).lower(),
-        "serving": str(node._may_serve(now)).lower(),
-        "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),
-    }
-    figures: dict[str, float] = {
-        "uptime_s": (now - node._started_ns) / 1e9,
-        "etcd_contact_age_s": (now - contact) / 1e9 if contact else -1.0,
-        "members_seen": swim.present,
-        "members_suspected": sum(e.status == Status.SUSPECT for e in entries),
-        "members_dead": sum(e.status == Status.DEAD for e in entries),
-        "members_left": sum(e.status == Status.LEFT for e in entries),
-        "heartbeats_sent_total": node._heartbeats.sent_total,
-        "gossip_awareness": swim.awareness,
-        "gossip_away_total": swim.away_total,
-        "gossip_refuted_total": swim.refuted_total,
-        "gossip_sent_total": swim.sent_total,
-        "gossip_dropped_total": node._listeners.gossip.dropped,
-        "gossip_refused_total": node._listeners.gossip.refused,
-        "replication_factor": factor,
-        "buckets_reset_total": node._resets.total,
-        "buckets_owned": node._cluster_view.owned,
-        "buckets_backed_up": node._cluster_view.held - node._cluster_view.owned,
-        "buckets_served": len(node._replicas.served),
-        "buckets_waiting": len(node._replicas.waiting),
-        "buckets_lacking_copies": node._replicas.lacking(factor),
-        "buckets_copying": node._copier.under_way,
-        "buckets_learning": len(node._learning.under_way),
-        "buckets_taken_away_total": node._replicas.lost_buckets,
-        "buckets_copied_total": node._copier.copied_total,
-        "buckets_copied_bytes_total": node._copier.copied_bytes_total,
-        "buckets_copy_failures_total": node._copier.failed_total,
-        "buckets_promoted_total": node._replicas.promotions,
-        "copies_dropped_total": node._journal.copies_dropped,
-        "copies_missing": node._anti_entropy.missing,
-        "copies_compared_total": node._anti_entropy.compared_total,
-        "copies_differing_total": node._anti_entropy.differing_total,
-        "copies_stale_total": node._anti_entropy.stale_total,
-        "copies_extra_total": node._anti_entropy.extra_total,
-        "copies_resent_total": node._anti_entropy.resent_total,
-        "copies_resent_bytes_total": node._anti_entropy.resent_bytes_total,
-        "copies_restored_total": node._anti_entropy.restored_total,
-        "batches_replicated_total": node._replicator.batches_total,
-        "batches_lost_total": node._replicator.batches_lost_total,
-        "operations_replicated_total": node._replicator.prepared_total,
-        "bytes_replicated_total": node._replicator.prepared_bytes_total,
-        "values_staged": len(node._journal.oversized),
-        "bytes_staged_total": node._journal.oversized.staged_bytes,
-        "sessions": len(node._sessions),
-        "sessions_reaped_total": node._sessions.reaped,
-        "data_connections": len(node._listeners.data),
-        "data_connections_dropped_total": node._listeners.data.dropped,
-        "ucx_clients": fabric.clients if fabric is not None else 0,
-        "ucx_pushes_total": fabric.pushes_total if fabric is not None else 0,
-        "ucx_pushed_bytes_total": fabric.pushed_bytes_total if fabric is not None else 0,
-        "ucx_push_failures_total": fabric.push_failures_total if fabric is not None else 0,
-        "ucx_values_held_total": node._handlers.reading.held_total,
-        "ucx_values_allocated_total": node._handlers.allocating.remote_total,
-        "ucx_quarantine_bytes": node._handlers.sharing.quarantine.held_bytes,
-        "ucx_quarantine_unproven_bytes": node._handlers.sharing.quarantine.unproven_bytes,
-        "pins": len(node._sessions.pins),
-        "objects": store.objects,
-        "allocations": store.allocated,
-        "value_bytes": store.value_bytes,
-        "memory_limit_bytes": store.size_bytes + extents.missing_bytes,
-        "memory_missing_bytes": extents.missing_bytes,
-        "memory_reserved_bytes": node._store.arena.reserve.taken,
-        "memory_used_bytes": store.used_bytes,
-        "memory_free_bytes": store.free_bytes,
-        "memory_largest_free_bytes": store.largest_free_bytes,
-        "memory_retiring_bytes": store.retiring_bytes,
-        "memory_rooms_bytes": store.rooms_bytes,
-        "memory_fragmentation_ratio": store.fragmentation,
-        "hard_pinned_bytes": store.hard_pinned_bytes,
-        "hard_pin_quota_bytes": store.hard_pin_quota_bytes,
-        "metadata_bytes": store.metadata_bytes,
-        "metadata_limit_bytes": store.metadata_limit_bytes,
-        "hits_total": counters.hits,
-        "misses_total": counters.misses,
-        "puts_total": counters.puts,
-        "put_bytes_total": counters.put_bytes,
-        "refused_memory_total": counters.refused_memory,
-        "refused_quota_total": counters.refused_quota,
-        "refused_size_total": counters.refused_size,
-        "corrupt_arrivals_total": node._handlers.arrivals.corrupt_total
-        + node._learning.corrupt_arrivals,
-        "scrubs_total": node._scrub.runs,
-        "scrub_checked_bytes": node._scrub.checked_bytes,
-        "garbage_total": node._frontend.garbage,
-        "requests_refused_total": node._handlers.admission.refused,
-        "answers_dropped_total": node._listeners.server.dropped,
-    }
-    if node._published is not None:
-        index = node._published.figures()
-        figures["index_slots"] = index.slots
-        figures["index_objects"] = index.published
-        figures["index_refused_objects"] = index.refused
-        figures["index_hits_total"] = index.hits + index.present
-        figures["index_misses_total"] = index.misses + index.absent
-        figures["hits_total"] += index.hits
-        figures["misses_total"] += index.misses
-        figures["index_torn_total"] = index.torn
-    if node._listeners.reads is not None:
-        reads = node._listeners.reads.figures()
-        figures |= {
+@dataclass(frozen=True, kw_only=True)
+class Metrics:
+    """Reads the parts of one node."""
+
+    config: NodeConfig
+    cluster_view: ClusterView
+    resets: Resets
+    detector: FailureDetector
+    heartbeats: Heartbeats
+    store: Store
+    journal: Journal
+    replicator: Replicator
+    copier: Copier
+    learning: Learning
+    anti_entropy: AntiEntropy
+    listeners: Listeners
+    frontend: Frontend
+    handlers: Handlers
+    sessions: Sessions
+    scrub: Scrub
+    fabric: Fabric | None
+    started_ns: int
+    contact_ns: Callable[[], int]
+    """When etcd was last in contact; 0: never."""
+    may_serve: Callable[[int], bool]
+
+    def collect(self, now: int) -> wire.NodeStats:
+        """All labels and figures. A figure that several topics have is their sum."""
+        topics = (
+            self._membership(now),
+            self._buckets(),
+            self._copies(),
+            self._connections(),
+            self._ucx(),
+            self._memory(),
+            self._requests(),
+            self._shared_index(),
+            self._read_threads(),
+            self._by_kind(),
+        )
+        figures: Figures = {}
+        for topic in topics:
+            for name, value in topic.items():
+                figures[name] = figures.get(name, 0) + value
+        return wire.NodeStats(self.cluster_view.me, self._labels(now), figures)
+
+    def _labels(self, now: int) -> dict[str, str]:
+        fabric, entries = self.fabric, self.detector.entries()
+        return {
+            "version": __version__,
+            "endpoint": self.listeners.control_endpoint,
+            "host": self.config.host,
+            "zone": self.config.zone,
+            "arena": str(self.store.arena.path),
+            "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
+            "planner": str(self.cluster_view.view.planner == self.cluster_view.me).lower(),
+            "serving": str(self.may_serve(now)).lower(),
+            "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),
+        }
+
+    def _membership(self, now: int) -> Figures:
+        contact = self.contact_ns()
+        swim, entries = self.detector.swim, self.detector.entries()
+        return {
+            "uptime_s": (now - self.started_ns) / 1e9,
+            "etcd_contact_age_s": (now - contact) / 1e9 if contact else -1.0,
+            "members_seen": swim.present,
+            "members_suspected": sum(e.status == Status.SUSPECT for e in entries),
+            "members_dead": sum(e.status == Status.DEAD for e in entries),
+            "members_left": sum(e.status == Status.LEFT for e in entries),
+            "heartbeats_sent_total": self.heartbeats.sent_total,
+            "gossip_awareness": swim.awareness,
+            "gossip_away_total": swim.away_total,
+            "gossip_refuted_total": swim.refuted_total,
+            "gossip_sent_total": swim.sent_total,
+            "gossip_dropped_total": self.listeners.gossip.dropped,
+            "gossip_refused_total": self.listeners.gossip.refused,
+        }
+
+    def _buckets(self) -> Figures:
+        replicas, factor = self.journal.replicas, self.cluster_view.view.replication_factor
+        return {
+            "replication_factor": factor,
+            "buckets_reset_total": self.resets.total,
+            "buckets_owned": self.cluster_view.owned,
+            "buckets_backed_up": self.cluster_view.held - self.cluster_view.owned,
+            "buckets_served": len(replicas.served),
+            "buckets_waiting": len(replicas.waiting),
+            "buckets_lacking_copies": replicas.lacking(factor),
+            "buckets_copying": self.copier.under_way,
+            "buckets_learning": len(self.learning.under_way),
+            "buckets_taken_away_total": replicas.lost_buckets,
+            "buckets_copied_total": self.copier.copied_total,
+            "buckets_copied_bytes_total": self.copier.copied_bytes_total,
+            "buckets_copy_failures_total": self.copier.failed_total,
+            "buckets_promoted_total": replicas.promotions,
+        }
+
+    def _copies(self) -> Figures:
+        return {
+            "copies_dropped_total": self.journal.copies_dropped,
+            "copies_missing": self.anti_entropy.missing,
+            "copies_compared_total": self.anti_entropy.compared_total,
+            "copies_differing_total": self.anti_entropy.differing_total,
+            "copies_stale_total": self.anti_entropy.stale_total,
+            "copies_extra_total": self.anti_entropy.extra_total,
+            "copies_resent_total": self.anti_entropy.resent_total,
+            "copies_resent_bytes_total": self.anti_entropy.resent_bytes_total,
+            "copies_restored_total": self.anti_entropy.restored_total,
+            "batches_replicated_total": self.replicator.batches_total,
+            "batches_lost_total": self.replicator.batches_lost_total,
+            "operations_replicated_total": self.replicator.prepared_total,
+            "bytes_replicated_total": self.replicator.prepared_bytes_total,
+            "values_staged": len(self.journal.oversized),
+            "bytes_staged_total": self.journal.oversized.staged_bytes,
+        }
+
+    def _connections(self) -> Figures:
+        return {
+            "sessions": len(self.sessions),
+            "sessions_reaped_total": self.sessions.reaped,
+            "data_connections": len(self.listeners.data),
+            "data_connections_dropped_total": self.listeners.data.dropped,
+        }
+
+    def _ucx(self) -> Figures:
+        fabric = self.fabric
+        return {
+            "ucx_clients": fabric.clients if fabric is not None else 0,
+            "ucx_pushes_total": fabric.pushes_total if fabric is not None else 0,
+            "ucx_pushed_bytes_total": fabric.pushed_bytes_total if fabric is not None else 0,
+            "ucx_push_failures_total": fabric.push_failures_total if fabric is not None else 0,
+            "ucx_values_held_total": self.handlers.reading.held_total,
+            "ucx_values_allocated_total": self.handlers.allocating.remote_total,
+            "ucx_quarantine_bytes": self.handlers.sharing.quarantine.held_bytes,
+            "ucx_quarantine_unproven_bytes": self.handlers.sharing.quarantine.unproven_bytes,
+        }
+
+    def _memory(self) -> Figures:
+        store, extents = self.store.stats(), self.store.extents
+        return {
+            "pins": len(self.sessions.pins),
+            "objects": store.objects,
+            "allocations": store.allocated,
+            "value_bytes": store.value_bytes,
+            "memory_limit_bytes": store.size_bytes + extents.missing_bytes,
+            "memory_missing_bytes": extents.missing_bytes,
+            "memory_reserved_bytes": self.store.arena.reserve.taken,
+            "memory_used_bytes": store.used_bytes,
+            "memory_free_bytes": store.free_bytes,
+            "memory_largest_free_bytes": store.largest_free_bytes,
+            "memory_retiring_bytes": store.retiring_bytes,
+            "memory_rooms_bytes": store.rooms_bytes,
+            "memory_fragmentation_ratio": store.fragmentation,
+            "hard_pinned_bytes": store.hard_pinned_bytes,
+            "hard_pin_quota_bytes": store.hard_pin_quota_bytes,
+            "metadata_bytes": store.metadata_bytes,
+            "metadata_limit_bytes": store.metadata_limit_bytes,
+        }
+
+    def _requests(self) -> Figures:
+        counters = self.store.counters
+        return {
+            "hits_total": counters.hits,
+            "misses_total": counters.misses,
+            "puts_total": counters.puts,
+            "put_bytes_total": counters.put_bytes,
+            "refused_memory_total": counters.refused_memory,
+            "refused_quota_total": counters.refused_quota,
+            "refused_size_total": counters.refused_size,
+            "corrupt_arrivals_total": self.handlers.arrivals.corrupt_total
+            + self.learning.corrupt_arrivals,
+            "scrubs_total": self.scrub.runs,
+            "scrub_checked_bytes": self.scrub.checked_bytes,
+            "garbage_total": self.frontend.garbage,
+            "requests_refused_total": self.handlers.admission.refused,
+            "answers_dropped_total": self.listeners.server.dropped,
+        }
+
+    def _shared_index(self) -> Figures:
+        if self.store.published is None:
+            return {}
+        index = self.store.published.figures()
+        return {
+            "index_slots": index.slots,
+            "index_objects": index.published,
+            "index_refused_objects": index.refused,
+            "index_hits_total": index.hits + index.present,
+            "index_misses_total": index.misses + index.absent,
+            "hits_total": index.hits,
+            "misses_total": index.misses,
+            "index_torn_total": index.torn,
+        }
+
+    def _read_threads(self) -> Figures:
+        if self.listeners.reads is None:
+            return {}
+        reads = self.listeners.reads.figures()
+        return {
             "read_connections": reads.connections,
             "read_connections_dropped_total": reads.dropped,
             "read_requests_total": reads.requests,
@@ -145,11 +243,13 @@ def collect(node: Node) -> wire.NodeStats:
             "read_flags_total": reads.flags,
             "read_misses_total": reads.misses + reads.absent,
             "read_asks_total": reads.asks,
+            "hits_total": reads.values,
+            "misses_total": reads.misses,
         }
-        figures["hits_total"] += reads.values
-        figures["misses_total"] += reads.misses
-    for reason in Reason:
-        figures[f"objects_{reason.name.lower()}_total"] = counters.lost[reason]
-    for kind, count in node._handlers.requests.items():
-        figures[f"requests_{Kind(kind).name.lower()}_total"] = count
-    return wire.NodeStats(node.member, labels, figures)
+
+    def _by_kind(self) -> Figures:
+        lost, requests = self.store.counters.lost, self.handlers.requests
+        return {
+            **{f"objects_{reason.name.lower()}_total": lost[reason] for reason in Reason},
+            **{f"requests_{Kind(kind).name.lower()}_total": n for kind, n in requests.items()},
+        }
