@@ -13,6 +13,7 @@ import random
 import secrets
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import aclosing
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
@@ -50,7 +51,7 @@ from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
-from p2pkv.replicas.local_replicas import BATCH_BYTES, Pace, Replicas
+from p2pkv.replicas.local_replicas import BATCH_BYTES, Objects, Pace, Replicas
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
@@ -254,93 +255,48 @@ class Node:
         finally:
             listeners.close()
 
+    # -- the parts. A lambda stands for one that is made later than the part that calls it.
+
     def _compose(
         self, authority: Authority, member: Member, meta: Meta, arena: Arena, view: View
     ) -> None:
-        """Make all parts, each of those that it stands on."""
-        config, limits, listeners = self.config, self.config.limits, self._listeners
-        self._cluster_view = ClusterView(member, view, meta.fingerprint)
-        self._resets = Resets()
-        self._fencing = Fencing(config, member)
-        swim = Swim(
-            config.swim, member, listeners.gossip_endpoint, self._random, clock.monotonic(),
-            self._cluster_view.is_newest,
-        )  # fmt: skip
-        self.liveness = FailureDetector(swim, listeners.gossip, self._digest)
-        self.liveness.subscribe(self._on_member)
-        self._heartbeats = Heartbeats(
-            self._contact_ns, self._fencing, self.liveness, listeners.gossip, config.heartbeat_s,
-            self._cluster_view.is_newest,
-        )  # fmt: skip
-        self._router = Router()
-        store, journal = self._keep(member, meta, arena)
-        self._learning = Learning(store, self._replicas)
-        self._learning.check = config.checksums in ARRIVING
-        self._scrub = Scrub(store, give=config.checksums != "never")
-        self._handlers = Handlers(
-            journal, self._sessions, limits, meta.bucket_count, self._may_serve,
-            {Kind.STATS: self._on_stats},
-            ARRIVING.get(config.checksums, Checksums.NONE),
-            config.view_quota_bytes,
-            clock.seconds(config.ucx_quarantine_s),
-        )  # fmt: skip
-        self._handlers.allocating.one_sided = self._fabric is not None
-        self._frontend = Frontend(
-            config, self._handlers, self._sessions, self._cluster_view, listeners.server,
-            self._welcome(member, arena),
-        )  # fmt: skip
-        self._driver = AsyncDriver(
-            build(
-                ClientConfig,
-                {"cluster": config.cluster, "seeds": [self.endpoint], "limits": limits},
-            ),
-            self._router,
-            listeners.context,
+        """Make all parts, each of those that it stands on; then tell them what etcd has."""
+        self._cluster_view = ClusterView(
             member,
-            self._frontend.local,
-            lambda _: [],
-            self._fabric.engine if self._fabric is not None else None,
+            view,
+            meta.fingerprint,
+            on_news=self._adopt,
+            on_change=self._on_ring_change,
+            proposed=lambda bucket: self._replicas.proposed(bucket),
         )
-        self._copier = Copier(
-            config, store, self._replicas, self._driver, self._random,
-            lambda: self._replicator.wake(),
-        )  # fmt: skip
-        patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
-        link_monitor = LinkMonitor(
-            self._replicas, patience, listeners.data.remote_client_ns, clock.monotonic()
-        )
-        self._link_prober = LinkProber(member, link_monitor, self._driver, authority, self._random)
-        self._replicator = Replicator(
-            config, journal, self._learning, self._cluster_view, self._driver, listeners.talks,
-            self._copier, self._link_prober, authority, self._random,
-        )  # fmt: skip
-        journal.wake, journal.hurry = self._replicator.wake, self._replicator.hurry
-        journal.empty_rooms = listeners.data.empty_rooms
-        self._anti_entropy = AntiEntropy(config, journal, self._driver, self._random)
-        self._load = Load(store, listeners.data, self._driver)
-        self._planner = ElectedPlanner(
-            authority, self._cluster_view, self._fencing, link_monitor,
-            PlannerLimits(rebuild_delay_s=config.rebuild_delay_s),
-        )  # fmt: skip
-        self._write_back = WriteBack(authority, self._cluster_view, self._renewed, self._random)
-        self._draining = Draining(
-            authority, self._cluster_view, self._sessions, self.liveness, self._random
-        )
-        one_sided = OneSided(self._fabric, self._sessions, store)
-        self._handlers.answer_also(replica_requests.handlers(self._learning, self._anti_entropy))
-        for part in (self._frontend, self._scrub, self._draining, one_sided):
-            self._handlers.answer_also(part.handlers)
-        self._cluster_view.on_change = self._on_ring_change
-        self._cluster_view.on_news = self._adopt
-        self._cluster_view.proposed = self._replicas.proposed
+        self._compose_membership(member)
+        self._compose_store(member, meta, arena)
+        self._compose_server(member, meta, arena)
+        self._compose_replication(authority, member)
+        self._compose_placement(authority)
+        self._route_requests()
+        self._metrics = self._make_metrics()
+
         self._register_contacts(gap=True)
         self._link_prober.adopt(view)
         self._cluster_view.begin()
 
-    def _keep(self, member: Member, meta: Meta, arena: Arena) -> tuple[Store, Journal]:
-        """What holds the objects, and writes them on all copies."""
+    def _compose_membership(self, member: Member) -> None:
+        """Who is alive, and whether this node may serve while etcd is silent."""
+        config, gossip = self.config, self._listeners.gossip
+        endpoint, is_newest = self._listeners.gossip_endpoint, self._cluster_view.is_newest
+        self._fencing = Fencing(config, member)
+        swim = Swim(config.swim, member, endpoint, self._random, clock.monotonic(), is_newest)
+        self.liveness = FailureDetector(swim, gossip, self._digest)
+        self.liveness.subscribe(self._on_member)
+        self._heartbeats = Heartbeats(
+            self._contact_ns, self._fencing, self.liveness, gossip, config.heartbeat_s, is_newest
+        )
+
+    def _compose_store(self, member: Member, meta: Meta, arena: Arena) -> None:
+        """What holds the objects, and decides on writes."""
         config = self.config
-        store = self._store = Store(
+        self._store = Store(
             arena,
             metadata_limit_bytes=config.metadata_bytes,
             hard_pin_quota=config.hard_pin_quota,
@@ -349,33 +305,111 @@ class Node:
             published=self._published,
         )
         self._sessions = Sessions(
-            store,
+            self._store,
             ttl_ns=clock.seconds(config.session_ttl_s),
             alloc_ns=clock.seconds(config.alloc_deadline_s),
             read_ns=clock.seconds(config.read_deadline_s),
             sessions_max=config.sessions_max,
             answers_max=2 * config.limits.inflight_max,
+            on_end=self._on_session_end,
         )
-        if self._fabric is not None:
-            self._sessions.on_end = self._fabric.forget
-        journal = self._journal = Journal(store, self._sessions.pins, clock.monotonic)
-        journal.replicas = self._replicas = Replicas(
-            Settings(
-                me=member,
-                min_in_sync=meta.min_in_sync,
-                timing=Timing(slow_ns=clock.seconds(config.slow_s)),
-            ),
+        self._journal = Journal(
+            self._store,
+            self._sessions.pins,
+            clock.monotonic,
+            partial(self._make_replicas, member, meta),
+            wake=lambda: self._replicator.wake(),
+            hurry=lambda: self._replicator.hurry(),
+            empty_rooms=self._listeners.data.empty_rooms,
+        )
+        self._replicas: Replicas = self._journal.replicas
+        self._scrub = Scrub(self._store, give=config.checksums != "never")
+
+    def _make_replicas(self, member: Member, meta: Meta, objects: Objects) -> Replicas:
+        config = self.config
+        timing = Timing(slow_ns=clock.seconds(config.slow_s))
+        return Replicas(
+            Settings(me=member, min_in_sync=meta.min_in_sync, timing=timing),
             Pace(
                 beacon_ns=clock.seconds(config.beacon_s),
                 batch_bytes=min(BATCH_BYTES, config.limits.message_bytes_max),
                 copies_max=config.moves_max,
             ),
-            clock.seconds(config.lease_s),
-            journal,
-            self._cluster_view.member_of,
-            self._may_serve,
+            lease_ns=clock.seconds(config.lease_s),
+            objects=objects,
+            member_of=self._cluster_view.member_of,
+            may_grant=self._may_serve,
         )
-        return store, journal
+
+    def _compose_server(self, member: Member, meta: Meta, arena: Arena) -> None:
+        """What answers requests, and the driver by which this node asks others and itself."""
+        config, listeners = self.config, self._listeners
+        self._handlers = Handlers(
+            self._journal,
+            self._sessions,
+            config.limits,
+            meta.bucket_count,
+            self._may_serve,
+            {Kind.STATS: self._on_stats},
+            arriving=ARRIVING.get(config.checksums, Checksums.NONE),
+            view_quota_bytes=config.view_quota_bytes,
+            quarantine_ns=clock.seconds(config.ucx_quarantine_s),
+            one_sided=self._fabric is not None,
+        )
+        self._frontend = Frontend(
+            config, self._handlers, self._sessions, self._cluster_view, listeners.server,
+            self._welcome(member, arena),
+        )  # fmt: skip
+        self._router = Router()
+        as_client = {"cluster": config.cluster, "seeds": [self.endpoint], "limits": config.limits}
+        self._driver = AsyncDriver(
+            build(ClientConfig, as_client),
+            self._router,
+            listeners.context,
+            member,
+            self._frontend.local,
+            lambda _: [],
+            self._fabric.engine if self._fabric is not None else None,
+        )
+        self._load = Load(self._store, listeners.data, self._driver)
+
+    def _compose_replication(self, authority: Authority, member: Member) -> None:
+        """What makes copies, keeps them in step, and watches the links between them."""
+        config, replicas, driver = self.config, self._replicas, self._driver
+        self._learning = Learning(self._store, replicas, check=config.checksums in ARRIVING)
+        self._copier = Copier(
+            config, self._store, replicas, driver, self._random, self._journal.wake
+        )
+        patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
+        self._link_monitor = LinkMonitor(
+            replicas, patience, self._listeners.data.remote_client_ns, clock.monotonic()
+        )
+        self._link_prober = LinkProber(member, self._link_monitor, driver, authority, self._random)
+        self._replicator: Replicator = Replicator(
+            config, self._journal, self._learning, self._cluster_view, driver,
+            self._listeners.talks, self._copier, self._link_prober, authority, self._random,
+        )  # fmt: skip
+        self._anti_entropy = AntiEntropy(config, self._journal, driver, self._random)
+
+    def _compose_placement(self, authority: Authority) -> None:
+        """What says in etcd where buckets belong."""
+        view = self._cluster_view
+        limits = PlannerLimits(rebuild_delay_s=self.config.rebuild_delay_s)
+        self._resets = Resets()
+        self._planner = ElectedPlanner(authority, view, self._fencing, self._link_monitor, limits)
+        self._write_back = WriteBack(authority, view, self._renewed, self._random)
+        self._draining = Draining(authority, view, self._sessions, self.liveness, self._random)
+
+    def _route_requests(self) -> None:
+        """Who answers the kinds of request that are not about keys."""
+        for handlers in (
+            self._frontend.handlers,
+            self._scrub.handlers,
+            self._draining.handlers,
+            replica_requests.handlers(self._learning, self._anti_entropy),
+            OneSided(self._fabric, self._sessions, self._store).handlers,
+        ):
+            self._handlers.answer_also(handlers)
 
     def _make_metrics(self) -> Metrics:
         return Metrics(
@@ -421,18 +455,26 @@ class Node:
             ucx=Ability.NONE if self._fabric is None else self._fabric.ability,
         )
 
+    # -- tasks
+
     async def _serve(self, authority: Authority) -> None:
         """Run all tasks until ``stop``, or until one of them fails."""
-        self._metrics = self._make_metrics()
         self._listeners.start(self._frontend, self._store.arena, self._published)
         assert self._ready is not None
         async with asyncio.TaskGroup() as group:
             jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [
-                self._follow, self._keep_house, self._heartbeats.run, self._planner.run,
-                self._write_back.run, self._draining.run, self._replicator.run,
+                self._follow,
+                self._keep_house,
+                self._heartbeats.run,
+                self._planner.run,
+                self._write_back.run,
+                self._draining.run,
+                self._replicator.run,
                 self._anti_entropy.run,
-                self._scrub.run, self.liveness.run, self._link_prober.run,
-            ]  # fmt: skip
+                self._scrub.run,
+                self.liveness.run,
+                self._link_prober.run,
+            ]
             tasks = [group.create_task(job(), name=job.__qualname__) for job in jobs]
             if not self._ready.done():
                 self._ready.set_result(None)
@@ -455,8 +497,6 @@ class Node:
     def _authority_of(self) -> Authority:
         assert self._authority is not None
         return self._authority
-
-    # -- tasks
 
     async def _follow(self) -> None:
         """Take in what changes in etcd."""
@@ -535,6 +575,10 @@ class Node:
         for member in left:
             if self._cluster_view.member_of(member.node) != member:
                 self._replicas.suspect(member)
+
+    def _on_session_end(self, session: Session) -> None:
+        if self._fabric is not None:
+            self._fabric.forget(session)
 
     def _digest(self) -> Digest:
         revision = self._fencing.told_revision(clock.monotonic())

@@ -36,16 +36,27 @@ News = Mapping[BucketId, Versioned | None]
 
 
 class ClusterView:
-    """The view. ``on_news`` is told of bucket records that are new, ``on_change`` of any change."""
+    """The view. ``on_news`` is told of bucket records that are new, ``on_change`` of any change.
 
-    def __init__(self, me: Member, view: View, fingerprint: str) -> None:
+    ``proposed`` tells what we have proposed for a bucket and had no answer to.
+    """
+
+    def __init__(
+        self,
+        me: Member,
+        view: View,
+        fingerprint: str,
+        *,
+        on_news: Callable[[News], None] = lambda _: None,
+        on_change: Callable[[], None] = lambda: None,
+        proposed: Callable[[BucketId], BucketRecord | None] = lambda _: None,
+    ) -> None:
         self.me = me
         self.view = view
         self.bucket_count = view.meta.bucket_count if view.meta else 0
-        self.on_news: Callable[[News], None] = lambda _: None
-        self.on_change: Callable[[], None] = lambda: None
-        self.proposed: Callable[[BucketId], BucketRecord | None] = lambda _: None
-        """Tells what we have proposed for a bucket and had no answer to."""
+        self._on_news = on_news
+        self._on_change = on_change
+        self._proposed = proposed
         self._fingerprint = fingerprint
         self._addresses: dict[Member, NodeRecord] = {}
         self._table: wire.Table | None = None
@@ -59,7 +70,7 @@ class ClusterView:
 
     def begin(self) -> None:
         """Tell of everything that the first view has."""
-        self.on_news(dict(self.view.buckets))
+        self._on_news(dict(self.view.buckets))
         self._changed()
 
     def take_delta(self, delta: Delta) -> None:
@@ -79,7 +90,7 @@ class ClusterView:
         apply(self.view, delta)
         current.update(kept)
         self._remember_lives(delta.boots, delta.nodes)
-        self.on_news({b: current.get(b) for b in delta.buckets})
+        self._on_news({b: current.get(b) for b in delta.buckets})
         self._changed()
 
     def _remember(
@@ -88,7 +99,7 @@ class ClusterView:
         """What is known of a bucket as another history begins."""
         if newcomer:
             return forgotten(known)
-        known, proposed = recalled(known, before, now), self.proposed(bucket)
+        known, proposed = recalled(known, before, now), self._proposed(bucket)
         if proposed is None or known.record.primary != self.me:
             return known
         return with_proposed(known, proposed)
@@ -103,7 +114,7 @@ class ClusterView:
                 continue
             new[bucket] = current[bucket] = found
         if new:
-            self.on_news(new)
+            self._on_news(new)
             self._changed()
 
     def _knows_better(
@@ -129,7 +140,7 @@ class ClusterView:
 
     def _changed(self) -> None:
         self._table = None
-        self.on_change()
+        self._on_change()
 
     def _remember_lives(
         self, boots: Mapping[NodeId, BootId | None], nodes: Mapping[NodeId, NodeRecord | None]

@@ -30,10 +30,10 @@ from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import entry_of, options_of
 from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.store.digests import (
+    DOUBTS,
     Difference,
     Note,
     Slice,
-    Turns,
     difference,
     key_hash,
     pack,
@@ -45,8 +45,6 @@ from p2pkv.types import BucketId, Member
 
 log = logging.getLogger("p2pkv.comparing")
 
-DOUBTS = 3
-"""So many buckets in doubt are compared for each other one."""
 ANSWER_TIMEOUT_NS = 2 * clock.SECOND_NS
 ASKED_MAX = 16
 """How often a copy is asked for a note before it is left for another time."""
@@ -91,8 +89,7 @@ class AntiEntropy:
         self._replicas: Replicas = journal.replicas
         self._driver = driver
         self._random = random
-        self._turns = Turns(DOUBTS)
-        journal.doubt = self._turns.doubt
+        self._turns = journal.turns
         self.compared_total = 0
         self.differing_total = 0
         self.stale_total = 0

@@ -14,16 +14,18 @@ from p2pkv.types import BucketId, Member
 
 
 class Learning:
-    """Takes the pieces of copies, each attempt from its first piece to its last."""
+    """Takes the pieces of copies, each attempt from its first piece to its last.
 
-    def __init__(self, store: Store, replicas: Replicas) -> None:
+    ``check``: whether values are compared with their checksums as they arrive.
+    """
+
+    def __init__(self, store: Store, replicas: Replicas, check: bool = False) -> None:
         self.under_way: dict[int, Incoming] = {}
-        self.check = False
-        """Whether values are compared with their checksums as they arrive."""
         self.corrupt_arrivals = 0
         """Pieces that did not arrive as they were sent."""
         self._store = store
         self._replicas = replicas
+        self._check = check
 
     def take(
         self, body: wire.Snapshot, sender: Member | None, frames: Sequence[wire.Buffer], now: int
@@ -54,7 +56,7 @@ class Learning:
         self._forget(bucket)
         self._replicas.begin_learning(bucket, session, now)
         learned = self.under_way[bucket] = Incoming(
-            self._store, bucket, sender, session, self.check
+            self._store, bucket, sender, session, self._check
         )
         return learned
 

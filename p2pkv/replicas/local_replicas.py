@@ -75,6 +75,9 @@ class Objects(Protocol):
         """Carry out committed operations, each bucket's in their order, and answer who waits
         (``ticket``)."""
 
+    def show(self, committed: list[Any], now: int) -> None:
+        """Make visible, in their order, the values that native code has committed on a backup."""
+
     def discard(self, bucket: BucketId, entry: Entry) -> None:
         """Free what is staged; who waits is told, as for ``abandon``."""
 
@@ -192,8 +195,6 @@ class Replicas:
         self._hidden: list[Any] = []
         """Values that are committed here, as a backup, and not shown yet: that comes before
         everything in ``_out``."""
-        self.show: Callable[[list[Any], int], object] = lambda values, now: None
-        """Makes them visible, in their order."""
         self._unsent: set[int] = set()
         self._uncommitted: dict[Member, dict[int, int]] = {}
         """By member and bucket what it was told last to be committed."""
@@ -448,7 +449,7 @@ class Replicas:
         """To be done before anything that may concern the same buckets."""
         hidden, self._hidden = self._hidden, []
         if hidden:
-            self.show(hidden, now)
+            self._objects.show(hidden, now)
 
     def settle(self, now: int) -> None:
         """Carry out what ``take_prepares`` has left."""

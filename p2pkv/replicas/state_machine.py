@@ -16,10 +16,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
+from p2pkv._native.prepares import Evicted
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import (
@@ -35,10 +36,10 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import PLAIN, PutOptions, Status
-from p2pkv.replicas.local_replicas import Committed, Replicas
+from p2pkv.replicas.local_replicas import Committed, Objects, Replicas
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication import Entry, Replica
-from p2pkv.store.digests import MissingCopies, Notes, Slice, key_hash, stamp_of, take_note
+from p2pkv.store.digests import MissingCopies, Notes, Slice, Turns, key_hash, stamp_of, take_note
 from p2pkv.store.objects import Object, Pin, Reason, kept
 from p2pkv.store.pins import Pins
 from p2pkv.store.store import Store
@@ -128,15 +129,29 @@ Ticket = tuple[Outcome, int, int]
 
 
 class Journal:
-    """See the module. It is the ``Objects`` that the replicas change."""
+    """See the module. It is the ``Objects`` that the replicas change.
 
-    def __init__(self, store: Store, pins: Pins, clock: Callable[[], int]) -> None:
-        self.replicas: Replicas
-        """To be set before use; each needs the other."""
-        self.wake: Callable[[], object] = lambda: None
-        """Called when there is something to be sent to the other copies."""
-        self.hurry: Callable[[], object] = lambda: None
-        """Called instead when a client waits for it, and all is there that it asked for."""
+    Each needs the other, so ``make_replicas`` is given this. ``wake`` is called when there is
+    something to be sent to the other copies; ``hurry`` instead when a client waits for it, and all
+    is there that it asked for. ``empty_rooms`` gives back the room that this node keeps for what
+    connections may bring.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        pins: Pins,
+        clock: Callable[[], int],
+        make_replicas: Callable[[Objects], Replicas],
+        *,
+        wake: Callable[[], object] = lambda: None,
+        hurry: Callable[[], object] = lambda: None,
+        empty_rooms: Callable[[], object] = lambda: None,
+    ) -> None:
+        self.replicas: Final = make_replicas(self)
+        self.wake: Final = wake
+        self.hurry: Final = hurry
+        self._empty_rooms = empty_rooms
         self.store = store
         self._pins = pins
         self._clock = clock
@@ -155,8 +170,8 @@ class Journal:
         self.given_up: dict[tuple[int, int], int] = {}
         """By bucket and key hash the stamp of what this node gave up, as a backup."""
         self.notes = Notes()
-        self.doubt: Callable[[int], object] = lambda bucket: None
-        """Called when copies of a bucket that is ours may differ."""
+        self.turns = Turns()
+        """Which of our buckets is compared next: soon those whose copies may differ."""
         self._resent: dict[tuple[int, int], Object] = {}
         """By bucket and number the objects that are written again as they are; held by tokens."""
         self._short: dict[tuple[int, int], set[Member]] = {}
@@ -167,13 +182,11 @@ class Journal:
             lambda bucket, op, now: self.stage([bucket], [op], now)[0],
             store.abort_batch,
             store.write,
-            lambda bucket: self.replicas.get(bucket),
+            self.replicas.get,
         )
         store.on_lost = self._note_lost
         store.make_way = self._make_way
         store.under_way = self._under_way
-        self.empty_rooms: Callable[[], object] = lambda: None
-        """Gives back the room that this node keeps for what connections may bring."""
 
     # -- what is there, as the next operation will find it
 
@@ -448,7 +461,7 @@ class Journal:
     def _make_way(self, now: int) -> None:
         """Before a put is refused: what is committed may be evicted once it is carried out."""
         self.replicas.show_hidden(now)
-        self.empty_rooms()
+        self._empty_rooms()
 
     def _under_way(self) -> list[Object]:
         """Values in the logs, which leave them when all copies have them, and know that."""
@@ -502,7 +515,7 @@ class Journal:
         if len(self.corrupt) >= CORRUPT_MAX:
             del self.corrupt[next(iter(self.corrupt))]
         self.corrupt[item.bucket, key_hash(item.key)] = item.stamp, item.checksum or 0
-        self.doubt(item.bucket)
+        self.turns.doubt(item.bucket)
 
     def tell_evictions(self) -> None:
         """What the primary gave up, the copies need not keep. Nobody waits for it."""
@@ -614,6 +627,15 @@ class Journal:
         for bucket, entries, copies in committed:
             if copies or self._short:
                 self._tell(bucket, entries, copies)
+
+    def show(self, committed: list[Object | Evicted], now: int) -> None:
+        """Carry out what is committed. What the primary gave up has gone already, as a rule."""
+        items = [done for done in committed if isinstance(done, Object)]
+        if items:
+            self.store.commit_batch(items, now, decided=True)
+        if len(items) < len(committed):
+            evicted = [done for done in committed if not isinstance(done, Object)]
+            self.give_up_as_told(evicted)
 
     def _tell(self, bucket: BucketId, entries: Sequence[Entry], copies: int) -> None:
         """Answer who waits for operations that are carried out."""

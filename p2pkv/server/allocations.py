@@ -29,8 +29,9 @@ class Allocating:
         arrivals: Arrivals,
         journal: Journal,
         sessions: Sessions,
+        one_sided: bool,
     ) -> None:
-        self.one_sided = True
+        self.one_sided = one_sided
         """Whether clients on other hosts can write to the arena: not if the node has no UCX."""
         self.remote_total = 0
         """Values for which clients on other hosts were given room."""

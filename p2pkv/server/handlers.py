@@ -45,6 +45,7 @@ class Handlers:
     ``arriving`` says which values are compared with their checksums before they are kept.
     ``view_quota_bytes``: what one client may look at in the arena (0: a quarter of it).
     ``quarantine_ns``: how long memory waits that a client on another host may still write to.
+    ``one_sided``: whether such clients can write to the arena at all.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Handlers:
         arriving: Checksums = Checksums.NONE,
         view_quota_bytes: int = 0,
         quarantine_ns: int = 30 * SECOND_NS,
+        one_sided: bool = True,
     ) -> None:
         store = journal.store
         self._journal = journal
@@ -70,7 +72,9 @@ class Handlers:
         )
         self.reading = Reading(self.admission, self.sharing, store, sessions)
         self.writing = Writing(self.admission, self.arrivals, journal, sessions)
-        self.allocating = Allocating(self.admission, self.sharing, self.arrivals, journal, sessions)
+        self.allocating = Allocating(
+            self.admission, self.sharing, self.arrivals, journal, sessions, one_sided
+        )
         self.receiving = Receiving(self.admission, self.arrivals, journal)
         self._kinds: dict[int, Handler] = {Kind.PING: lambda *_: (Kind.PONG, wire.Empty(), ())}
         self.rooms = Rooms(self.admission, self.arrivals, self.writing, journal)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from p2pkv import _native
-from p2pkv._native.prepares import Evicted, Forms, Neighbour, Prepared, PrepareDesk, Wanted
+from p2pkv._native.prepares import Forms, Neighbour, Prepared, PrepareDesk, Wanted
 from p2pkv._native.puts import Landing
 from p2pkv.config import Limits
 from p2pkv.protocol import wire
@@ -54,7 +54,6 @@ class UsualPrepares:
         self._store: Store = store
         self._neighbours = neighbours
         self._revision = revision
-        journal.replicas.show = self._show
         self._desk: PrepareDesk | None = None
         if _native.available:
             things = (
@@ -157,12 +156,3 @@ class UsualPrepares:
         if (len(shared.room) if shared.room else 0) < taken.extents <= READY_MAX:
             # Nothing goes for it: what is given up here, and not by the primary, is a copy less.
             self._change_room(shared, self._store.open_room(taken.extents, now, evict=False))
-
-    def _show(self, committed: list[Object | Evicted], now: int) -> None:
-        """Carry out what is committed. What the primary gave up has gone already, as a rule."""
-        items = [done for done in committed if isinstance(done, Object)]
-        if items:
-            self._store.commit_batch(items, now, decided=True)
-        if len(items) < len(committed):
-            evicted = [done for done in committed if not isinstance(done, Object)]
-            self._journal.give_up_as_told(evicted)

@@ -177,7 +177,7 @@ class Session:
 
 
 class Sessions:
-    """All sessions of a node."""
+    """All sessions of a node. ``on_end`` is told of each that ends."""
 
     def __init__(
         self,
@@ -188,6 +188,7 @@ class Sessions:
         read_ns: int,
         sessions_max: int,
         answers_max: int,
+        on_end: Callable[[Session], None] = lambda _: None,
     ) -> None:
         self._store = store
         self._ttl = ttl_ns
@@ -202,8 +203,7 @@ class Sessions:
         self._next_id = 0
         self.pins = Pins(store)
         self.reaped = 0
-        self.on_end: Callable[[Session], None] = lambda _: None
-        """Told of each session that ends."""
+        self._on_end = on_end
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -255,7 +255,7 @@ class Sessions:
         self._store.abort_batch([a.item for a in session.allocations.values()])
         session.allocations.clear()
         self.release(session, list(session.tokens))
-        self.on_end(session)
+        self._on_end(session)
 
     def numbers(self, count: int) -> range:
         """Ids that nothing else has."""

@@ -210,10 +210,14 @@ class MissingCopies:
         return sum(sum(here.values()) for here in self._missing.values())
 
 
+DOUBTS = 3
+"""So many buckets in doubt are compared for each other one."""
+
+
 class Turns:
     """Which bucket is compared next: those in doubt, and between them all in turn."""
 
-    def __init__(self, doubts_between: int = 3) -> None:
+    def __init__(self, doubts_between: int = DOUBTS) -> None:
         self._doubtful: dict[int, None] = {}
         self._members: dict[int, object] = {}
         self._between = doubts_between

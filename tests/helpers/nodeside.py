@@ -13,7 +13,7 @@ from p2pkv.protocol.buffers import Run
 from p2pkv.protocol.replica_messages import Grant, NewEpochAck, PrepareAck, SyncSession, Talk
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings
 from p2pkv.server.handlers import Handlers
@@ -55,11 +55,14 @@ def make_replicas(
     **settings: Any,
 ) -> tuple[Journal, Replicas]:
     """The replicas of one node, and the journal that they change."""
-    journal = Journal(store, sessions.pins, lambda: 1)
     registered = {member.node: member for member in members}
-    journal.replicas = Replicas(
-        Settings(me=me, **settings), Pace(), lease_ns, journal, registered.get, may_grant
-    )
+
+    def replicas(objects: Objects) -> Replicas:
+        return Replicas(
+            Settings(me=me, **settings), Pace(), lease_ns, objects, registered.get, may_grant
+        )
+
+    journal = Journal(store, sessions.pins, lambda: 1, replicas)
     return journal, journal.replicas
 
 

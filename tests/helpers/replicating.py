@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, Self, cast
 
 import msgspec
@@ -53,13 +54,26 @@ class Node:
             answers_max=99,
         )  # fmt: skip
         self.fenced = False
-        self.journal = Journal(self.store, self.sessions.pins, lambda: cluster.now)
-        self.replicas = self.journal.replicas = Replicas(
+        self.wake = self.hurry = self.empty_rooms = lambda: None
+        """What the journal calls, for tests that listen."""
+        replicas = partial(
+            Replicas,
             Settings(me=me, min_in_sync=min_in_sync, timing=Timing(slow_ns=SLOW_NS)),
-            Pace(beacon_ns=BEACON_NS, batch_bytes=LIMITS.message_bytes_max), LEASE_NS,
-            self.journal,
-            {m.node: m for m in cluster.members}.get, lambda now: not self.fenced,
-        )  # fmt: skip
+            Pace(beacon_ns=BEACON_NS, batch_bytes=LIMITS.message_bytes_max),
+            LEASE_NS,
+            member_of={m.node: m for m in cluster.members}.get,
+            may_grant=lambda now: not self.fenced,
+        )
+        self.journal = Journal(
+            self.store,
+            self.sessions.pins,
+            lambda: cluster.now,
+            replicas,
+            wake=lambda: self.wake(),
+            hurry=lambda: self.hurry(),
+            empty_rooms=lambda: self.empty_rooms(),
+        )
+        self.replicas = self.journal.replicas
         self.learning = Learning(self.store, self.replicas)
         self.handlers = Handlers(
             self.journal, self.sessions, LIMITS, BUCKETS, lambda now: not self.fenced,

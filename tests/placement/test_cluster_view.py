@@ -45,11 +45,11 @@ class Host:
             nodes={m.node: node(m) for m in (A, B)},
             buckets=buckets or {},
         )
-        self.cluster_view = ClusterView(B, view, "f")
         self.changes = 0
         self.news: list[News] = []
-        self.cluster_view.on_change = self._changed
-        self.cluster_view.on_news = self.news.append
+        self.cluster_view = ClusterView(
+            B, view, "f", on_news=self.news.append, on_change=self._changed
+        )
 
     def _changed(self) -> None:
         self.changes += 1

@@ -175,7 +175,9 @@ class Node:
     """What one node knows, and an etcd that it reads and writes."""
 
     def __init__(self, me: Member, known: View) -> None:
-        self.cluster_view = ClusterView(me, msgspec.convert(msgspec.to_builtins(known), View), "f")
+        self.proposed: dict[BucketId, BucketRecord] = {}
+        copy = msgspec.convert(msgspec.to_builtins(known), View)
+        self.cluster_view = ClusterView(me, copy, "f", proposed=self.proposed.get)
 
     def reads(self, found: View, newcomer: bool = False) -> None:
         delta = difference(self.cluster_view.view, found)
@@ -222,7 +224,7 @@ def test_a_member_stays_in_sync_whose_joining_etcd_did_not_confirm_before_it_los
     """Others may have heard that C counts; then A must not have written without it."""
     known = view(30, buckets={K: at(28, record(A, epoch=2))})
     a = Node(A, known)
-    a.cluster_view.proposed = lambda bucket: record(A, C, epoch=2) if bucket == K else None
+    a.proposed[K] = record(A, C, epoch=2)
     history = declared(view(1000), raw=5)
     etcd = view(history.since, history=history)
     a.reads(etcd)

@@ -269,7 +269,7 @@ def posting(replicator: Replicator, node: Node) -> Iterator[Posting]:
     """The replicator, woken by the node's journal, with a driver that does as a test says."""
     driver = Posting(node)
     before, replicator._driver = replicator._driver, driver  # type: ignore[assignment]
-    node.journal.wake, node.journal.hurry = replicator.wake, replicator.hurry
+    node.wake, node.hurry = replicator.wake, replicator.hurry
     yield driver
     replicator._driver = before
 

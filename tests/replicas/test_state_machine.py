@@ -544,7 +544,7 @@ def test_before_a_put_is_refused_room_that_is_only_kept_is_given_back(a: Node) -
             store.close_room(room)
         emptied.append(len(rooms))
 
-    a.journal.empty_rooms = empty_rooms
+    a.empty_rooms = empty_rooms
     a.put(ALONE, value=bytes(store.arena.size // 2))
     assert emptied == []
     assert a.put(ALONE, value=bytes(store.arena.size - HEADER_BYTES)).statuses == []

@@ -1351,7 +1351,9 @@ def test_memory_that_is_being_taken_is_to_be_asked_for_again() -> None:
 
 def test_room_for_a_remote_writer_is_refused_where_nobody_can_write(host: Host) -> None:
     """Else it would wait in quarantine, for nothing, until the node ends."""
-    host.handlers.allocating.one_sided = False
+    host.handlers = Handlers(
+        host.journal, host.sessions, LIMITS, 4, lambda now: True, {}, one_sided=False
+    )
     host.session.shared = Shared()
     body = wire.Alloc([b"k"], [MIB], PLAIN, True, True)
     assert "no UCX" in refused(host, Kind.ALLOC, body)

@@ -147,7 +147,6 @@ class Life:
         self.world, self.network = around.world, around.network
         self.etcd, self.auditor = around.etcd, around.auditor
         self.round_trips = around.plan.round_trips
-        self.cluster_view = ClusterView(me, around.etcd.snapshot(), "sim")
         self.objects = SimObjects(self, around.auditor)
         timing = Timing(
             resend_ns=measures.RESEND_NS,
@@ -160,6 +159,13 @@ class Life:
             settings, pace, measures.LEASE_NS, self.objects, self._member_of,
             lambda now: not self.fenced(now),
         )  # fmt: skip
+        self.cluster_view = ClusterView(
+            me,
+            around.etcd.snapshot(),
+            "sim",
+            on_news=lambda news: self.replicas.adopt(news, self.now),
+            proposed=self.replicas.proposed,
+        )
         self.asked_ns = 0
         """When a client last came."""
         self.link_monitor = LinkMonitor(
@@ -184,8 +190,6 @@ class Life:
 
     def start(self) -> None:
         self.auditor.lives[self.me] = self
-        self.cluster_view.on_news = lambda news: self.replicas.adopt(news, self.now)
-        self.cluster_view.proposed = self.replicas.proposed
         self.cluster_view.begin()
         self._adopt_links()
         self.world.after(self.world.rng.random() * measures.TICK_NS, self._ticking)
