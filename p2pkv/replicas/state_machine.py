@@ -40,8 +40,9 @@ from p2pkv.replicas.local_replicas import Committed, Objects, Replicas
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication import Entry, Replica
 from p2pkv.store.digests import MissingCopies, Notes, Slice, Turns, key_hash, stamp_of, take_note
-from p2pkv.store.objects import Object, Pin, Reason, kept
+from p2pkv.store.objects import Object, Pin, Reason
 from p2pkv.store.pins import Pins
+from p2pkv.store.put_conditions import why_not_replaced
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
@@ -328,7 +329,7 @@ class Journal:
             outcome.set(at, replica)
             return
         there = self._existing(item.bucket, item.key, now)
-        status = None if there is None else kept(_is_write_once(there), options)
+        status = None if there is None else why_not_replaced(_is_write_once(there), options)
         if status is not None:
             self.store.abort_batch([item])
             if isinstance(there, Entry):

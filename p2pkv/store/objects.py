@@ -19,7 +19,7 @@ from p2pkv.protocol.arena_layout import (
     MAGIC,
     State,
 )
-from p2pkv.protocol.wire import PutOptions, Status
+from p2pkv.protocol.wire import PutOptions
 from p2pkv.types import BucketId
 
 METADATA_BYTES = 640
@@ -87,16 +87,6 @@ class Object(msgspec.Struct, eq=False, gc=False):
     @property
     def hard_pinned(self) -> bool:
         return self.pins > 0 or self.pin is Pin.HARD
-
-
-def kept(write_once: bool, options: PutOptions) -> Status | None:
-    """What a put is told that finds a value which stays as it is; None: it replaces it.
-
-    ``write_once``: whether that was put so. OK: the new one promises to be the same.
-    """
-    if options.if_absent or (write_once and not options.write_once):
-        return Status.EXISTS
-    return Status.OK if write_once else None
 
 
 def extent_bytes(size: int) -> int:

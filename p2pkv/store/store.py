@@ -39,10 +39,10 @@ from p2pkv.store.objects import (
     StoreStats,
     extent_bytes,
     extents_bytes,
-    kept,
     write_checksum,
     write_header,
 )
+from p2pkv.store.put_conditions import why_not_replaced
 from p2pkv.types import BucketId
 
 # Members of enumerations are looked up through a descriptor, which hot loops would feel.
@@ -318,7 +318,7 @@ class Store(Catalog):
         if found.count(None) == len(found):
             return True
         once = [item for item in found if item is not None and item.options.write_once]
-        return not (once or options.if_absent)
+        return why_not_replaced(bool(once), options) is None
 
     def _admitted(
         self,
@@ -332,12 +332,12 @@ class Store(Catalog):
     ) -> list[int]:
         """Positions of the keys that nothing speaks against; the others get their result."""
         index, opened = self.index, self.buckets
-        longest, largest, if_absent = self.key_bytes_max, self.value_bytes_max, options.if_absent
+        longest, largest = self.key_bytes_max, self.value_bytes_max
         wanted: list[int] = []
         for i, (bucket, key, size) in enumerate(zip(buckets, keys, sizes, strict=True)):
             if 0 <= size <= largest and 0 < len(key) <= longest and bucket in opened:
                 there = None if decided else index[bucket].get(key)
-                if there is None or not (if_absent or there.options.write_once):
+                if there is None or why_not_replaced(there.options.write_once, options) is None:
                     wanted.append(i)
                     continue
                 refusal = self._stays(there, options, now)
@@ -361,7 +361,7 @@ class Store(Catalog):
         """What answers a put that is ``if_absent``, or meets a write-once object."""
         if 0 < there.expires_at <= now:
             return None
-        status = kept(there.options.write_once, options)
+        status = why_not_replaced(there.options.write_once, options)
         if status is _OK:
             self.policy.touch(there)
         return status
@@ -598,7 +598,10 @@ class Store(Catalog):
             there = None
         if there is None:
             bucket.sorted_keys = None
-        elif not decided and (status := kept(there.options.write_once, item.options)) is not None:
+        elif (
+            not decided
+            and (status := why_not_replaced(there.options.write_once, item.options)) is not None
+        ):
             self._unharden(item)
             self.extents.give_back((item,))
             return status
