@@ -21,7 +21,8 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
+from p2pkv.config import NodeConfig, default
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.links import ALL_WELL, Verdict, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
@@ -48,7 +49,7 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
 
     resend_ns: int = 300 * MILLISECOND_NS
     """What was sent and is not acknowledged for so long is sent again."""
-    slow_ns: int = 2 * SECOND_NS
+    slow_ns: int = seconds(default(NodeConfig, "slow_s"))
     """A member that grants nothing, or acknowledges nothing, for so long leaves the ack set."""
     promote_step_ns: int = 100 * MILLISECOND_NS
     """The second of several backups waits so much longer than the first."""
@@ -60,7 +61,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """What is the same for all buckets of a node."""
 
     me: Member
-    min_in_sync: int = 1
+    min_in_sync: int = default(NodeConfig, "min_in_sync")
     timing: Timing = Timing()
 
 

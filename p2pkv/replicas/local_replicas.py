@@ -16,7 +16,8 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from p2pkv.clock import MILLISECOND_NS
+from p2pkv.clock import seconds
+from p2pkv.config import NodeConfig, default
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
@@ -104,13 +105,13 @@ class Batch(msgspec.Struct, frozen=True):
 class Pace(msgspec.Struct, frozen=True, kw_only=True):
     """How often, and how much at once."""
 
-    beacon_ns: int = 125 * MILLISECOND_NS
+    beacon_ns: int = seconds(default(NodeConfig, "beacon_s"))
     entries_max: int = 1024
     """Operations of one bucket in one batch."""
     batch_bytes: int = BATCH_BYTES
     """A batch is full with so many value bytes; the next one follows at once. No more than a
     message holds: so what no message holds is the last of its batch."""
-    copies_max: int = 4
+    copies_max: int = default(NodeConfig, "moves_max")
     """Copies that this node makes at the same time."""
 
 

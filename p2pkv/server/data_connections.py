@@ -166,7 +166,7 @@ class Linger:
 class DataServer:
     """Listens for data connections."""
 
-    def __init__(self, limits: Limits, stall_ns: int, connections_max: int = 8192) -> None:
+    def __init__(self, limits: Limits, stall_ns: int, connections_max: int) -> None:
         self.limits = limits
         self.dropped = 0
         """Connections that were closed for nonsense, for standing still, or as one too many."""

@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.clock import SECOND_NS
-from p2pkv.config import Limits
+from p2pkv.clock import seconds
+from p2pkv.config import Limits, NodeConfig, default
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
@@ -58,7 +58,7 @@ class Handlers:
         extra: Mapping[Kind, Handler],
         arriving: Checksums = Checksums.NONE,
         view_quota_bytes: int = 0,
-        quarantine_ns: int = 30 * SECOND_NS,
+        quarantine_ns: int = seconds(default(NodeConfig, "ucx_quarantine_s")),
         one_sided: bool = True,
     ) -> None:
         store = journal.store

@@ -19,6 +19,7 @@ from typing import Any, Final
 from p2pkv import _native
 from p2pkv._native.commit import commit_usual
 from p2pkv._native.index import Writer
+from p2pkv.config import Limits, NodeConfig, default
 from p2pkv.errors import ConfigError
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.checksums import checksums_of
@@ -76,9 +77,9 @@ class Store(Catalog):
         arena: Arena,
         *,
         metadata_limit_bytes: int,
-        hard_pin_quota: float = 0.25,
-        key_bytes_max: int = 1024,
-        value_bytes_max: int = 1 << 30,
+        hard_pin_quota: float = default(NodeConfig, "hard_pin_quota"),
+        key_bytes_max: int = default(Limits, "key_bytes_max"),
+        value_bytes_max: int = default(Limits, "value_bytes_max"),
         policy: EvictionPolicy[Object] | None = None,
         published: Writer | None = None,
     ) -> None:

@@ -99,7 +99,7 @@ class DataNode:
         self.prepares = self.host.handlers.usual_prepares(self.revision)
         self.session = self.host.open_session(b"data", b"1", monotonic())
         """Of the clients; the host's own serves what a test does behind their backs."""
-        self.server = DataServer(limits, stall_ns)
+        self.server = DataServer(limits, stall_ns, connections_max=8192)
         self.port = self.server.bind("127.0.0.1")
         self.endpoint = f"tcp://127.0.0.1:{self.port}"
         self.begun: list[int] = []

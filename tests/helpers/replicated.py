@@ -75,7 +75,7 @@ class Node:
         timing = Timing(slow_ns=SLOW_NS)
         settings = Settings(me=self.me, min_in_sync=min_in_sync, timing=timing)
         self.replicas = Replicas(
-            settings, Pace(beacon_ns=BEACON_NS), LEASE_NS, self.objects,
+            settings, Pace(beacon_ns=BEACON_NS, copies_max=4), LEASE_NS, self.objects,
             cluster.registered.get, lambda now: not self.fenced,
         )  # fmt: skip
 

@@ -59,7 +59,7 @@ class Node:
         replicas = partial(
             Replicas,
             Settings(me=me, min_in_sync=min_in_sync, timing=Timing(slow_ns=SLOW_NS)),
-            Pace(beacon_ns=BEACON_NS, batch_bytes=LIMITS.message_bytes_max),
+            Pace(beacon_ns=BEACON_NS, copies_max=4, batch_bytes=LIMITS.message_bytes_max),
             LEASE_NS,
             member_of={m.node: m for m in cluster.members}.get,
             may_grant=lambda now: not self.fenced,
