@@ -1,4 +1,4 @@
-"""Runs a node's ``swim``: its packets over ``gossip``, its clock, and who wants to hear of members.
+"""Runs a node's ``swim``: its packets, its clock, and who wants to hear of members.
 
     liveness.subscribe(on_event)        # Alive, Suspect, Dead, Left, each with .member
     liveness.status(member)             # Status, or None
@@ -23,13 +23,13 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.liveness")
 
 PACKET = b"s"
-"""The kind of a packet among the messages of ``gossip``."""
+"""The kind of a packet among the messages of ``datagrams``."""
 
 Subscriber = Callable[[Event], object]
 
 
 class Sender(Protocol):
-    """What packets go out by (``gossip.Gossip``)."""
+    """What packets go out by (``datagrams.Gossip``)."""
 
     def add(self, member: Member, endpoint: str) -> None: ...
     def send(self, member: Member, kind: bytes, body: bytes) -> None: ...

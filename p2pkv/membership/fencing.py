@@ -85,7 +85,7 @@ from p2pkv.errors import ConfigError, InvalidArgument, ProtocolError
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 HEARTBEAT = b"h"
-"""The kind of a heartbeat among the messages of ``gossip``."""
+"""The kind of a heartbeat among the messages of ``datagrams``."""
 HEARTBEATS_MISSED_MAX = 3
 MEMBERS_MAX = 4096
 """The largest cluster, and what one heartbeat can report."""

@@ -209,7 +209,7 @@ class Frontend:
     def land(
         self, session_id: bytes, shared: Shared, kind: int, message: int, have: int
     ) -> Landing | None:
-        """Where the values go that follow usual puts; see ``usual_puts``, ``usual_prepares``."""
+        """Where the values go that follow usual puts; see ``native_puts``, ``native_prepares``."""
         session = self._sessions.get(session_id)
         if session is None:
             return None

@@ -5,7 +5,7 @@ replaced. New keys are published before the answer leaves; their objects, evicti
 and room for what comes next are seen to while it is under way, before anything else runs.
 
 To buckets that others must have, too, the call makes objects and operations, and the logs take it
-from there: the answer comes when the others have them. All other puts go through ``rooms``.
+from there: the answer comes when the others have them. The rest is for ``reservations``.
 """
 
 from __future__ import annotations
