@@ -63,6 +63,7 @@ from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load
 from p2pkv.server.metrics import Metrics
 from p2pkv.server.one_sided import Fabric, OneSided
+from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
@@ -399,6 +400,9 @@ class Node:
         self._planner = ElectedPlanner(authority, view, self._fencing, self._link_monitor, limits)
         self._write_back = WriteBack(authority, view, self._renewed, self._random)
         self._draining = Draining(authority, view, self._sessions, self.liveness, self._random)
+        self._reach = ReachReports(
+            authority, view, self._driver, self._listeners, self._handlers.requests
+        )
 
     def _route_requests(self) -> None:
         """Who answers the kinds of request that are not about keys."""
@@ -406,6 +410,7 @@ class Node:
             self._frontend.handlers,
             self._scrub.handlers,
             self._draining.handlers,
+            self._reach.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
             OneSided(self._fabric, self._sessions, self._store).handlers,
         ):
@@ -429,6 +434,7 @@ class Node:
             handlers=self._handlers,
             sessions=self._sessions,
             scrub=self._scrub,
+            reach=self._reach,
             fabric=self._fabric,
             started_ns=clock.monotonic(),
             contact_ns=self._contact_ns,
@@ -469,6 +475,7 @@ class Node:
                 self._planner.run,
                 self._write_back.run,
                 self._draining.run,
+                self._reach.run,
                 self._replicator.run,
                 self._anti_entropy.run,
                 self._scrub.run,

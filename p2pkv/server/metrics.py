@@ -2,6 +2,7 @@
 
 To add one, count it in a public attribute of the part where it happens, and give it a line in the
 method for its topic here. Units end the names; what only rises ends in ``_total``.
+A plain count, which has no unit, is also listed in ``tests/test_node_thread.py``.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.one_sided import Fabric
+from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.objects import Reason
@@ -56,6 +58,7 @@ class Metrics:
     handlers: Handlers
     sessions: Sessions
     scrub: Scrub
+    reach: ReachReports
     fabric: Fabric | None
     started_ns: int
     contact_ns: Callable[[], int]
@@ -159,6 +162,7 @@ class Metrics:
             "sessions_reaped_total": self.sessions.reaped,
             "data_connections": len(self.listeners.data),
             "data_connections_dropped_total": self.listeners.data.dropped,
+            "hidden_from_clients": int(self.reach.hidden),
         }
 
     def _ucx(self) -> Figures:

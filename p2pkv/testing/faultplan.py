@@ -157,7 +157,6 @@ def in_turn(rounds: int) -> dict[FaultKind, int]:
     if not 0 <= rounds <= COUNT_MAX:
         raise ConfigError(f"rounds = {rounds}: must be from 0 to {COUNT_MAX}")
     kinds = [*OF_LINKS, FaultKind.KILL_WITHOUT_ETCD, FaultKind.KILL_MOST]
-    kinds.remove(FaultKind.JOIN_HIDDEN)  # always fails: nodes cannot tell whom clients would reach
     return dict(Counter(islice(cycle(kinds), rounds)))
 
 

@@ -100,7 +100,7 @@ def test_each_cut_drops_the_packets_that_it_says() -> None:
 def test_rounds_go_through_the_faults_of_links() -> None:
     assert in_turn(3) == parse("isolate=1,isolate_kill=1,reset_kill=1")
     assert sum(in_turn(30).values()) == 30
-    assert all(in_turn(30)[kind] >= 2 for kind in set(OF_LINKS) - {FaultKind.JOIN_HIDDEN})
+    assert all(in_turn(30)[kind] >= 2 for kind in OF_LINKS)
 
 
 # -- rounds

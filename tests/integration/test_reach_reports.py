@@ -1,0 +1,37 @@
+"""What real nodes make of a client's word that it cannot connect to them."""
+
+from p2pkv import clock
+from p2pkv.drivers.blocking_driver import SocketDriver
+from p2pkv.operations.routing import Router
+from p2pkv.protocol.requests import Exchange, Request
+from p2pkv.protocol.wire import Kind, Unreached
+from p2pkv.testing.cluster import Cluster
+from p2pkv.types import Member
+
+
+def report(cluster, to, names):
+    members = [Member(name, cluster.view().nodes[name].boot) for name in names]
+    requests = [Request(cluster.endpoint(to), Kind.UNREACHED, Unreached(m)) for m in members]
+
+    def operation():
+        return (yield Exchange(requests, clock.monotonic() + clock.seconds(30)))
+
+    driver = SocketDriver(cluster.client_config(), Router())
+    try:
+        return [answer.kind for answer in driver.run(operation())]
+    finally:
+        driver.close()
+
+
+def test_an_unused_node_gives_its_share_back_until_it_is_used_and_a_used_one_keeps_it():
+    with Cluster(3, bucket_count=32) as cluster, cluster.client(path="tcp") as client:
+        client.put(cluster.key_of("n1"), b"v")
+        client.stats()  # is no use of a node
+        assert report(cluster, "n0", ["n1", "n2"]) == [Kind.PONG] * 2
+        cluster.wait(lambda: cluster.owned("n2") in (1, 2), "n2 gives its buckets back")
+        assert cluster.view().nodes["n1"].weight == 1
+        assert "clients cannot connect to this node" in cluster["n2"].log()
+
+        for key in range(200):
+            client.get(str(key))
+        cluster.wait(lambda: cluster.owned("n2") >= 8, "n2 has its share again")
