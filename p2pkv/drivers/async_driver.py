@@ -22,7 +22,8 @@ import zmq
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers.async_path import OFF_LOOP_MIN, AsyncPath, Call, Calls, Posted
+from p2pkv.drivers.async_calls import Call, Calls, Posted
+from p2pkv.drivers.async_path import OFF_LOOP_MIN, AsyncPath
 from p2pkv.drivers.async_ucx import AsyncUcx, RemoteArena
 from p2pkv.drivers.shared_index import Published
 from p2pkv.errors import (

@@ -10,9 +10,10 @@ from __future__ import annotations
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from p2pkv.clock import MILLISECOND_NS, monotonic
+from p2pkv.drivers.async_calls import Call
 from p2pkv.errors import Conflict, P2PKVError
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Reply
@@ -28,9 +29,6 @@ from p2pkv.transport.remote_memory import (
 )
 from p2pkv.transport.ucx_errors import PeerLost, TransferTimeout
 from p2pkv.ucx_transfer import Transfer, UcxEngine
-
-if TYPE_CHECKING:
-    from p2pkv.drivers.async_path import AsyncPath, Call
 
 SLOTS: Final = 8
 SLOT_BYTES: Final = 4 << 20
@@ -122,10 +120,26 @@ class RemoteArena(RemotePlace):
         self.peer.close()
 
 
+class JobPath(Protocol):
+    """What a job needs of the data connection that it belongs to."""
+
+    failures: int
+    closed: bool
+
+    def push(self, job: Fetch, body: wire.Push) -> None:
+        """Ask the node to write values to here."""
+
+    def job_ended(self, job: Job) -> None:
+        """It has ended, well or not."""
+
+    def lose(self, reason: str) -> None:
+        """Give the connection up."""
+
+
 class Job:
     """A batch on its way through a slot. ``path.job_ended`` is called once."""
 
-    def __init__(self, path: AsyncPath, arena: RemoteArena, call: Call) -> None:
+    def __init__(self, path: JobPath, arena: RemoteArena, call: Call) -> None:
         self.path = path
         self.arena = arena
         self.call = call
@@ -176,7 +190,7 @@ class Job:
 class Fetch(Job):
     """Values from the arena to where they belong."""
 
-    def __init__(self, path: AsyncPath, arena: RemoteArena, call: Call, reply: Reply) -> None:
+    def __init__(self, path: JobPath, arena: RemoteArena, call: Call, reply: Reply) -> None:
         super().__init__(path, arena, call)
         self.values = RemoteValues(arena, call.request, reply, SLOT_BYTES)
         self._rounds: Iterator[Round] = iter(self.values.rounds)
@@ -225,7 +239,7 @@ class Fetch(Job):
 class Store(Job):
     """Values to where the node made room for them; then they are committed."""
 
-    def __init__(self, path: AsyncPath, arena: RemoteArena, call: Call, put: RemotePut) -> None:
+    def __init__(self, path: JobPath, arena: RemoteArena, call: Call, put: RemotePut) -> None:
         super().__init__(path, arena, call)
         self.put = put
         self.late = False

@@ -1,4 +1,4 @@
-"""Carries the PINGs of ``hearing`` to peers and its report to etcd, and tells the log."""
+"""Carries the PINGs of ``link_monitor`` to peers and its report to etcd, and tells the log."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from random import Random
 import msgspec
 
 from p2pkv import clock
+from p2pkv.drivers.async_calls import Posted
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.link_monitor import LinkMonitor

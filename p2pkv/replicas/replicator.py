@@ -17,8 +17,8 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.config import NodeConfig
+from p2pkv.drivers.async_calls import Posted
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import AuthorityUnavailable
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView

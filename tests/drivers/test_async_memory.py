@@ -14,7 +14,8 @@ from nodeside import KIB, MIB, PLAIN
 
 from p2pkv.clock import monotonic
 from p2pkv.config import Limits
-from p2pkv.drivers.async_path import AsyncPath, Call, Calls, nowhere
+from p2pkv.drivers.async_calls import Call, Calls
+from p2pkv.drivers.async_path import AsyncPath, nowhere
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.wire import Kind, Status

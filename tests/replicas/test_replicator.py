@@ -15,8 +15,8 @@ from replicating import Cluster, Node, keys_in
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, Limits, NodeConfig
+from p2pkv.drivers.async_calls import Posted
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.async_path import Posted
 from p2pkv.errors import ProtocolError
 from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import ClusterView
