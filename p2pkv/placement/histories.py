@@ -148,6 +148,6 @@ def written_back(known: Versioned) -> BucketRecord:
 
 
 def next_epoch(known: Versioned, history: History) -> Epoch:
-    """Of a bucket that starts anew: above every memory of a record that nobody wrote back."""
-    before = known.record.epoch if counts(known, history) else known.mod_revision
+    """Of a bucket that starts anew: above every memory, also one that is yet to be written back."""
+    before = history.base if counts(known, history) else known.mod_revision
     return Epoch(max(known.record.epoch, before) + 1)

@@ -136,12 +136,14 @@ def test_what_the_backup_brought_back_counts_for_nobody_who_remembers() -> None:
     assert not replaces(old, remembered, history)
 
 
-def test_a_bucket_that_nobody_wrote_back_starts_anew_above_every_memory_of_it() -> None:
+def test_a_bucket_starts_anew_above_every_memory_of_it() -> None:
     history = declared(view(1000), raw=20)
     old = at(history.base + 15, record(C, epoch=4))
     anew = at(history.since + 9, record(A, epoch=next_epoch(old, history), generation=2))
     assert replaces(anew, at(999, record(B, epoch=77)), history)
-    assert next_epoch(at(history.since + 5, record(C, epoch=950)), history) == 951
+    stale = at(history.since + 5, record(C, epoch=950))  # written back from an older memory
+    anew = at(history.since + 9, record(A, epoch=next_epoch(stale, history), generation=2))
+    assert replaces(anew, at(999, record(B, epoch=77)), history)
     assert next_epoch(at(7, record(C, epoch=3)), History()) == 4
 
 

@@ -14,7 +14,6 @@ from p2pkv.testing.sim.running import Order, new_pool, run
 
 SCHEDULES = 1000
 CHUNK = 100
-KNOWN_FAULT = 464
 
 FOUND_SOON = {
     "noepoch": 200, "dropstaged": 50, "eagershrink": 20, "lateexpand": 60, "nolease": 200,
@@ -42,7 +41,7 @@ def pool() -> Iterator[Pool]:
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SCHEDULES, CHUNK))
 def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
-    orders = [Order(seed) for seed in range(first, first + CHUNK) if seed != KNOWN_FAULT]
+    orders = [Order(seed) for seed in range(first, first + CHUNK)]
     verdicts = pool.map(run, orders, chunksize=4)
     assert not [v for v in verdicts if v.violation]
     assert sum(v.acknowledged for v in verdicts) > 50 * CHUNK
@@ -66,12 +65,6 @@ def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
 @pytest.mark.parametrize("mutant", LINK_MUTANTS)
 def test_a_mistake_in_who_gives_way_is_found(pool: Pool, mutant: str) -> None:
     assert is_found(pool, [Order(seed, mutant, links=True) for seed in range(SCHEDULES)])
-
-
-@pytest.mark.slow
-@pytest.mark.xfail(strict=True, reason="see 'A known fault' in p2pkv/testing/sim/README.md")
-def test_a_bucket_starts_again_while_its_newest_memory_is_away(pool: Pool) -> None:
-    assert not pool.apply(run, [Order(KNOWN_FAULT)]).violation
 
 
 def is_found(pool: Pool, orders: list[Order]) -> bool:
