@@ -9,7 +9,7 @@
         --start-command "ssh {host} systemctl start p2pkv"  a running cluster of yours
 
 Exits with 1 if anything was lost, stale, torn or unexplained, or if there was too little load to
-tell. docs/testing.md says how to read the report.
+tell. p2pkv/testing/README.md says how to read the report.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ def _ucx() -> Check:
 
     facts = ucx_library.doctor()
     if not facts.usable:
-        remedy = "only RDMA needs it; docs/ucx.md says how to get a libucp that has it"
+        remedy = "only RDMA needs it; docs/rdma.md says how to get a libucp that has it"
         return Check("ucx", "note", facts.why_not, remedy)
     transports = sorted({transport.partition("/")[0] for transport in facts.transports})
     found = f"libucp {facts.version} ({facts.source}: {facts.library}), {', '.join(transports)}"
@@ -112,7 +112,7 @@ def _gpu() -> Check:
     except DeviceError as e:
         remedy = (
             "tensors of GPUs are copied through pinned memory instead of straight from and to the "
-            f"memory of nodes on this host: let CUDA pin memory of {SHM} (docs/tensors.md)"
+            f"memory of nodes on this host: let CUDA pin memory of {SHM} (docs/python.md)"
         )
         return Check("gpu", "note", f"shared memory cannot be registered: {e}", remedy)
     return Check("gpu", "ok", "CUDA registers shared memory")

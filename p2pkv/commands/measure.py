@@ -195,7 +195,7 @@ def _remedy(way: Way, host: str) -> str:
             "and in containers with one /dev/shm (--ipc=host, or a shared volume)"
         )
     advice = "; ".join(ucx_library.doctor().advice)
-    return f"for RDMA both hosts need an adapter and UCX with verbs (docs/ucx.md): {advice}"
+    return f"for RDMA both hosts need an adapter and UCX with verbs (docs/rdma.md): {advice}"
 
 
 __all__ = ["Way", "check_of", "ways"]

@@ -239,7 +239,7 @@ def test_a_node_in_trouble_in_the_middle_of_batches_serves_the_same_client_again
 ) -> None:
     """Its transfers fail or stand still; endpoints are made anew; no value is ever wrong."""
     if trouble == "killed" and reads == "write":
-        pytest.skip("UCX over TCP may abort this process (docs/ucx.md, 'A dying peer')")
+        pytest.skip("UCX over TCP may abort this process (ucx_library, 'A dying peer')")
     values = some_values(new_seed(), [600 * KiB] * 20)
     stop, wrong = threading.Event(), list[list[str]]()
     with (
