@@ -1,35 +1,43 @@
-"""The native extensions; everything else is in setup.cfg."""
+"""The native parts; everything else is in setup.cfg."""
 
 import os
 import runpy
+import shlex
+from pathlib import Path
+from types import SimpleNamespace
 
-from setuptools import setup
+from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
-from setuptools.errors import CCompilerError, ExecError, PlatformError
 
-WAYS_OUT = """
-p2pkv's native part could not be built: {error}
-It needs a C compiler and Python's headers. Do one of these, and install again:
-  - apt-get install gcc libc6-dev python3-dev (Red Hat: dnf install gcc python3-devel)
-  - run scripts/build-wheels on another machine, and install its wheel here
-  - set P2PKV_WITHOUT_NATIVE=1 to do without, which makes p2pkv many times slower
-"""
+native = SimpleNamespace(**runpy.run_path("p2pkv/_native/_build.py"))
+ucx = SimpleNamespace(**runpy.run_path("p2pkv/_native/build_ucx.py"))
+LIBRARY = Extension("p2pkv._native.libp2pkv", sources=[])
 
 
-class BuildOrExplain(build_ext):
-    """Fails, since pip would cache a wheel without the native part and install it ever after."""
+class BuildNative(build_ext):
+    """The library is no module of Python: it has a name and a build of its own."""
 
-    def run(self):
-        try:
-            super().run()
-        except (CCompilerError, ExecError, PlatformError, OSError) as error:
-            raise SystemExit(WAYS_OUT.format(error=error)) from None
+    def get_ext_filename(self, fullname):
+        *package, name = fullname.split(".")
+        if name != "libp2pkv":
+            return super().get_ext_filename(fullname)
+        return os.path.join(*package, native.library_name())
+
+    def build_extension(self, ext):
+        if ext.name != LIBRARY.name:
+            super().build_extension(ext)
+            return
+        target = Path(self.get_ext_fullpath(ext.name))
+        target.parent.mkdir(parents=True, exist_ok=True)
+        flags = shlex.split(os.environ.get("CFLAGS", ""))
+        native.Build("release", Path(self.build_temp), flags).library(target)
 
 
-if os.environ.get("P2PKV_WITHOUT_NATIVE", "") not in ("", "0"):
-    setup()
-else:
-    modules = ["p2pkv/_native/_build.py:ffibuilder"]
-    if runpy.run_path("p2pkv/_native/build_ucx.py")["include_directory"]() is not None:
-        modules.append("p2pkv/_native/build_ucx.py:ffibuilder")
-    setup(cffi_modules=modules, cmdclass={"build_ext": BuildOrExplain})
+has_ucx = ucx.include_directory() is not None
+setup(
+    ext_modules=[LIBRARY],
+    cffi_modules=["p2pkv/_native/build_ucx.py:ffibuilder"] if has_ucx else [],
+    cmdclass={"build_ext": BuildNative},
+    # pip asks for these before it builds, and installs them for the build alone.
+    setup_requires=[] if native.system_compiler() else ["ziglang >= 0.13"],
+)

@@ -91,12 +91,6 @@ def test_a_module_that_calls_itself_pure_imports_nothing_that_acts(trees):
     assert acting == []
 
 
-def test_a_change_of_any_header_builds_the_native_code_anew():
-    native = PACKAGE / "_native"
-    builds = "".join((native / name).read_text() for name in ("_build.py", "build_ucx.py"))
-    assert [h.name for h in native.glob("*.h") if f'"{h.name}"' not in builds] == []
-
-
 @pytest.mark.parametrize(
     ("source", "names"),
     [

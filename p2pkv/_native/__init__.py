@@ -1,8 +1,5 @@
 """Bulk bytes in native code: copies, checksums and sockets, one call per batch, without the GIL.
 
-``available`` tells whether the extension was built. Where it was not, everything that uses it has
-a way by the standard library; ``require`` raises for those who want no other.
-
 A batch is a ``Pieces``: memory in any number of parts, taken as one run of bytes in their order.
 A call holds its ``Pieces``, and they hold their buffers, which cannot be resized or unmapped
 meanwhile.
@@ -18,21 +15,23 @@ from another thread use ``shutdown`` on its socket, not ``close``. Deadlines are
 from __future__ import annotations
 
 import ctypes
-import logging
 import os
 from array import array
 from collections.abc import Callable, Sequence
 from errno import EFAULT, EINTR, ETIMEDOUT
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv._native.library import builtin as builtin
+from p2pkv._native.library import ffi as _ffi
+from p2pkv._native.library import function as function
+from p2pkv._native.library import lib as _lib
+from p2pkv.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
     Batch: TypeAlias = "Pieces | Sequence[Buffer]"
 
-ABI: Final = 10
 CLOSED: Final = 4096
 """Error of a receive: the peer closed the connection before the end."""
 
@@ -41,62 +40,18 @@ STREAMING_MIN: Final = 4 << 20
 are then more than a core's own cache holds, so that memory is what a plain copy waits for."""
 
 _ANYWHERE: Final = ctypes.c_size_t(-1).value
-_missing: str | None = None
-"""Why there is no extension."""
-
-try:
-    from p2pkv._native._core import ffi as _ffi
-    from p2pkv._native._core import lib as _lib
-except ImportError as e:
-    _missing = str(e)
-else:
-    if ABI != _lib.P2PKV_ABI:
-        _missing = f"it was built from other sources (version {_lib.P2PKV_ABI}, wanted {ABI})"
-
-available: Final = _missing is None
-WAY_OUT: Final = (
-    "Install a C compiler and Python's headers (apt-get install gcc python3-dev), then in p2pkv's "
-    "source: pip install --force-reinstall --no-deps --no-cache-dir ."
-)
-
-
-def require() -> None:
-    """Raises ConfigError, with how to build it, where the extension is missing."""
-    if not available:
-        raise ConfigError(f"p2pkv's native extension is not available: {_missing}. {WAY_OUT}")
-
-
-class _Missing:
-    """In the place of the extension: each use says how to build it."""
-
-    def __getattr__(self, name: str) -> Any:
-        require()
-        raise AttributeError(name)
-
-
-if not available:
-    _ffi = _lib = _Missing()
-    logging.getLogger("p2pkv").warning(
-        "p2pkv is many times slower without its native extension (%s). %s", _missing, WAY_OUT
-    )
+available: Final = True
 core: Final[tuple[Any, Any]] = (_ffi, _lib)
 """For the modules of this package."""
 
 
-def _python_function(which: int, *types: type) -> Callable[..., Any]:
-    """A C function that wants the GIL; one that raises ConfigError without the extension."""
-    if not available:
-        return lambda *_: require()
-    return ctypes.PYFUNCTYPE(ctypes.py_object, *types)(_lib.p2pkv_python_function(which))
-
-
-_of_buffers = _python_function(0, ctypes.py_object, ctypes.c_int)
-_of_places = _python_function(
-    1, ctypes.c_size_t, ctypes.c_size_t, ctypes.py_object, ctypes.py_object
+_of_buffers = function("p2pkv_pieces_of_buffers", ctypes.py_object, ctypes.c_int)
+_of_places = function(
+    "p2pkv_pieces_of_places", ctypes.c_size_t, ctypes.c_size_t, ctypes.py_object, ctypes.py_object
 )
-_of_part = _python_function(2, ctypes.c_size_t, ctypes.c_ssize_t, ctypes.c_ssize_t)
-_free = _python_function(3, ctypes.c_size_t)
-_buckets = _python_function(13, ctypes.py_object, ctypes.c_ulonglong)
+_of_part = function("p2pkv_pieces_of_part", ctypes.c_size_t, ctypes.c_ssize_t, ctypes.c_ssize_t)
+_free = function("p2pkv_pieces_free", ctypes.c_size_t)
+_buckets = function("p2pkv_py_buckets", ctypes.py_object, ctypes.c_ulonglong)
 
 
 def buckets_of(keys: list[bytes], bucket_count: int) -> list[int]:
@@ -168,7 +123,6 @@ class Region:
     __slots__ = ("_address", "_hold", "nbytes", "writable")
 
     def __init__(self, buffer: Buffer) -> None:
-        require()
         self._hold = _ffi.from_buffer(buffer)
         self._address = int(_ffi.cast("uintptr_t", self._hold))
         self.nbytes = len(self._hold)
@@ -337,7 +291,6 @@ class Exchange:
     __slots__ = ("_head", "_state")
 
     def __init__(self, head: Buffer) -> None:
-        require()
         self._head = Pieces.targets([head])
         self._state = _ffi.new("p2pkv_exchange *")
 
@@ -416,8 +369,6 @@ def _targets(batch: Batch) -> Pieces:
 def _acquired(buffers: Sequence[Buffer], writable: bool) -> tuple[int, int]:
     try:
         made: tuple[int, int] = _of_buffers(buffers, writable)
-    except ConfigError:
-        raise
     except (BufferError, TypeError, ValueError, OverflowError) as e:
         raise InvalidArgument(_refusal(buffers, writable, e)) from e
     return made
@@ -443,8 +394,6 @@ def _placed(
 ) -> tuple[int, int]:
     try:
         made: tuple[int, int] = _of_places(base, limit, offsets, lengths)
-    except ConfigError:
-        raise
     except (IndexError, TypeError, ValueError, OverflowError) as e:
         raise InvalidArgument(f"addresses, lengths: {e}") from e
     return made

@@ -1,71 +1,159 @@
-"""Builds ``p2pkv._native._core``; called by the package's build through ``cffi_modules``.
+"""Builds the native library: every C file below this directory, but those for UCX.
 
-``P2PKV_NATIVE_DEBUG=1`` makes warnings errors.
+    python p2pkv/_native/_build.py [FLAVOUR ...]
+
+builds it in place, compiles only what has changed, and takes warnings as errors. A process loads
+the flavour that ``P2PKV_TEST_NATIVE`` names, else ``release``.
+
+This file imports nothing of p2pkv, which cannot be imported before the library is there.
 """
 
 from __future__ import annotations
 
+import hashlib
+import importlib.util
+import io
 import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stdout
 from pathlib import Path
 
-from cffi import FFI
+HERE = Path(__file__).resolve().parent
+CACHE = HERE.parent.parent / "build" / "native"
 
-HERE = Path(__file__).parent
-SOURCES = [
-    "copy.c",
-    "pull.c",
-    "checksum.c",
-    "socket.c",
-    "index.c",
-    "gil.c",
-    "python_pieces.c",
-    "python_index.c",
-    "python_commit.c",
-    "read_protocol.c",
-    "read_answer.c",
-    "read_server.c",
-    "read_client.c",
-    "read_batch.c",
-    "put_items.c",
-    "put_landing.c",
-    "put_server.c",
-    "put_client.c",
-    "prepares.c",
-    "prepare_server.c",
-]
-CDEFS = ["api.h", "put_api.h", "prepare_api.h", "read_api.h"]
-HEADERS = [*CDEFS, "native.h", "clock.h", "index.h", "gil.h", "commit.h", "msgpack.h"]
-HEADERS += ["put_items.h", "buffer.h", "prepares.h", "read_protocol.h", "read_server.h"]
-HEADERS += ["read_client.h"]
-FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-O3", "-fvisibility=hidden", "-pthread"]
-# cffi's own code is generated: what it leaves unused is not ours to mend.
-STRICT = [
-    "-g",
-    "-Wall",
-    "-Wextra",
-    "-Werror",
-    "-Wno-unused-parameter",
-    "-Wno-missing-field-initializers",
-]
-DEBUG = os.environ.get("P2PKV_NATIVE_DEBUG", "") not in ("", "0")
-
-
-def _relative(name: str) -> str:
-    return os.path.relpath(HERE / name)
-
-
-ffibuilder = FFI()
-for name in CDEFS:
-    ffibuilder.cdef((HERE / name).read_text(encoding="utf-8"))
-ffibuilder.set_source(
-    "p2pkv._native._core",
-    '#include "native.h"',
-    sources=[_relative(name) for name in SOURCES],
-    depends=[_relative(name) for name in HEADERS],
-    include_dirs=[_relative(".")],
-    extra_compile_args=FLAGS + (STRICT if DEBUG else []),
-    extra_link_args=["-pthread"],
+FLAGS = ["-std=c11", "-D_GNU_SOURCE", "-pthread", "-fPIC", "-fvisibility=hidden"]
+STRICT = ["-Wall", "-Wextra", "-Werror", "-Wno-unused-parameter", "-Wno-missing-field-initializers"]
+CHECKED = ["-O1", "-g", "-fno-omit-frame-pointer", "-fno-sanitize-recover=all"]
+FLAVOURS = {
+    "release": ["-O3", "-g1", "-fno-semantic-interposition"],
+    "mutants": ["-O1", "-g", "-DP2PKV_MUTANTS"],
+    "asan": [*CHECKED, "-fsanitize=address,undefined"],
+    "tsan": [*CHECKED, "-fsanitize=thread", "-Wno-tsan"],
+}
+NO_COMPILER = (
+    "p2pkv needs a C compiler: apt-get install gcc libc6-dev (Red Hat: dnf install gcc), "
+    "or unset CC and pip install ziglang."
 )
 
+
+def library_name(flavour: str = "release") -> str:
+    """The name of a flavour's file."""
+    return f"libp2pkv.{flavour}.so"
+
+
+def files(pattern: str) -> list[Path]:
+    """The library's sources whose names match."""
+    return sorted(path for path in HERE.rglob(pattern) if not path.name.startswith(("ucx", ".")))
+
+
+def fingerprint() -> str:
+    """Changes with any source. The library carries the one it was built from."""
+    return _digest(path.read_bytes() for path in files("*.[ch]"))
+
+
+def system_compiler() -> list[str] | None:
+    """The command in ``CC``, else the machine's compiler, if it has one."""
+    if named := os.environ.get("CC"):
+        return shlex.split(named)
+    return next(([name] for name in ("cc", "gcc", "clang") if shutil.which(name)), None)
+
+
+def compiler() -> list[str]:
+    """The system's compiler, else Zig's from PyPI."""
+    command = system_compiler()
+    if command is None and importlib.util.find_spec("ziglang"):
+        # Zig would otherwise use every instruction of this processor, and wheels travel.
+        command = [sys.executable, "-m", "ziglang", "cc", "-mcpu=baseline"]
+    if not command or not shutil.which(command[0]):
+        raise SystemExit(NO_COMPILER)
+    return command
+
+
+class Build:
+    """One flavour, whose objects are kept below ``cache`` by what they were compiled from."""
+
+    def __init__(self, flavour: str, cache: Path = CACHE, flags: Sequence[str] = STRICT) -> None:
+        if flavour not in FLAVOURS:
+            raise SystemExit(f"flavour = {flavour!r}: must be one of {', '.join(FLAVOURS)}")
+        self._command = [*compiler(), *FLAGS, *FLAVOURS[flavour], *flags]
+        self._cache = cache / flavour
+        self._cache.mkdir(parents=True, exist_ok=True)
+
+    def library(self, target: Path) -> None:
+        """Builds the shared library."""
+        description = self._cache / "description.c"
+        description.write_text(_description(), encoding="utf-8")
+        objects = self._objects([*files("*.c"), description])
+        self._make(target, "-shared", "-Wl,-Bsymbolic", *objects)
+
+    def _objects(self, sources: Sequence[Path]) -> list[Path]:
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
+            return list(pool.map(self._object, sources))
+
+    def _object(self, source: Path) -> Path:
+        inputs = [path.read_bytes() for path in _with_headers(source)]
+        digest = _digest([shlex.join(self._command).encode(), *inputs])
+        target = self._cache / f"{source.stem}.{digest}.o"
+        if not target.exists():
+            self._make(target, "-c", "-iquote", HERE, source)
+        return target
+
+    def _make(self, target: Path, *arguments: str | Path) -> None:
+        """By renaming, so that nobody finds half a file, and who has the old one keeps it."""
+        unfinished = target.with_name(f".{os.getpid()}.{target.name}")
+        if subprocess.run([*self._command, *arguments, "-o", unfinished]).returncode:
+            raise SystemExit(f"the C compiler ({self._command[0]}) could not make {target.name}")
+        unfinished.replace(target)
+
+
+def _digest(parts: Iterable[bytes]) -> str:
+    return hashlib.sha256(b"\0".join(parts)).hexdigest()[:16]
+
+
+def _with_headers(source: Path) -> list[Path]:
+    """A file and all of ours that it includes, however indirectly."""
+    found = [source]
+    for path in found:
+        for name in re.findall(r'#\s*include "(.+?)"', path.read_text(encoding="utf-8")):
+            for header in ((path.parent / name).resolve(), (HERE / name).resolve()):
+                if header.exists() and header not in found:
+                    found.append(header)
+    return found
+
+
+def _description() -> str:
+    """C for the two strings by which the library describes itself to who loads it."""
+    strings = {"p2pkv_fingerprint": fingerprint(), "p2pkv_declarations": _declarations()}
+    return '#include "native.h"\n' + "".join(
+        f'P2PKV_EXPORT const char *{name} = "{_escaped(text)}";\n' for name, text in strings.items()
+    )
+
+
+def _escaped(text: str) -> str:
+    return "".join(f"\\{byte:03o}" for byte in text.encode())
+
+
+def _declarations() -> str:
+    """All ``*api.h`` as a module of cffi. To parse them at import would take ten times as long."""
+    from cffi import FFI
+
+    apis = files("*api.h")
+    ffi = FFI()
+    for api in sorted(apis, key=lambda api: len(_with_headers(api))):  # the included ones first
+        ffi.cdef(re.sub(r"(?m)^#.*|P2PKV_EXPORT", "", api.read_text(encoding="utf-8")))
+    ffi.set_source("declarations", None)
+    module = io.StringIO()
+    with redirect_stdout(None):
+        ffi.emit_python_code(module)
+    return module.getvalue()
+
+
 if __name__ == "__main__":
-    ffibuilder.compile(verbose=True)
+    for name in sys.argv[1:] or ["release"]:
+        Build(name).library(HERE / library_name(name))

@@ -1,6 +1,6 @@
 /*
- * What Python calls. Read by the compiler through native.h and by the cffi builder as it is, so
- * there are no preprocessor lines here.
+ * What Python calls. Read by the compiler through native.h and by cffi, which skips
+ * preprocessor lines: constants are enums.
  *
  * Every function runs without the GIL, keeps no state between calls and reports errors as values:
  * an errno, or one of the codes below, which are above every errno. `pieces` is the address of a
@@ -8,7 +8,6 @@
  */
 
 enum {
-    P2PKV_ABI = 10,      /* raised with every change of this file or of the pieces' layout */
     P2PKV_CLOSED = 4096, /* the peer closed its side in good order before the end */
     P2PKV_PREFIX = 12    /* bytes before a head: u32 head length, u64 payload length */
 };
@@ -95,6 +94,3 @@ int p2pkv_index_alive(uintptr_t memory);
 /* Until when each bucket from `first` on is served by nobody else; `untils` are uint64_t. */
 void p2pkv_index_open_gates(uintptr_t memory, uintptr_t untils, uint32_t first, uint32_t count);
 void p2pkv_index_close_gate(uintptr_t memory, uint32_t bucket);
-
-/* Addresses of the functions of python_pieces.c and python_index.c: they want the GIL, which cffi gives away. */
-uintptr_t p2pkv_python_function(int which);

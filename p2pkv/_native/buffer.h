@@ -1,7 +1,7 @@
 #ifndef P2PKV_BUFFER_H
 #define P2PKV_BUFFER_H
 
-/* To be included after Python.h. */
+/* To be included after python_abi.h. */
 #include <string.h>
 
 /* Whether the elements are plainly numbers. */

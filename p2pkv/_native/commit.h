@@ -1,7 +1,7 @@
 #ifndef P2PKV_COMMIT_H
 #define P2PKV_COMMIT_H
 
-/* Wants Python.h before it. */
+/* Wants python_abi.h before it. */
 
 #include <stddef.h>
 

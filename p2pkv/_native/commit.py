@@ -5,11 +5,11 @@ from __future__ import annotations
 import ctypes
 from typing import Any
 
-from p2pkv._native import _python_function
+from p2pkv import _native
 from p2pkv._native.index import Writer
 
-_commit = _python_function(
-    14,
+_commit = _native.function(
+    "p2pkv_commit",
     ctypes.c_size_t,
     ctypes.c_size_t,
     ctypes.py_object,

@@ -1,9 +1,5 @@
 /* See gil.h. */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#include <Python.h>
+#include "python_abi.h"
 
 #include "gil.h"
 

@@ -4,7 +4,7 @@
 /*
  * Giving the GIL away beside a thread of pure Python that never waits: it gives it back some 5 ms
  * after it was asked to. So the end of long work is done while that is waited for. To be included
- * after Python.h.
+ * after python_abi.h.
  */
 #include "clock.h"
 #include "native.h"

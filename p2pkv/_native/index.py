@@ -14,7 +14,6 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from p2pkv import _native
-from p2pkv._native import _python_function
 from p2pkv.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -37,17 +36,25 @@ UNFIT: Final = -3
 _ffi, _lib = _native.core
 _MAP = Struct("@NNQ")
 _size, _object, _address = ctypes.c_size_t, ctypes.py_object, ctypes.c_size_t
-_publish = _python_function(4, _address, _object)
-_withdraw = _python_function(5, _address, _object)
-_held = _python_function(6, _address, _object)
-_take_use = _python_function(7, _address, ctypes.c_longlong)
-_figures = _python_function(8, _address)
-_exists = _python_function(9, _object, _object)
-_get_into = _python_function(
-    10, _object, _object, _object, ctypes.c_ulonglong, ctypes.c_int, ctypes.c_ulonglong
+_publish = _native.function("p2pkv_py_publish", _address, _object)
+_withdraw = _native.function("p2pkv_py_withdraw", _address, _object)
+_held = _native.function("p2pkv_py_held", _address, _object)
+_take_use = _native.function("p2pkv_py_take_use", _address, ctypes.c_longlong)
+_figures = _native.function("p2pkv_py_figures", _address)
+_exists = _native.function("p2pkv_py_exists", _object, _object)
+_get_into = _native.function(
+    "p2pkv_py_get_into",
+    _object,
+    _object,
+    _object,
+    ctypes.c_ulonglong,
+    ctypes.c_int,
+    ctypes.c_ulonglong,
 )
-_get = _python_function(11, _object, _object, ctypes.c_ulonglong, ctypes.c_int, ctypes.c_ulonglong)
-_places = _python_function(12, _object, _object)
+_get = _native.function(
+    "p2pkv_py_get", _object, _object, ctypes.c_ulonglong, ctypes.c_int, ctypes.c_ulonglong
+)
+_places = _native.function("p2pkv_py_places", _object, _object)
 
 
 def bytes_for(slots: int, buckets: int) -> int:
@@ -81,7 +88,6 @@ class Writer:
 
     def __init__(self, memory: Buffer, buckets: int) -> None:
         """Makes an index that fills the memory. Raises ConfigError if it has no room for one."""
-        _native.require()
         self._hold = _ffi.from_buffer(memory, require_writable=True)
         self.address = int(_ffi.cast("uintptr_t", self._hold))
         self.buckets = buckets
@@ -145,7 +151,6 @@ class Map:
 
     def __init__(self, index: Buffer, arena: Buffer) -> None:
         """Raises ValueError if no index of our layout is there."""
-        _native.require()
         self._index, self._arena = _ffi.from_buffer(index), _ffi.from_buffer(arena)
         at = int(_ffi.cast("uintptr_t", self._index))
         if not _lib.p2pkv_index_check(at, len(self._index)):

@@ -6,10 +6,15 @@
 #include <stdint.h>
 #include <sys/uio.h>
 
+/* Marks what Python binds by name: see library.py. */
+#define P2PKV_EXPORT __attribute__((visibility("default")))
+
+#pragma GCC visibility push(default)
 #include "api.h"
 #include "put_api.h"
 #include "prepare_api.h"
 #include "read_api.h"
+#pragma GCC visibility pop
 
 /* Pieces of memory taken as one run of bytes. */
 struct p2pkv_pieces {
@@ -71,10 +76,5 @@ p2pkv_transfer p2pkv_recv_rest(int fd, const struct p2pkv_pieces *pieces, uint64
 
 int p2pkv_thread(pthread_t *made, const pthread_attr_t *attributes, void *(*run)(void *),
                  void *argument);
-
-/* The functions of python_index.c, python_commit.c and put_client.c. */
-uintptr_t p2pkv_index_function(int which);
-uintptr_t p2pkv_commit_function(void);
-uintptr_t p2pkv_put_client_function(void);
 
 #endif

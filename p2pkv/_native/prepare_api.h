@@ -1,7 +1,8 @@
 /*
  * Usual operations of primaries, as Python sees them; read like api.h, whose rules hold here, too:
- * no preprocessor lines.
+ * constants are enums.
  */
+#include "put_api.h"
 
 /* How a node takes them. Set by who makes it, from the wire's own definitions. */
 typedef struct {
@@ -19,6 +20,3 @@ typedef struct {
  * for a put. */
 p2pkv_landing *p2pkv_prepares_land(const p2pkv_prepare_desk *desk, uintptr_t message, uint64_t have,
                                    uint64_t start, uint64_t end);
-
-/* Address of the function of prepare_server.c: it wants the GIL. */
-uintptr_t p2pkv_prepare_function(void);

@@ -5,12 +5,7 @@
  * Python, which says what it means (peer_requests.py, replication.py). As in python_pieces.c this
  * wants the GIL.
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "python_abi.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -562,12 +557,8 @@ static PyObject *take_prepares(PyObject *self, PyObject *const *given, Py_ssize_
     return take_read(&work, given[1]);
 }
 
-static PyObject *make_function(void) {
+P2PKV_EXPORT PyObject *p2pkv_py_prepare_taker(void) {
     static PyMethodDef method = {"take_prepares", (PyCFunction)(void (*)(void))take_prepares,
                                  METH_FASTCALL, NULL};
     return PyCFunction_NewEx(&method, NULL, NULL);
-}
-
-uintptr_t p2pkv_prepare_function(void) {
-    return (uintptr_t)make_function;
 }

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
-from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from p2pkv import _native
@@ -12,16 +10,7 @@ from p2pkv._native.puts import Landing
 _ffi, _lib = _native.core
 
 
-def _function() -> Callable[..., Any]:
-    """Called as a method of Python's own: ctypes would take as long as the work."""
-    if not _native.available:
-        return lambda *_: _native.require()
-    make = ctypes.PYFUNCTYPE(ctypes.py_object)(_lib.p2pkv_prepare_function())
-    taker: Callable[..., Any] = make()
-    return taker
-
-
-_take: Final = _function()
+_take: Final = _native.function("p2pkv_py_prepare_taker")()
 
 
 class Forms(NamedTuple):

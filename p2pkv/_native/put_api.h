@@ -1,7 +1,8 @@
 /*
  * Usual puts of data connections, as Python sees them; read like api.h, whose rules hold here, too:
- * no preprocessor lines.
+ * constants are enums.
  */
+#pragma once
 
 /* How the messages of such puts look; set by who makes it, from the wire's own definitions. */
 typedef struct {
@@ -59,6 +60,3 @@ typedef struct {
     uint64_t revision;      /* of the ring, as the node told last */
     uint8_t buffer[16384];
 } p2pkv_put_link;
-
-/* Addresses of the functions of put_server.c and put_client.c: they want the GIL. */
-uintptr_t p2pkv_put_function(int which);

@@ -3,12 +3,7 @@
  * or sent behind the message that names them, and the answer is received; in one call that gives the
  * GIL away meanwhile.
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "python_abi.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -231,9 +226,10 @@ static int transact(struct put *put, uint64_t start, int64_t deadline_ns, size_t
 /* (error, start, size, None): the put is done, and this is the room from now on; (error, 0, 0, bytes):
  * what has come of an answer that says something else. None: nothing was done, as the payload is not
  * one buffer for each value. NULL: an exception, which may have come after the message left. */
-static PyObject *put_ahead(size_t address, PyObject *keys, PyObject *sizes, PyObject *payload,
-                           int once, unsigned long long start, unsigned long long wanted,
-                           unsigned long long request, int64_t deadline_ns) {
+P2PKV_EXPORT PyObject *p2pkv_py_put_ahead(size_t address, PyObject *keys, PyObject *sizes,
+                                          PyObject *payload, int once, unsigned long long start,
+                                          unsigned long long wanted, unsigned long long request,
+                                          int64_t deadline_ns) {
     struct put put = {.link = (void *)address, .count = PyList_Size(keys), .request = request};
     uint64_t room_start = 0, room_size = 0;
     Py_ssize_t held = 0;
@@ -269,8 +265,4 @@ static PyObject *put_ahead(size_t address, PyObject *keys, PyObject *sizes, PyOb
         return Py_BuildValue("(iKKO)", error, (unsigned long long)room_start,
                              (unsigned long long)room_size, Py_None);
     return Py_BuildValue("(iiiy#)", 0, 0, 0, put.link->buffer, (Py_ssize_t)have);
-}
-
-uintptr_t p2pkv_put_client_function(void) {
-    return (uintptr_t)put_ahead;
 }

@@ -4,12 +4,7 @@
  * put (options, checksums, copies elsewhere, an object that may not simply be replaced, a repeated
  * message) is told before anything is done, and left to Python (reservations.py).
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "python_abi.h"
 
 #include <errno.h>
 #include <sys/socket.h>
@@ -212,12 +207,13 @@ static PyObject *take_items(struct work *work) {
 /* (bytes of the message, its number, the objects that it made, those that they replaced, the room that
  * is wanted, which room was told, what of the answer did not leave). None: nothing was done, as the
  * put is not usual. */
-static PyObject *take_put(size_t address, PyObject *given, size_t message, Py_ssize_t have,
-                          int follow, int fd, PyObject *answers, unsigned long long forgotten,
-                          unsigned long long start, unsigned long long end, unsigned long long next,
-                          unsigned long long next_end, unsigned long long version,
-                          unsigned long long metadata, unsigned long long each,
-                          unsigned long long revision) {
+P2PKV_EXPORT PyObject *p2pkv_py_take_put(size_t address, PyObject *given, size_t message,
+                                         Py_ssize_t have, int follow, int fd, PyObject *answers,
+                                         unsigned long long forgotten, unsigned long long start,
+                                         unsigned long long end, unsigned long long next,
+                                         unsigned long long next_end, unsigned long long version,
+                                         unsigned long long metadata, unsigned long long each,
+                                         unsigned long long revision) {
     struct work work = {.desk = (const void *)address, .rooms = {end, next, next_end},
                         .version = version, .revision = revision, .fd = fd,
                         .follow = follow};
@@ -269,9 +265,9 @@ static int propose(const struct things *things, PyObject *operation, struct put_
 /* (bytes of the message, its number, the room that is wanted, buckets, places, operations, objects).
  * None: the put is not usual. Either way nothing was done, but for the headers of the values, which let
  * a neighbour tell that they are what they were: their versions follow `version`. */
-static PyObject *read_copied(size_t address, PyObject *given, size_t message, Py_ssize_t have,
-                             int follow, unsigned long long start, unsigned long long end,
-                             unsigned long long version) {
+P2PKV_EXPORT PyObject *p2pkv_py_read_copied(size_t address, PyObject *given, size_t message,
+                                            Py_ssize_t have, int follow, unsigned long long start,
+                                            unsigned long long end, unsigned long long version) {
     const p2pkv_put_desk *desk = (const void *)address;
     struct things things = {0};
     struct put put = {0};
@@ -299,10 +295,4 @@ static PyObject *read_copied(size_t address, PyObject *given, size_t message, Py
         Py_XDECREF(lists[i]);
     PyMem_Free(items);
     return result;
-}
-
-uintptr_t p2pkv_put_function(int which) {
-    return which == 0   ? (uintptr_t)take_put
-           : which == 1 ? p2pkv_put_client_function()
-                        : (uintptr_t)read_copied;
 }

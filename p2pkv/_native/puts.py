@@ -22,21 +22,32 @@ KIND_AT: Final = 13
 _ffi, _lib = _native.core
 
 
-def _put_function(which: int, *types: type) -> Any:
-    if not _native.available:
-        return lambda *_: _native.require()
-    return ctypes.PYFUNCTYPE(ctypes.py_object, *types)(_lib.p2pkv_put_function(which))
-
-
 _size, _object, _number = ctypes.c_size_t, ctypes.py_object, ctypes.c_ulonglong
-_take: Final = _put_function(
-    0, _size, _object, _size, ctypes.c_ssize_t, ctypes.c_int, ctypes.c_int, _object, *[_number] * 9
+_take: Final = _native.function(
+    "p2pkv_py_take_put",
+    _size,
+    _object,
+    _size,
+    ctypes.c_ssize_t,
+    ctypes.c_int,
+    ctypes.c_int,
+    _object,
+    *[_number] * 9,
 )
-_put: Final = _put_function(
-    1, _size, _object, _object, _object, ctypes.c_int, _number, _number, _number, ctypes.c_longlong
+_put: Final = _native.function(
+    "p2pkv_py_put_ahead",
+    _size,
+    _object,
+    _object,
+    _object,
+    ctypes.c_int,
+    _number,
+    _number,
+    _number,
+    ctypes.c_longlong,
 )
-_read: Final = _put_function(
-    2, _size, _object, _size, ctypes.c_ssize_t, ctypes.c_int, *[_number] * 3
+_read: Final = _native.function(
+    "p2pkv_py_read_copied", _size, _object, _size, ctypes.c_ssize_t, ctypes.c_int, *[_number] * 3
 )
 
 

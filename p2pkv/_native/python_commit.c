@@ -3,12 +3,7 @@
  * what is usual; the rest, and everything where there is no extension, is done in Python, which says
  * what it means (store.py, catalog.py). As in python_pieces.c these functions want the GIL.
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
+#include "python_abi.h"
 
 #include <string.h>
 
@@ -356,8 +351,8 @@ static PyObject *replaced(const struct commit *c) {
     return gone;
 }
 
-PyObject *p2pkv_commit(size_t index, size_t arena, PyObject *items, PyObject *buckets,
-                       PyObject *usual, PyObject *states, unsigned long long version) {
+P2PKV_EXPORT PyObject *p2pkv_commit(size_t index, size_t arena, PyObject *items, PyObject *buckets,
+                                    PyObject *usual, PyObject *states, unsigned long long version) {
     struct commit c = {.index = (void *)index, .arena = (void *)arena, .buckets = buckets,
                        .plain = PyTuple_GetItem(usual, 0), .once = PyTuple_GetItem(usual, 1),
                        .n = PyList_Size(items)};
@@ -389,8 +384,4 @@ PyObject *p2pkv_commit(size_t index, size_t arena, PyObject *items, PyObject *bu
     }
     PyMem_Free(c.coming);
     return result;
-}
-
-uintptr_t p2pkv_commit_function(void) {
-    return (uintptr_t)p2pkv_commit;
 }

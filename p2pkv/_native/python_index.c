@@ -2,11 +2,7 @@
  * The published index for Python: whole batches of keys and objects in one call. As in
  * python_pieces.c these functions want the GIL; large copies are made without it.
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#include <Python.h>
+#include "python_abi.h"
 
 #include "buffer.h"
 #include "gil.h"
@@ -163,7 +159,7 @@ static PyObject *for_each(size_t memory, PyObject *objects, step one) {
 }
 
 /* Where this fails, what is not in the index is not counted: from then on it tells of hits only. */
-static PyObject *publish(size_t memory, PyObject *objects) {
+P2PKV_EXPORT PyObject *p2pkv_py_publish(size_t memory, PyObject *objects) {
     struct p2pkv_index *index = (void *)memory;
     PyObject *done = for_each(memory, objects, publish_one);
     if (done == NULL)
@@ -171,12 +167,12 @@ static PyObject *publish(size_t memory, PyObject *objects) {
     return done;
 }
 
-static PyObject *withdraw(size_t memory, PyObject *objects) {
+P2PKV_EXPORT PyObject *p2pkv_py_withdraw(size_t memory, PyObject *objects) {
     return for_each(memory, objects, withdraw_one);
 }
 
 /* The objects of which a thread of this process holds the value, as a list. */
-static PyObject *held(size_t memory, PyObject *objects) {
+P2PKV_EXPORT PyObject *p2pkv_py_held(size_t memory, PyObject *objects) {
     const struct names *n = names();
     PyObject *result = n ? PyList_New(0) : NULL;
     PyObject *iterator = result ? PyObject_GetIter(objects) : NULL, *object;
@@ -202,7 +198,7 @@ static PyObject *held(size_t memory, PyObject *objects) {
 }
 
 /* Whether a reader has used what stands in the slot since this was asked last. */
-static PyObject *take_use(size_t memory, long long at) {
+P2PKV_EXPORT PyObject *p2pkv_py_take_use(size_t memory, long long at) {
     struct p2pkv_index *index = (void *)memory;
     if (at < 0 || (uint64_t)at >= index->groups * P2PKV_INDEX_WAYS)
         Py_RETURN_FALSE;
@@ -218,7 +214,7 @@ static unsigned long long figure(_Atomic uint64_t *counted) {
 }
 
 /* Figures of the index, in the order of index.py's Figures. */
-static PyObject *figures(size_t memory) {
+P2PKV_EXPORT PyObject *p2pkv_py_figures(size_t memory) {
     struct p2pkv_index *index = (void *)memory;
     return Py_BuildValue("KKKKKKKK", (unsigned long long)(index->groups * P2PKV_INDEX_WAYS),
                          figure(&index->published), figure(&index->refused), figure(&index->hits),
@@ -330,7 +326,7 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
 enum { ABSENT, THERE, ASK }; /* as in routing.py */
 
 /* A byte for each key of a list. */
-static PyObject *exists(PyObject *packed, PyObject *keys) {
+P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *packed, PyObject *keys) {
     struct maps maps;
     struct found found[CHUNK];
     Py_ssize_t n = PyList_Size(keys);
@@ -471,9 +467,9 @@ static PyObject *with_asks(const struct reading *r, PyObject *results) {
 
 /* The size of each value that was copied to its target, None: it is not there; and whose owners are to
  * be asked, also for what is wrong with the target. */
-static PyObject *get_into(PyObject *packed, PyObject *keys, PyObject *targets,
-                          unsigned long long bytes_max, int threads,
-                          unsigned long long streaming_min) {
+P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObject *targets,
+                                         unsigned long long bytes_max, int threads,
+                                         unsigned long long streaming_min) {
     struct reading r;
     if (reading_begin(&r, packed, keys))
         return NULL;
@@ -527,8 +523,8 @@ end:
 }
 
 /* The values as bytes, None: it is not there; and whose owners are to be asked. */
-static PyObject *get(PyObject *packed, PyObject *keys, unsigned long long bytes_max, int threads,
-                     unsigned long long streaming_min) {
+P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *packed, PyObject *keys, unsigned long long bytes_max,
+                                    int threads, unsigned long long streaming_min) {
     struct reading r;
     if (reading_begin(&r, packed, keys))
         return NULL;
@@ -565,7 +561,7 @@ static PyObject *get(PyObject *packed, PyObject *keys, unsigned long long bytes_
 
 /* For each key (number of its map, offset, size, version) of its value, or None: ask the owner. What
  * is copied from there counts if the value's header is of this version still afterwards. */
-static PyObject *places(PyObject *packed, PyObject *keys) {
+P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
     struct maps maps;
     struct found found[CHUNK];
     Py_ssize_t n = PyList_Size(keys);
@@ -601,7 +597,7 @@ static PyObject *places(PyObject *packed, PyObject *keys) {
 }
 
 /* The bucket of each key of a list of bytes. */
-static PyObject *buckets(PyObject *keys, unsigned long long count) {
+P2PKV_EXPORT PyObject *p2pkv_py_buckets(PyObject *keys, unsigned long long count) {
     Py_ssize_t n = PyList_Size(keys);
     PyObject *result = n < 0 ? NULL : PyList_New(n);
     for (Py_ssize_t i = 0; i < n && result != NULL; i++) {
@@ -615,33 +611,4 @@ static PyObject *buckets(PyObject *keys, unsigned long long count) {
             Py_CLEAR(result);
     }
     return result;
-}
-
-uintptr_t p2pkv_index_function(int which) {
-    switch (which) {
-    case 0:
-        return (uintptr_t)publish;
-    case 1:
-        return (uintptr_t)withdraw;
-    case 2:
-        return (uintptr_t)held;
-    case 3:
-        return (uintptr_t)take_use;
-    case 4:
-        return (uintptr_t)figures;
-    case 5:
-        return (uintptr_t)exists;
-    case 6:
-        return (uintptr_t)get_into;
-    case 7:
-        return (uintptr_t)get;
-    case 8:
-        return (uintptr_t)places;
-    case 9:
-        return (uintptr_t)buckets;
-    case 10:
-        return p2pkv_commit_function();
-    default:
-        return 0;
-    }
 }

@@ -1,13 +1,9 @@
 /*
  * Pieces out of Python objects. These functions touch objects, so they run with the GIL and raise;
- * Python reaches them by address (see `p2pkv_python_function`), not by cffi, which gives it away.
+ * Python reaches them by name (see library.py), not by cffi, which gives it away.
  * One buffer costs a tenth of what `ffi.from_buffer` and two array items do.
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#include <Python.h>
+#include "python_abi.h"
 
 #include "native.h"
 
@@ -52,7 +48,7 @@ static int add(struct p2pkv_pieces *pieces, size_t i, void *address, size_t leng
 }
 
 /* (address, bytes) of pieces that hold each buffer of the sequence until they are freed. */
-static PyObject *of_buffers(PyObject *sequence, int writable) {
+P2PKV_EXPORT PyObject *p2pkv_pieces_of_buffers(PyObject *sequence, int writable) {
     Py_ssize_t count = PySequence_Size(sequence);
     struct p2pkv_pieces *pieces;
     if (count < 0 || (pieces = pieces_new(count, sizeof(Py_buffer))) == NULL)
@@ -112,7 +108,8 @@ static int fill_places(struct p2pkv_pieces *pieces, size_t base, size_t limit, P
 }
 
 /* (address, bytes) of pieces at `base` + offset. Whoever calls keeps the memory in place. */
-static PyObject *of_places(size_t base, size_t limit, PyObject *offsets, PyObject *lengths) {
+P2PKV_EXPORT PyObject *p2pkv_pieces_of_places(size_t base, size_t limit, PyObject *offsets,
+                                              PyObject *lengths) {
     Py_ssize_t count = PySequence_Size(offsets), others = PySequence_Size(lengths);
     struct p2pkv_pieces *pieces;
     if (count < 0 || others < 0)
@@ -129,7 +126,7 @@ static PyObject *of_places(size_t base, size_t limit, PyObject *offsets, PyObjec
 }
 
 /* (address, bytes) of a copy of pieces `first` to `last`; the original must outlive it. */
-static PyObject *of_part(size_t whole, Py_ssize_t first, Py_ssize_t last) {
+P2PKV_EXPORT PyObject *p2pkv_pieces_of_part(size_t whole, Py_ssize_t first, Py_ssize_t last) {
     const struct p2pkv_pieces *all = (const void *)whole;
     struct p2pkv_pieces *pieces = pieces_new(last - first, 0);
     if (pieces == NULL)
@@ -142,25 +139,10 @@ static PyObject *of_part(size_t whole, Py_ssize_t first, Py_ssize_t last) {
     return described(pieces);
 }
 
-static PyObject *free_pieces(size_t address) {
+P2PKV_EXPORT PyObject *p2pkv_pieces_free(size_t address) {
     struct p2pkv_pieces *pieces = (void *)address;
     if (pieces->owner)
         release(pieces->owner, pieces->count);
     PyMem_Free(pieces);
     Py_RETURN_NONE;
-}
-
-uintptr_t p2pkv_python_function(int which) {
-    switch (which) {
-    case 0:
-        return (uintptr_t)of_buffers;
-    case 1:
-        return (uintptr_t)of_places;
-    case 2:
-        return (uintptr_t)of_part;
-    case 3:
-        return (uintptr_t)free_pieces;
-    default:
-        return p2pkv_index_function(which - 4);
-    }
 }

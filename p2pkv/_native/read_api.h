@@ -1,6 +1,6 @@
 /*
  * Read connections (read_protocol.h), as Python sees them; read like api.h, whose rules hold here,
- * too: no preprocessor lines.
+ * too: constants are enums.
  */
 
 enum {
@@ -42,6 +42,3 @@ void p2pkv_read_server_figures(uintptr_t server, uint64_t *figures);
 
 /* The request that `bytes` begin with: its length, 0 if it is not all there, -1: it is none. */
 int64_t p2pkv_read_parse(const uint8_t *bytes, uint64_t have, uint32_t *kind, uint32_t *count);
-
-/* Addresses of the functions of read_client.c and read_batch.c: they want the GIL. */
-uintptr_t p2pkv_read_function(int which);

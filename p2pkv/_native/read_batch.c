@@ -4,11 +4,7 @@
  * arguments, what the owners' indexes do not tell, and what gets no answer is left to an operation of
  * the client (see direct_reads.py), which says what is wrong, or asks again.
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#include <Python.h>
+#include "python_abi.h"
 
 #include "buffer.h"
 #include "gil.h"
@@ -668,8 +664,8 @@ static int fill(Owners *owners, PyObject *members, PyObject *links) {
     return PyErr_Occurred() ? -1 : 0;
 }
 
-PyObject *read_owners(PyObject *members, PyObject *links, PyObject *keep, int64_t timeout_ns,
-                      int64_t patience_ns, int part) {
+P2PKV_EXPORT PyObject *p2pkv_py_read_owners(PyObject *members, PyObject *links, PyObject *keep,
+                                            int64_t timeout_ns, int64_t patience_ns, int part) {
     Py_ssize_t buckets = PyList_Size(members), count = PyList_Size(links);
     PyTypeObject *type = buckets < 0 || count < 0 ? NULL : owners_type();
     Owners *owners = type ? PyObject_New(Owners, type) : NULL;

@@ -3,11 +3,7 @@
  * GIL away while it waits. Python reaches these by address, as those of python_pieces.c. What
  * read_batch.c shares with it stands in read_client.h.
  */
-#include <pyconfig.h>
-#ifndef Py_GIL_DISABLED
-#define Py_LIMITED_API 0x030b0000
-#endif
-#include <Python.h>
+#include "python_abi.h"
 
 #include "read_client.h"
 
@@ -111,7 +107,8 @@ int read_link_send(p2pkv_read_link *link, struct request *request, int64_t deadl
     return error;
 }
 
-static PyObject *read_ask(size_t address, int kind, PyObject *keys, int64_t deadline_ns) {
+P2PKV_EXPORT PyObject *p2pkv_py_read_ask(size_t address, int kind, PyObject *keys,
+                                         int64_t deadline_ns) {
     p2pkv_read_link *link = (void *)address;
     struct request request;
     if (encode(link, kind, keys, &request))
@@ -293,7 +290,7 @@ static PyObject *finished(int error, PyObject *told, PyObject *values) {
 }
 
 /* (error, what the table says, None); of a GET the payload is still to be taken. */
-static PyObject *read_table_of(size_t address, int64_t deadline_ns) {
+P2PKV_EXPORT PyObject *p2pkv_py_read_table_of(size_t address, int64_t deadline_ns) {
     p2pkv_read_link *link = (void *)address;
     uint8_t *table = NULL;
     PyThreadState *state = PyEval_SaveThread();
@@ -303,7 +300,7 @@ static PyObject *read_table_of(size_t address, int64_t deadline_ns) {
     return finished(error, told, NULL);
 }
 
-static PyObject *read_into(size_t address, size_t pieces, int64_t deadline_ns) {
+P2PKV_EXPORT PyObject *p2pkv_py_read_into(size_t address, size_t pieces, int64_t deadline_ns) {
     PyThreadState *state = PyEval_SaveThread();
     int error = read_link_into((void *)address, (void *)pieces, deadline_ns, &state);
     PyEval_RestoreThread(state);
@@ -330,7 +327,7 @@ static PyObject *room_for(PyObject *sizes, struct p2pkv_pieces *pieces, struct i
 }
 
 /* (error, values) for the sizes that `read_table_of` gave. */
-static PyObject *read_values(size_t address, PyObject *sizes, int64_t deadline_ns) {
+P2PKV_EXPORT PyObject *p2pkv_py_read_values(size_t address, PyObject *sizes, int64_t deadline_ns) {
     p2pkv_read_link *link = (void *)address;
     struct iovec few[64];
     Py_ssize_t count = PyList_Size(sizes);
@@ -356,7 +353,8 @@ static PyObject *read_values(size_t address, PyObject *sizes, int64_t deadline_n
 
 /* All at once: (error, what `read_table_of` and `read_values` give; of other kinds than GET no
  * values). */
-static PyObject *read_all(size_t address, int kind, PyObject *keys, int64_t deadline_ns) {
+P2PKV_EXPORT PyObject *p2pkv_py_read_all(size_t address, int kind, PyObject *keys,
+                                         int64_t deadline_ns) {
     p2pkv_read_link *link = (void *)address;
     struct request request;
     uint8_t *table = NULL;
@@ -370,7 +368,7 @@ static PyObject *read_all(size_t address, int kind, PyObject *keys, int64_t dead
     PyObject *told = take_table(link, table, error), *values, *result;
     if (told == NULL || kind != READ_GET)
         return finished(error, told, NULL);
-    result = read_values(address, told, deadline_ns);
+    result = p2pkv_py_read_values(address, told, deadline_ns);
     if (result == NULL || !PyArg_ParseTuple(result, "iO", &error, &values)) {
         Py_XDECREF(result);
         Py_DECREF(told);
@@ -379,23 +377,4 @@ static PyObject *read_all(size_t address, int kind, PyObject *keys, int64_t dead
     Py_INCREF(values);
     Py_DECREF(result);
     return finished(error, told, values);
-}
-
-uintptr_t p2pkv_read_function(int which) {
-    switch (which) {
-    case 0:
-        return (uintptr_t)read_ask;
-    case 1:
-        return (uintptr_t)read_table_of;
-    case 2:
-        return (uintptr_t)read_into;
-    case 3:
-        return (uintptr_t)read_values;
-    case 4:
-        return (uintptr_t)read_all;
-    case 5:
-        return (uintptr_t)read_owners;
-    default:
-        return 0;
-    }
 }

@@ -3,7 +3,7 @@
 
 /*
  * One read connection, for whole calls: read_client.c and read_batch.c. To be included after
- * Python.h. Functions that are given `state` are called without the GIL, and take it only to see to
+ * python_abi.h. Functions that are given `state` are called without the GIL, and take it only to see to
  * signals (NULL: on a thread that has none): they return 0, an error as `p2pkv_recv_all` has them, or -1: a signal's handler raised.
  */
 #include "native.h"
@@ -35,7 +35,7 @@ int read_link_into(p2pkv_read_link *link, const struct p2pkv_pieces *pieces, int
                    PyThreadState **state);
 
 /* Makes the `Owners` of read_batch.c. */
-PyObject *read_owners(PyObject *members, PyObject *links, PyObject *keep, int64_t timeout_ns,
+PyObject *p2pkv_py_read_owners(PyObject *members, PyObject *links, PyObject *keep, int64_t timeout_ns,
                       int64_t patience_ns, int part);
 
 #endif

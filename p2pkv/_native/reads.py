@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from p2pkv import _native
@@ -30,19 +30,15 @@ TOKEN_BYTES: Final = 16
 _ffi, _lib = _native.core
 
 
-def _read_function(which: int, *types: type) -> Callable[..., Any]:
-    if not _native.available:
-        return lambda *_: _native.require()
-    return ctypes.PYFUNCTYPE(ctypes.py_object, *types)(_lib.p2pkv_read_function(which))
-
-
 _link, _object, _time = ctypes.c_size_t, ctypes.py_object, ctypes.c_longlong
-_ask = _read_function(0, _link, ctypes.c_int, _object, _time)
-_table = _read_function(1, _link, _time)
-_into = _read_function(2, _link, ctypes.c_size_t, _time)
-_values = _read_function(3, _link, _object, _time)
-_all = _read_function(4, _link, ctypes.c_int, _object, _time)
-_owners = _read_function(5, _object, _object, _object, _time, _time, ctypes.c_int)
+_ask = _native.function("p2pkv_py_read_ask", _link, ctypes.c_int, _object, _time)
+_table = _native.function("p2pkv_py_read_table_of", _link, _time)
+_into = _native.function("p2pkv_py_read_into", _link, ctypes.c_size_t, _time)
+_values = _native.function("p2pkv_py_read_values", _link, _object, _time)
+_all = _native.function("p2pkv_py_read_all", _link, ctypes.c_int, _object, _time)
+_owners = _native.function(
+    "p2pkv_py_read_owners", _object, _object, _object, _time, _time, ctypes.c_int
+)
 
 
 def preface(token: bytes) -> bytes:
@@ -70,7 +66,6 @@ class ReadEnd:
 
     def __init__(self, fd: int, payload_max: int, spin_ns: int) -> None:
         """``fd`` is a blocking socket."""
-        _native.require()
         self._link = _ffi.new("p2pkv_read_link *")
         self._link.fd, self._link.payload_max, self._link.spin_ns = fd, payload_max, spin_ns
         self._link.spin_pays = 1
@@ -210,7 +205,6 @@ class ReadThreads:
         descriptors: int = (1 << 31) - 1,
     ) -> None:
         """``descriptors``: a connection has a number below it."""
-        _native.require()
         options = _ffi.new("p2pkv_read_options *")
         options.index, (options.arena, options.arena_bytes) = index, arena
         options.listener, options.payload_max = listener, payload_max

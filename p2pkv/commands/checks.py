@@ -44,7 +44,6 @@ def machine(memory_bytes: int) -> Iterator[Check]:
     for library in LIBRARIES:
         yield _library(library)
     yield _uvloop()
-    yield _native()
     yield _ucx()
     yield _gpu()
     yield _shared_memory(memory_bytes)
@@ -78,14 +77,6 @@ def _uvloop() -> Check:
     except metadata.PackageNotFoundError:
         remedy = "pip install uvloop: a node answers faster with it than with asyncio's own loop"
         return Check("uvloop", "note", "missing", remedy)
-
-
-def _native() -> Check:
-    from p2pkv import _native
-
-    if _native.available:
-        return Check("native part", "ok", "built")
-    return Check("native part", "note", "missing", _native.WAY_OUT)
 
 
 def _ucx() -> Check:

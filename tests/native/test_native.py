@@ -731,29 +731,6 @@ def test_signals_do_not_break_an_exchange(
     assert head[: exchange.head_length] == text
 
 
-# Where it is missing
-
-MISSING = """
-import sys
-sys.modules["p2pkv._native._core"] = None
-from p2pkv import _native
-from p2pkv.errors import ConfigError
-assert not _native.available
-for use in (_native.require, lambda: _native.Pieces.sources([b""]), lambda: _native.Region(b""),
-            lambda: _native.copy([], []), lambda: _native.send_some(0, [b"x"])):
-    try:
-        use()
-    except ConfigError as e:
-        assert "pip install" in str(e), e
-    else:
-        raise SystemExit(f"{use} did not raise")
-"""
-
-
-def test_without_the_extension_the_module_imports_and_says_how_to_build_it() -> None:
-    subprocess.run([sys.executable, "-c", MISSING], check=True, timeout=60)
-
-
 @pytest.mark.parametrize(
     ("value", "checksum"),
     [
