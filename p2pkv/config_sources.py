@@ -27,7 +27,7 @@ log = logging.getLogger("p2pkv.config")
 PREFIX = "P2PKV_"
 NO_FIELDS = frozenset(
     {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
-    | {"UCX_PREFIX", "WITHOUT_NATIVE", "MUTATED", "SCHEDULES"}
+    | {"UCX_PREFIX", "MUTATED", "SCHEDULES"}
 )
 """Variables with our prefix that stand for no field: of commands, scripts and tests."""
 OF_SCRIPTS = ("TEST_", "RDMA_", "BENCH_")

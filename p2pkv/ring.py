@@ -54,37 +54,8 @@ def bucket_of(key: bytes, bucket_count: int) -> BucketId:
 
 
 def buckets_of(keys: Sequence[bytes], bucket_count: int) -> list[int]:
-    """``bucket_of`` for each key, in one go; natively, where that was built."""
-    if _native.available:
-        return _native.buckets_of(keys if isinstance(keys, list) else list(keys), bucket_count)
-    return buckets_without_native(keys, bucket_count)
-
-
-def buckets_without_native(keys: Sequence[bytes], bucket_count: int) -> list[int]:
-    """``buckets_of`` in Python. Keys of one tag cost least next to each other."""
-    mask = bucket_count - 1
-    if b"{" not in b"".join(keys):  # one search for all of them
-        return [hashed & mask for hashed in map(xxh3_64_intdigest, keys)]
-    return _buckets_of_tagged(keys, mask)
-
-
-def _buckets_of_tagged(keys: Sequence[bytes], mask: int) -> list[int]:
-    digest = xxh3_64_intdigest
-    result: list[int] = []
-    append = result.append
-    head, bucket = b"", 0  # the last key up to the end of its tag, and its bucket
-    for key in keys:
-        if head and key.startswith(head):
-            append(bucket)
-        elif b"{" not in key:
-            append(digest(key) & mask)
-        else:
-            start = key.find(b"{") + 1
-            end = key.find(b"}", start)
-            head, tag = (key[: end + 1], key[start:end]) if end > start else (b"", key)
-            bucket = digest(tag) & mask
-            append(bucket)
-    return result
+    """``bucket_of`` for each key, in one go."""
+    return _native.buckets_of(keys if isinstance(keys, list) else list(keys), bucket_count)
 
 
 def bucket_of_prefix(prefix: bytes, bucket_count: int) -> BucketId | None:

@@ -1,6 +1,6 @@
 # What scripts/demo, scripts/test and .ci/run share. Sourced by them, in bash; not run by itself.
 # Prepares a virtual environment and an etcd server; leaves alone what is installed on the machine,
-# except that root gets Debian's python3-venv and compiler if they are missing.
+# except that root gets Debian's python3-venv and compilers if they are missing.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
@@ -42,7 +42,7 @@ apt_install() {
         die "apt-get install $* failed"
 }
 
-# The native part of p2pkv is built here.
+# For the UCX part and for engines. p2pkv's own library needs no headers, and pip finds it a compiler.
 need_compiler() {
     local header='import os, sysconfig as s; print(os.path.join(s.get_path("include"), "Python.h"))'
     if command -v cc >/dev/null && [ -e "$("$1" -c "$header")" ]; then
@@ -53,13 +53,13 @@ need_compiler() {
 }
 
 # make_venv DIR EXTRAS: an environment in DIR with p2pkv from this checkout and these extras.
-# Does nothing if that was done before and nothing that matters has changed.
+# If that was done before, only a stale native library is built again.
 make_venv() {
     local venv=$1 extras=$2 python stamp
     python=$(find_python)
-    stamp=$(cd "$root" && cat setup.* pyproject.toml p2pkv/_native/*.[ch] p2pkv/_native/_build.py \
-        <("$python" -VV) <(echo "$root $extras") | sha256sum)
+    stamp=$(cd "$root" && cat setup.* pyproject.toml <("$python" -VV) <(echo "$root $extras") | sha256sum)
     if [ "$(cat "$venv/stamp" 2>/dev/null)" = "$stamp" ]; then
+        "$venv/bin/python" -c 'import p2pkv._native' 2>/dev/null || build_native "$venv/bin/python"
         return
     fi
     [ -w "$root" ] || die "$root must be writable: p2pkv is installed from it in place"
@@ -70,13 +70,22 @@ make_venv() {
         can_use_apt || die "the module venv is missing: apt-get install python3-venv"
         apt_install python3-venv
     fi
-    need_compiler "$python"
+    [[ ",$extras," != *,ucx,* ]] || need_compiler "$python"
     "$python" -m venv "$venv" || die "$python -m venv $venv failed"
     "$venv/bin/python" -m pip install -qq --disable-pip-version-check --no-input \
-        --editable "$root[$extras]" ||
-        die "pip could not install p2pkv[$extras]; if that was for want of a compiler:" \
-            "apt-get install gcc python3-dev"
+        --editable "$root[$extras]" || die "pip could not install p2pkv[$extras]"
     printf '%s\n' "$stamp" >"$venv/stamp"
+}
+
+# build_native PYTHON [FLAVOUR [--program FILE]]
+build_native() { "$1" "$root/p2pkv/_native/_build.py" "${@:2}"; }
+
+# A Python with p2pkv[test]: $P2PKV_PYTHON, else that of scripts/test, which is made if it is missing.
+test_python() {
+    local venv
+    venv=$(venv_of test)
+    [ -n "${P2PKV_PYTHON:-}" ] || [ -e "$venv/stamp" ] || make_venv "$venv" test >&2
+    printf '%s\n' "${P2PKV_PYTHON:-$venv/bin/python}"
 }
 
 # The UCX part, built in the checkout: the package's own build does not see the wheel's headers.

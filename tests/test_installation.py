@@ -13,25 +13,36 @@ from p2pkv.etcd_server import find_etcd
 ROOT = Path(__file__).parent.parent
 
 
-def test_without_a_compiler_there_is_no_wheel_but_the_one_that_was_asked_for(tmp_path):
+@pytest.fixture
+def backend(tmp_path):
+    """Calls a hook of the build, as pip does, in a copy of the sources."""
     pytest.importorskip("setuptools", "77")
     for name in ("setup.py", "setup.cfg", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, tmp_path)
     built = shutil.ignore_patterns("*.so", "__pycache__")
     shutil.copytree(ROOT / "p2pkv", tmp_path / "p2pkv", ignore=built)
 
-    def build(**variables):
-        program = "from setuptools.build_meta import build_wheel; build_wheel('dist')"
-        environ = {**os.environ, "CC": str(tmp_path / "no-cc"), **variables}
-        command = [sys.executable, "-c", program]
+    def call(hook, **variables):
+        program = f"from setuptools import build_meta; print(build_meta.{hook})"
+        command, environ = [sys.executable, "-c", program], os.environ | variables
         return subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True)
 
-    refused = build()
+    return call
+
+
+def test_without_a_compiler_there_is_no_wheel(backend, tmp_path):
+    refused = backend("build_wheel('dist')", CC=str(tmp_path / "no-cc"))
     assert refused.returncode != 0
     assert "needs a C compiler" in refused.stderr
-    assert build(P2PKV_WITHOUT_NATIVE="1").returncode == 0
-    (wheel,) = tmp_path.glob("dist/*.whl")
-    assert wheel.name.endswith("-py3-none-any.whl")
+
+
+@pytest.mark.parametrize("has_cc", [True, False])
+def test_zig_is_asked_for_only_where_there_is_no_compiler(backend, tmp_path, has_cc):
+    if has_cc:
+        (tmp_path / "cc").symlink_to(shutil.which("false"))
+    asked = backend("get_requires_for_build_wheel()", CC="", PATH=str(tmp_path))
+    assert asked.returncode == 0, asked.stderr
+    assert ("ziglang" in asked.stdout) != has_cc
 
 
 @pytest.mark.parametrize(

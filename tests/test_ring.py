@@ -52,7 +52,6 @@ keys = st.binary(max_size=12) | st.text("{}ab", max_size=9).map(str.encode)
 def test_a_batch_gives_the_bucket_of_each_key(batch: list[bytes], bucket_count: int) -> None:
     expected = [bucket_of(key, bucket_count) for key in batch]
     assert buckets_of(batch, bucket_count) == expected
-    assert ring.buckets_without_native(batch, bucket_count) == expected
 
 
 @given(st.binary(max_size=1024), st.binary(max_size=1024))

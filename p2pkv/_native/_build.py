@@ -1,6 +1,6 @@
 """Builds the native library: every C file below this directory, but those for UCX.
 
-    python p2pkv/_native/_build.py [FLAVOUR ...]
+    python p2pkv/_native/_build.py [FLAVOUR]
 
 builds it in place, compiles only what has changed, and takes warnings as errors. A process loads
 the flavour that ``P2PKV_TEST_NATIVE`` names, else ``release``.
@@ -35,6 +35,7 @@ FLAVOURS = {
     "mutants": ["-O1", "-g", "-DP2PKV_MUTANTS"],
     "asan": [*CHECKED, "-fsanitize=address,undefined"],
     "tsan": [*CHECKED, "-fsanitize=thread", "-Wno-tsan"],
+    "fuzz": [*CHECKED, "-fsanitize=fuzzer,address,undefined"],  # programs only, by clang
 }
 NO_COMPILER = (
     "p2pkv needs a C compiler: apt-get install gcc libc6-dev (Red Hat: dnf install gcc), "
@@ -79,8 +80,6 @@ class Build:
     """One flavour, whose objects are kept below ``cache`` by what they were compiled from."""
 
     def __init__(self, flavour: str, cache: Path = CACHE, flags: Sequence[str] = STRICT) -> None:
-        if flavour not in FLAVOURS:
-            raise SystemExit(f"flavour = {flavour!r}: must be one of {', '.join(FLAVOURS)}")
         self._command = [*compiler(), *FLAGS, *FLAVOURS[flavour], *flags]
         self._cache = cache / flavour
         self._cache.mkdir(parents=True, exist_ok=True)
@@ -91,6 +90,16 @@ class Build:
         description.write_text(_description(), encoding="utf-8")
         objects = self._objects([*files("*.c"), description])
         self._make(target, "-shared", "-Wl,-Bsymbolic", *objects)
+
+    def program(self, source: Path) -> Path:
+        """Builds a test or a fuzzer, with what it uses of the files that need no Python."""
+        plain = [path for path in files("*.c") if HERE / "python_abi.h" not in _with_headers(path)]
+        main, *objects = self._objects([source.resolve(), *plain])
+        target, archive = self._cache / source.stem, self._cache / f"{source.stem}.a"
+        archive.unlink(missing_ok=True)
+        subprocess.run(["ar", "rcs", archive, *objects], check=True)
+        self._make(target, main, archive)
+        return target
 
     def _objects(self, sources: Sequence[Path]) -> list[Path]:
         with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -140,7 +149,7 @@ def _escaped(text: str) -> str:
 
 
 def _declarations() -> str:
-    """All ``*api.h`` as a module of cffi. To parse them at import would take ten times as long."""
+    """All ``*api.h`` as a module of cffi, so that no import has to parse C."""
     from cffi import FFI
 
     apis = files("*api.h")
@@ -154,6 +163,20 @@ def _declarations() -> str:
     return module.getvalue()
 
 
+def main() -> None:
+    """The command line."""
+    import argparse
+
+    parser = argparse.ArgumentParser(description="Build p2pkv's native library in place.")
+    parser.add_argument("flavour", nargs="?", default="release", choices=FLAVOURS)
+    parser.add_argument("--program", type=Path, help="build this C file instead; prints its path")
+    options = parser.parse_args()
+    build = Build(options.flavour)
+    if options.program:
+        print(build.program(options.program))
+    else:
+        build.library(HERE / library_name(options.flavour))
+
+
 if __name__ == "__main__":
-    for name in sys.argv[1:] or ["release"]:
-        Build(name).library(HERE / library_name(name))
+    main()

@@ -1,7 +1,7 @@
 /*
  * What the glue uses of CPython's stable ABI, 3.11 and later, declared here so that the build needs
  * no Python.h. Names and meanings are Python's. Add only what its manual marks "Part of the Stable
- * ABI"; tests/native/test_build.py compares this file with the real headers.
+ * ABI"; tests/test_native_build.py compares this file with the real headers.
  */
 #ifndef P2PKV_PYTHON_ABI_H
 #define P2PKV_PYTHON_ABI_H
