@@ -12,7 +12,7 @@ from typing import Any, Self, overload
 from weakref import finalize
 
 from p2pkv import clock
-from p2pkv.client import CHECKSUMS, CLUSTER, PATH, TIMEOUT_S, client_config, scan_cursor
+from p2pkv.client import CHECKSUMS, CLUSTER, PATH, PIN_TTL_S, TIMEOUT_S, client_config, scan_cursor
 from p2pkv.config import ClientConfig, EtcdConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.host.finalizers import watch
@@ -258,7 +258,7 @@ class AsyncClient(AsyncTensorCalls):
     # -- keeping and looking
 
     async def pin(
-        self, keys: Iterable[Key], *, ttl: float = 60.0, timeout: float | None = None
+        self, keys: Iterable[Key], *, ttl: float = PIN_TTL_S, timeout: float | None = None
     ) -> list[bool]:
         """See ``Client.pin``."""
         return await self._driver.run(self._ops.pin(keys, ttl, timeout))

@@ -14,10 +14,8 @@ from types import TracebackType
 from typing import Any, Self, overload
 from weakref import finalize
 
-import msgspec
-
 from p2pkv import clock
-from p2pkv.config import ClientConfig, EtcdConfig, load
+from p2pkv.config import ClientConfig, EtcdConfig, default, load
 from p2pkv.drivers.blocking_driver import Driver, SocketDriver
 from p2pkv.drivers.direct_reads import Reads
 from p2pkv.drivers.parallel_reads import reads_of
@@ -43,14 +41,15 @@ class _LeftOutNumber(float):
 def _left_out(field: str) -> Any:
     """The default of an argument that stands for a field of ClientConfig: if the caller leaves it
     out, the environment and the file are asked."""
-    default = next(f.default for f in msgspec.structs.fields(ClientConfig) if f.name == field)
-    return _LeftOutText(default) if isinstance(default, str) else _LeftOutNumber(default)
+    value = default(ClientConfig, field)
+    return _LeftOutText(value) if isinstance(value, str) else _LeftOutNumber(value)
 
 
 CLUSTER: str = _left_out("cluster")
 TIMEOUT_S: float = _left_out("timeout_s")
 PATH: str = _left_out("path")
 CHECKSUMS: str = _left_out("checksums")
+PIN_TTL_S = 60.0
 
 
 def client_config(
@@ -371,7 +370,7 @@ class Client(TensorCalls):
     # -- keeping and looking
 
     def pin(
-        self, keys: Iterable[Key], *, ttl: float = 60.0, timeout: float | None = None
+        self, keys: Iterable[Key], *, ttl: float = PIN_TTL_S, timeout: float | None = None
     ) -> list[bool]:
         """Keep keys from eviction for ``ttl`` seconds (again: prolongs); which were there.
 

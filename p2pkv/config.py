@@ -26,6 +26,7 @@ from p2pkv import config_sources, config_syntax, types
 from p2pkv.config_sources import Given, Source, refusal
 from p2pkv.errors import ConfigError
 from p2pkv.host import local_state
+from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, BucketCount, Copies
 
 KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 
@@ -36,7 +37,6 @@ Duration = Annotated[float, Limit(ge=0, lt=1e6)]
 Few = Annotated[int, Limit(ge=0, le=64)]
 Bytes = Annotated[int, Limit(ge=0)]
 Policy = Annotated[str, Limit(pattern="^(always|remote|demand|never)$")]
-Copies = Annotated[int, Limit(ge=1, le=types.COPIES_MAX)]
 Port = Annotated[int, Limit(ge=0, le=65535)]
 
 DEFAULT_CLUSTER = "default"
@@ -66,15 +66,15 @@ class _Composed(msgspec.StructMeta):
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
                     dict=True, metaclass=_Composed):  # fmt: skip
-    """``settings.origins`` tells where its values are from."""
+    """``config_sources.origins`` tells where its values are from."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Limits of the protocol, enforced by both sides before anything is allocated."""
 
-    key_bytes_max: Annotated[int, Limit(ge=1, le=1024)] = 1024
+    key_bytes_max: Annotated[int, Limit(ge=1, le=KEY_BYTES_MAX)] = KEY_BYTES_MAX
     value_bytes_max: Annotated[int, Limit(ge=1)] = 1 * GiB
-    batch_keys_max: Annotated[int, Limit(ge=1, le=65536)] = 16384
+    batch_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 16384
     """Keys in one message; a larger batch of the caller's goes out as several."""
     head_bytes_max: Annotated[int, Limit(ge=4 * KiB)] = 32 * MiB
     """The MessagePack part of a message: at least ``(key_bytes_max + 16)`` for each key of
@@ -83,7 +83,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Value bytes in one message; a larger value goes in pieces (alloc, write, commit)."""
     inflight_max: Annotated[int, Limit(ge=1, le=4096)] = 64
     """Requests that one session may have under way (its credit)."""
-    scan_keys_max: Annotated[int, Limit(ge=1, le=65536)] = 4096
+    scan_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 4096
 
     def __post_init__(self) -> None:
         keys = max(self.batch_keys_max, self.scan_keys_max)
@@ -228,7 +228,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """The rack, room or zone; copies of a bucket go to different ones."""
 
     # -- fixed at the cluster's creation
-    bucket_count: Annotated[int, Limit(ge=1, le=65536)] = 1024
+    bucket_count: BucketCount = 1024
     """A power of two. A node with another count than the cluster's is refused."""
 
     replication_factor: Copies = default_copies(nodes=1)

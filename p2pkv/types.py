@@ -7,14 +7,21 @@ from typing import Annotated, NewType
 import msgspec
 from msgspec import Meta as Limit
 
+KEY_BYTES_MAX = 1024
+BATCH_KEYS_MAX = 65536
+"""In one message."""
+BUCKETS_MAX = 65536
+BucketCount = Annotated[int, Limit(ge=1, le=BUCKETS_MAX)]
 COPIES_MAX = 8
+Copies = Annotated[int, Limit(ge=1, le=COPIES_MAX)]
 """Of one bucket."""
+
 NAME_IN_WORDS = "1 to 64 of a-z A-Z 0-9 . _ -"
 NAME = r"[A-Za-z0-9._-]{1,64}"
 """What the names of clusters and nodes look like."""
 
 NodeId = NewType("NodeId", str)
-"""A node's name, kept across restarts: 1 to 64 of ``a-z A-Z 0-9 . _ -``."""
+"""A node's ``NAME``, kept across restarts."""
 
 BootId = NewType("BootId", int)
 """How often the node has started; it only rises (``boots/<id>`` in etcd)."""

@@ -29,8 +29,8 @@ import p2pkv
 from p2pkv.adapters.vllm.pages import TorchPages
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
-from p2pkv.store.arena import SHM_DIRECTORY
 from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda import FakeCuda
 

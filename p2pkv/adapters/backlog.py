@@ -9,17 +9,15 @@ from __future__ import annotations
 from collections import deque
 from typing import Generic, NamedTuple, TypeVar
 
-from p2pkv.clock import SECOND_NS
-
 T = TypeVar("T")
 
 
 class BacklogLimits(NamedTuple):
     """Of what waits and of what is being done, together."""
 
-    jobs_max: int = 1024
-    bytes_max: int = 1 << 30
-    age_max_ns: int = 30 * SECOND_NS
+    jobs_max: int
+    bytes_max: int
+    age_max_ns: int
     """What has waited longer is dropped instead of done."""
 
 

@@ -18,12 +18,12 @@ from p2pkv.commands.survey import Said
 from p2pkv.config import ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
+from p2pkv.host import SHM_DIRECTORY
 from p2pkv.placement.records import View
 
 ETCD_RECOMMENDED = (3, 6, 14)
 FILES_NEEDED = 8192
 LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer", "rich")
-SHM = "/dev/shm"
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -112,23 +112,23 @@ def _gpu() -> Check:
     except DeviceError as e:
         remedy = (
             "tensors of GPUs are copied through pinned memory instead of straight from and to the "
-            f"memory of nodes on this host: let CUDA pin memory of {SHM} (docs/python.md)"
+            f"memory of nodes on this host: let CUDA pin memory of {SHM_DIRECTORY} (docs/python.md)"
         )
         return Check("gpu", "note", f"shared memory cannot be registered: {e}", remedy)
     return Check("gpu", "ok", "CUDA registers shared memory")
 
 
 def _shared_memory(memory_bytes: int) -> Check:
-    figures = os.statvfs(SHM)
+    figures = os.statvfs(SHM_DIRECTORY)
     free = figures.f_bavail * figures.f_frsize
     found = f"{size(free)} free of {size(figures.f_blocks * figures.f_frsize)}"
     if free >= memory_bytes:
-        return Check(SHM, "ok", found)
+        return Check(SHM_DIRECTORY, "ok", found)
     remedy = (
         f"a node with memory_limit_bytes = {size(memory_bytes)} does not fit: lower it, or "
-        f"`mount -o remount,size={memory_bytes * 5 // 4} {SHM}` (containers: --shm-size)"
+        f"`mount -o remount,size={memory_bytes * 5 // 4} {SHM_DIRECTORY}` (containers: --shm-size)"
     )
-    return Check(SHM, "failed", found, remedy)
+    return Check(SHM_DIRECTORY, "failed", found, remedy)
 
 
 def _locked_memory(memory_bytes: int) -> Check:

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 Key = Annotated[str, typer.Argument(metavar="KEY", help="UTF-8, or with --hex hexadecimal.")]
 Keys = Annotated[list[str], typer.Argument(metavar="KEY...", help="One or more keys.")]
-TTL_MAX_S = 1e8
 Hex = Annotated[bool, typer.Option("--hex", help="Keys are given in hexadecimal.")]
 
 
@@ -75,7 +74,9 @@ def put(
 
     With --json: {"key", "key_hex", "bytes", "copies"}.
     """
-    ttl_s = None if ttl is None else number("ttl", ttl, 0.001, TTL_MAX_S)
+    from p2pkv.operations.arguments import TTL_S_MAX
+
+    ttl_s = None if ttl is None else number("ttl", ttl, 0.001, TTL_S_MAX)
     data = _value(value, file, config.limits.value_bytes_max)
     name = _key(key, is_hex)
     with open_client(config) as kv, progress(f"storing {len(data)} bytes"):

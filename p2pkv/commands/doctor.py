@@ -6,14 +6,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pkv.commands.output import FAILED, print_json, print_table, progress
+from p2pkv.commands.output import FAILED, print_json, print_table, progress, size
 from p2pkv.commands.parameters import Json, with_connection
-from p2pkv.config import ClientConfig, parse_size
+from p2pkv.config import ClientConfig, NodeConfig, default, parse_size
 from p2pkv.errors import P2PKVError
 
 if TYPE_CHECKING:
     from p2pkv.commands.checks import Check
     from p2pkv.commands.measure import Way
+
+NODE_MEMORY = size(default(NodeConfig, "memory_limit_bytes"))
 
 
 @with_connection
@@ -22,7 +24,7 @@ def doctor(
     *,
     memory: Annotated[
         str, typer.Option(metavar="SIZE", help="What a node here is to hold (memory_limit_bytes).")
-    ] = "1GiB",
+    ] = NODE_MEMORY,
     measure: Annotated[
         bool, typer.Option(help="Measure each path to each node, with values of 16 MiB in all.")
     ] = True,

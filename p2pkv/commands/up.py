@@ -27,11 +27,10 @@ from p2pkv.config import (
     default_copies,
     load,
 )
-from p2pkv.host import local_state
+from p2pkv.host import SHM_DIRECTORY, local_state
 
 CHECK_INTERVAL_S = 0.2
 DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S
-SHM = "/dev/shm"
 _BUCKET_COUNT = str(default(NodeConfig, "bucket_count"))
 
 _CONNECT = """\
@@ -125,12 +124,12 @@ def _check_fit(config: NodeConfig, nodes: int) -> None:
     if config.replication_factor > nodes:
         told = config_sources.told(config, "replication_factor")
         raise Failure(f"{told}: --replicas must be at most --nodes, which is {nodes}", USAGE)
-    free = shutil.disk_usage(SHM).free
+    free = shutil.disk_usage(SHM_DIRECTORY).free
     if config.memory_limit_bytes * nodes > free:
         raise Failure(
             f"{config_sources.told(config, 'memory_limit_bytes')}: --memory must be at most "
-            f"{size(free // nodes)} for each of {nodes} nodes, since {SHM} has {size(free)} free "
-            "(a container gets more by --shm-size)",
+            f"{size(free // nodes)} for each of {nodes} nodes, since {SHM_DIRECTORY} has "
+            f"{size(free)} free (a container gets more by --shm-size)",
             USAGE,
         )
 

@@ -17,9 +17,10 @@ import time
 from pathlib import Path
 
 from p2pkv.errors import ConfigError
+from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.forks import leave_file
 
-DIRECTORY = Path("/dev/shm")
+DIRECTORY = Path(SHM_DIRECTORY)
 LOOK_S = 0.02
 """Longer than anybody has a file who only looks whether it is stale."""
 

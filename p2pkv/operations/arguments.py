@@ -12,7 +12,8 @@ from p2pkv.operations.outcomes import over_own_limit
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.scatter_gather import Parts
-from p2pkv.protocol.wire import KEY_BYTES_MAX, PutOptions
+from p2pkv.protocol.wire import PutOptions
+from p2pkv.types import KEY_BYTES_MAX
 
 Key = str | bytes
 

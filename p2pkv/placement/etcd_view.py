@@ -15,7 +15,6 @@ from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.placement.records import (
     BucketRecord,
-    Copies,
     Delta,
     History,
     LinkReport,
@@ -24,13 +23,21 @@ from p2pkv.placement.records import (
     Versioned,
     View,
 )
-from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
+from p2pkv.types import (
+    BUCKETS_MAX,
+    NAME_IN_WORDS,
+    BootId,
+    BucketId,
+    Copies,
+    Member,
+    NodeId,
+    Revision,
+)
 
 log = logging.getLogger(__name__)
 
 NAME = re.compile(types.NAME)
 ROOT = b"/p2pkv/"
-_BUCKETS_MAX = 65536
 
 
 FIRST = History()
@@ -53,7 +60,7 @@ class Keys:
 
     def __init__(self, cluster: str) -> None:
         if not NAME.fullmatch(cluster):
-            raise ConfigError(f"cluster = {cluster!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -")
+            raise ConfigError(f"cluster = {cluster!r}: must be {NAME_IN_WORDS}")
         self.prefix = ROOT + f"{cluster}/".encode()
         self.meta = self.prefix + b"meta"
         self.planner = self.prefix + b"planner"
@@ -146,7 +153,7 @@ class Decoder:
             return kind, NodeId(name)
         if kind == "buckets" and name.isascii() and name.isdigit() and len(name) < 6:
             bucket = int(name)
-            if bucket < _BUCKETS_MAX and str(bucket) == name:
+            if bucket < BUCKETS_MAX and str(bucket) == name:
                 return kind, BucketId(bucket)
         self._pass_over(key, "not a key of p2pkv's")
         return None

@@ -21,20 +21,18 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta as Limit
 
-from p2pkv.types import COPIES_MAX, BootId, BucketId, Epoch, Member, NodeId, Revision
+from p2pkv.types import BootId, BucketCount, BucketId, Epoch, Member, NodeId, Revision
 
 FORMAT_VERSION = 1
 NUMBER_MAX = (1 << 62) - 1
 """More than that, which people may write by hand, no message holds."""
-
-Copies = Annotated[int, Limit(ge=1, le=COPIES_MAX)]
 
 
 class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The parameters that are fixed when a cluster is created."""
 
     format_version: int = FORMAT_VERSION
-    bucket_count: Annotated[int, Limit(ge=1, le=65536)]
+    bucket_count: BucketCount
     hash_scheme: str
     replication_factor: Annotated[int, Limit(ge=1)] = 1
     min_in_sync: Annotated[int, Limit(ge=1)] = 1

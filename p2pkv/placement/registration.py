@@ -16,7 +16,7 @@ from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.client import EtcdClient, Lease, LeaseLost, get, if_revision, if_value, put
 from p2pkv.placement.etcd_view import NAME, UNREVISED_MIN, Keys, boot_of, written_to
 from p2pkv.placement.records import NodeRecord
-from p2pkv.types import BootId, NodeId
+from p2pkv.types import NAME_IN_WORDS, BootId, NodeId
 
 log = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ class Registration:
         if self.superseded:
             raise Conflict(f"node {self._node} was superseded: it needs a new process")
         if not NAME.fullmatch(node):
-            raise ConfigError(f"node_id = {node!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -")
+            raise ConfigError(f"node_id = {node!r}: must be {NAME_IN_WORDS}")
         self._node = node
         deadline = self._clock() + seconds(self._ttl_s + _VACANCY_SLACK_S)
         while True:

@@ -9,9 +9,8 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv.errors import ProtocolError
-from p2pkv.types import Member
+from p2pkv.types import BUCKETS_MAX, KEY_BYTES_MAX, Member
 
-BUCKETS_MAX = 65536
 LOG_ENTRIES_MAX = 16384
 """Operations of one bucket that may be prepared and not committed."""
 TALK_ITEMS_MAX = 2048
@@ -22,7 +21,7 @@ is so far ahead is still a number of 63 bits."""
 
 _Bucket = Annotated[int, Limit(ge=0, lt=BUCKETS_MAX)]
 _Count = Annotated[int, Limit(ge=0, lt=1 << 62)]
-_Key = Annotated[bytes, Limit(max_length=1024)]
+_Key = Annotated[bytes, Limit(max_length=KEY_BYTES_MAX)]
 Ttl = Annotated[int, Limit(ge=0, le=TTL_MS_MAX)]
 """Milliseconds."""
 
@@ -174,7 +173,7 @@ class Talk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 TALK = b"r"
-"""The kind of a Talk among the messages of ``gossip``."""
+"""The kind of a Talk among the messages of ``transport.datagrams``."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Talk)

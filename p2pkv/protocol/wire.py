@@ -26,7 +26,7 @@ from msgspec import Meta as Limit
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.replica_messages import TTL_MS_MAX, Op, Prepare, PrepareAck, Ttl
 from p2pkv.protocol.scatter_gather import Parts
-from p2pkv.types import Member
+from p2pkv.types import BATCH_KEYS_MAX, BUCKETS_MAX, KEY_BYTES_MAX, Member
 
 VERSION = 1
 PREFIX = Struct("<BBHQQ")
@@ -34,8 +34,6 @@ PREFIX_BYTES = PREFIX.size
 
 Buffer = memoryview | bytes | bytearray
 
-KEY_BYTES_MAX = 1024
-BATCH_KEYS_MAX = 65536
 UCX_ADDRESS_BYTES_MAX = 64 << 10
 UCX_REGION_BYTES_MAX = 16 << 20
 CANCELS_MAX = 1024
@@ -50,7 +48,7 @@ Lengths = Annotated[
 Ids = Annotated[list[int], Limit(max_length=BATCH_KEYS_MAX)]
 Sums = Annotated[list[Annotated[int, Limit(ge=0)]], Limit(max_length=BATCH_KEYS_MAX)]
 """XXH3 (64 bits) of each value; 0: none."""
-Bucket = Annotated[int, Limit(ge=0, lt=BATCH_KEYS_MAX)]
+Bucket = Annotated[int, Limit(ge=0, lt=BUCKETS_MAX)]
 Buckets = Annotated[list[Bucket], Limit(min_length=1, max_length=BATCH_KEYS_MAX)]
 Prefix = Annotated[bytes, Limit(max_length=KEY_BYTES_MAX)]
 Name = Annotated[str, Limit(max_length=256)]

@@ -13,6 +13,7 @@ from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.server import answers
+from p2pkv.types import KEY_BYTES_MAX
 
 
 class Admission:
@@ -44,7 +45,7 @@ class Admission:
         limits = self.limits
         if len(keys) > limits.batch_keys_max:
             raise self._over(f"{len(keys)} keys", "batch_keys_max")
-        if limits.key_bytes_max < wire.KEY_BYTES_MAX and keys:
+        if limits.key_bytes_max < KEY_BYTES_MAX and keys:
             longest = max(map(len, keys))
             if longest > limits.key_bytes_max:
                 raise self._over(f"a key of {longest} bytes", "key_bytes_max")

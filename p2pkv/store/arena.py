@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Final
 
 from p2pkv.errors import ConfigError
+from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.processes import start_time
 from p2pkv.protocol.buffers import address_of
 from p2pkv.store.pages import Reserve, allocate
 
 log = logging.getLogger(__name__)
 
-SHM_DIRECTORY = "/dev/shm"
 THP_SWITCH = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
 BULK_BYTES: Final = 256 << 10
 """From this size on a write lets other threads run: below, handing over the GIL costs more."""

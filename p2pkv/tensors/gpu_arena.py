@@ -20,8 +20,8 @@ from tempfile import TemporaryFile
 from typing import Protocol
 
 from p2pkv.errors import DeviceError
+from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
-from p2pkv.store.arena import SHM_DIRECTORY
 from p2pkv.tensors import cuda
 from p2pkv.tensors.cuda import Driver, Run
 

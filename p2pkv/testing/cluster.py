@@ -37,9 +37,10 @@ from p2pkv.client import Client
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, replace
 from p2pkv.errors import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.host import SHM_DIRECTORY
 from p2pkv.placement.authority import discover
 from p2pkv.placement.records import View
-from p2pkv.store.arena import SHM_DIRECTORY, remove_stale
+from p2pkv.store.arena import remove_stale
 from p2pkv.types import Member, NodeId
 
 TIMEOUT_S = 60.0

@@ -1,4 +1,4 @@
-"""What peers tell each other about UCX: worker addresses and registered regions, as bytes.
+"""What peers tell each other about UCX: worker addresses and registered regions, as bytes. Pure.
 
 UCX itself trusts what it unpacks, so these travel only on the control connection. The digest
 finds what was cut or damaged on the way; sizes are checked before anything is allocated. Whoever

@@ -9,9 +9,10 @@ import pytest
 
 from p2pkv import ConfigError, ring
 from p2pkv.adapters.lmcache.locks import Locks
-from p2pkv.adapters.lmcache.names import KEY_BYTES_MAX, EngineNames, ObjectNames
+from p2pkv.adapters.lmcache.names import EngineNames, ObjectNames
 from p2pkv.adapters.lmcache.options import read
 from p2pkv.adapters.lmcache.tasks import Tasks
+from p2pkv.types import KEY_BYTES_MAX
 
 
 def key(**changes: Any) -> Any:

@@ -12,7 +12,7 @@ from support import KINDS, client_of, configured, embedded_node
 
 from p2pkv import Client, ClientConfig, ClusterMismatch
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.store.arena import SHM_DIRECTORY
+from p2pkv.host import SHM_DIRECTORY
 from p2pkv.testing.cluster import Cluster
 
 

@@ -7,9 +7,10 @@ each other it does not say, so each has a place of its own.
 from __future__ import annotations
 
 import hashlib
-from typing import Any, Final
+from typing import Any
 
-KEY_BYTES_MAX: Final = 1024
+from p2pkv.types import KEY_BYTES_MAX
+
 _NO_TAG = str.maketrans({"{": "%7B", "}": "%7D"})
 """What stands in braces would decide the place of a key, and so that of all keys of a model."""
 

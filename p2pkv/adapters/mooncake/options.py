@@ -12,6 +12,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.options import described
 from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, load, parse_size
 from p2pkv.errors import ConfigError
+from p2pkv.types import NAME, NAME_IN_WORDS
 
 log = logs.logger("p2pkv.adapters.mooncake")
 
@@ -28,7 +29,7 @@ WITHOUT_EFFECT = (
     "enable_client_http_server", "client_http_port", "local_buffer_size", *DICT_ONLY,
 )  # fmt: skip
 NO_ADDRESS = "none"
-TENANT = re.compile(r"[A-Za-z0-9._-]{1,64}")
+TENANT = re.compile(NAME)
 
 
 class Options(NamedTuple):
@@ -67,7 +68,7 @@ def read(fields: Mapping[str, Any]) -> Options:
     _size_of_field(fields, "local_buffer_size")
     tenant = fields.get("tenant_id") or "default"
     if not isinstance(tenant, str) or not TENANT.fullmatch(tenant):
-        raise ConfigError(f"tenant_id = {tenant!r}: must be 1 to 64 of a-z A-Z 0-9 . _ -")
+        raise ConfigError(f"tenant_id = {tenant!r}: must be {NAME_IN_WORDS}")
     master = fields.get("master_server_addr") or ""
     if not isinstance(master, str):
         raise config_sources.refusal("master_server_addr", master, "must be a text")

@@ -1,4 +1,4 @@
-"""The half in the scheduler: which blocks of which request are loaded, and which are saved.
+"""The half in the scheduler: which blocks of which request are loaded, and which are saved. Pure.
 
 Of a request there are, in this order: blocks that the engine has itself; blocks that are found in
 the store, and loaded; the rest, which is computed, and saved when it is full. A request waits

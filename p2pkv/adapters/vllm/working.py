@@ -16,7 +16,6 @@ from queue import SimpleQueue
 from typing import Any
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.cache import Cache, backlog_limits
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
@@ -76,10 +75,8 @@ class Working:
         self._failed: set[int] = set()
         self._saved: Counter[int] = Counter()
         threads = cache.config.threads
-        # Engine memory bounds what waits, so it is not bounded by bytes here.
-        limits = BacklogLimits(
-            cache.config.jobs_max, age_max_ns=backlog_limits(cache.config).age_max_ns
-        )
+        # Engine memory bounds what waits, so jobs are given no size.
+        limits = backlog_limits(cache.config)
         self._loads = Workers("p2pkv-vllm-loads", threads, limits)
         self._saves = Workers("p2pkv-vllm-saves", threads, limits)
         each = options.staging_bytes // (2 * threads)
