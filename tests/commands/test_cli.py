@@ -728,15 +728,17 @@ def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
 
 def test_a_drain_that_fails_and_the_buckets_that_it_loses_are_told(etcd: EtcdCluster) -> None:
     options = ("--bucket-count=8", "--drain-timeout-s=0.2")
-    first, second = node(etcd, "loses", "a", *options), node(etcd, "loses", "b", *options)
+    first = node(etcd, "loses", "a", *options)
+    wait_until(lambda: owned(etcd, "loses"))  # the shares depend on who comes first
+    second = node(etcd, "loses", "b", *options)
     where = ["--cluster", "loses", "--etcd-endpoints", *etcd.endpoints]
-    wait_until(lambda: owned(etcd, "loses") == {"a": 4, "b": 4})
+    wait_until(lambda: owned(etcd, "loses") == {"a": 5, "b": 3})
     second.process.send_signal(signal.SIGSTOP)
     assert first.end(signal.SIGTERM) == 1
     second.process.send_signal(signal.SIGCONT)
     assert invoke("forget", "a", "--yes", *where).exit_code == 0
     wait_until(lambda: second.said("buckets start again empty: their values were lost with a@1"))
-    wait_until(lambda: "4 buckets have started again empty" in invoke("status", *where).stdout)
+    wait_until(lambda: "5 buckets have started again empty" in invoke("status", *where).stdout)
     assert second.end(signal.SIGINT) == 0
     assert invoke("status", *where).exit_code == 4
 

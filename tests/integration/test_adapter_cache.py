@@ -408,4 +408,5 @@ def _requests(cache: Cache) -> dict[str, float]:
     }
 
 
-LOOKING = {"requests_stats_total", "requests_routes_total", "requests_refused_total"}
+LOOKING = {f"requests_{kind}_total" for kind in ("stats", "routes", "refused", "ping")}
+"""Pings are those of other nodes, which probe their links all the time."""

@@ -10,8 +10,10 @@ from typing import Self
 
 import pytest
 from support import Traffic, figure, new_seed
+from typer.testing import CliRunner
 
 from p2pkv import Client, P2PKVError
+from p2pkv.cli import app
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import empty, restore
 from p2pkv.types import BootId, NodeId
@@ -151,6 +153,18 @@ def test_what_was_written_to_two_copies_meanwhile_is_there(replaced: str, tmp_pa
             in_order(cluster)
             writer.go_on()
         assert kv.batch_get(KEYS) == [writer.written[key] for key in KEYS]
+
+
+def test_a_changed_number_of_copies_outlasts_a_restore(cluster: Cluster, tmp_path: Path) -> None:
+    backup = back_up(cluster, tmp_path)
+    where = ["--cluster", cluster.name, "--etcd-endpoints", *cluster.etcd.endpoints]
+    assert CliRunner().invoke(app, ["replicas", "2", "--limit=60", *where]).exit_code == 0
+    restore(cluster.etcd, backup)
+    in_order(cluster)
+    view = cluster.view()
+    assert (view.meta.replication_factor, view.replication_factor) == (1, 2)
+    with cluster.client() as kv:
+        store(kv, b"1")
 
 
 def test_the_only_node_writes_an_emptied_etcd_again() -> None:

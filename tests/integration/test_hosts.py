@@ -100,11 +100,13 @@ def test_the_harness_says_that_hosts_need_root() -> None:
 @pytest.mark.slow
 def test_a_node_that_is_cut_off_gives_way_and_nothing_is_lost() -> None:
     options = "--hosts=5 --rounds=3 --longest=6 --seconds=1 --rate=200 --rate-min=20 --json"
+    # A block whose commit its backup has not heard of waits for the failover, however slow that is.
+    options += " --timeout=10"
     done = subprocess.run(
         [sys.executable, SCRIPT, *options.split()], stdout=subprocess.PIPE, check=False
     )
     report = json.loads(done.stdout)
-    assert done.returncode == 0, report
+    assert done.returncode == 0, "\n".join(report["reasons"] + report["findings"])
     assert report["faults"] == {"isolate": 1, "isolate_kill": 1, "reset_kill": 1}
     assert all(event["first_ack_s"] for event in report["events"])
 

@@ -162,13 +162,12 @@ def attack(cluster: str, view: View, seed: int, count: int) -> None:
         attacker.run(count)
 
 
-TAKEN = ("allocations", "memory_retiring_bytes", "memory_rooms_bytes", "values_staged")
+TAKEN = ("allocations", "memory_retiring_bytes", "values_staged")
 
 
 def test_no_message_does_harm(etcd: EtcdCluster) -> None:
     seed = int(os.environ.get("P2PKV_SEED", "0")) or new_seed()
     times: dict[str, Any] = {"session_ttl_s": 3.0, "alloc_deadline_s": 1.0, "read_deadline_s": 1.0}
-    times["compare_every_s"] = 0.0  # else connections between nodes stay in use, and keep room
     with Cluster(2, etcd=etcd, replication_factor=2, rebuild_delay_s=0.5, **times) as cluster:
         with cluster.client() as kv:
             wait_for(lambda: figure(kv, "buckets_lacking_copies") == 0, "there are two copies")
@@ -192,3 +191,7 @@ def test_no_message_does_harm(etcd: EtcdCluster) -> None:
         for node in cluster:
             assert node.serves
             assert "Traceback" not in node.log(1 << 24), node.log(1 << 14)
+        cluster["n1"].kill()  # room is kept for a peer as long as it is connected
+        cluster.wait(lambda: "n1" not in cluster.view().nodes, "its session has ended")
+        with cluster.client() as kv:
+            wait_for(lambda: figure(kv, "memory_rooms_bytes") == 0, "no room is kept", 20)

@@ -33,6 +33,8 @@ from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.testing.simcluster import LIMITS, SimCluster, Trouble
 
+pytestmark = pytest.mark.slow
+
 SCHEDULES = int(os.environ.get("P2PKV_SCHEDULES", "400"))
 ENDS = (Unreachable, DeadlineExceeded, Stalled, Indeterminate)
 

@@ -254,7 +254,7 @@ def test_no_connection_has_one_of_the_last_descriptors() -> None:
         host.put(b"a", b"1")
         held = [os.open("/dev/null", os.O_RDONLY) for _ in range(30)]
         assert all(is_closed(host.connect()) for _ in range(3))
-        assert host.figures.refused >= 3
+        until(lambda: host.figures.refused >= 3, "they are counted, once they are closed")
         for descriptor in held:
             os.close(descriptor)
         until(lambda: host.client().get(b"a") == [b"1"], "there is room again")
