@@ -10,6 +10,8 @@ from multiprocessing.pool import Pool
 import pytest
 
 from p2pkv.testing.sim.__main__ import main
+from p2pkv.testing.sim.bad_links import BadLinks
+from p2pkv.testing.sim.plan import SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
 
 SCHEDULES = 1000
@@ -65,6 +67,17 @@ def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
 @pytest.mark.parametrize("mutant", LINK_MUTANTS)
 def test_a_mistake_in_who_gives_way_is_found(pool: Pool, mutant: str) -> None:
     assert is_found(pool, [Order(seed, mutant, links=True) for seed in range(SCHEDULES)])
+
+
+def test_no_link_fails_before_the_buckets_have_their_copies() -> None:
+    """A node that is cut off with the only copy there ever was has nobody to give way to."""
+    simulation = next(s for s in map(BadLinks, range(SCHEDULES)) if s.plan.min_in_sync == 1)
+    simulation.network.calm()
+    simulation.nodes[0].boot()
+    simulation.world.run_until(SLOW_NS)
+    assert not simulation.complaint()
+    simulation.nodes[1].boot()
+    assert "the planner's target" in simulation.complaint()
 
 
 def is_found(pool: Pool, orders: list[Order]) -> bool:

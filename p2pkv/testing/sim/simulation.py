@@ -85,7 +85,9 @@ class Simulation:
     def complaint(self) -> str:
         """What is not as it should be when nothing goes wrong; empty: nothing."""
         target = self.planning.planner.target
-        if not all(target) or len(target) != measures.BUCKETS:
+        # A planner that has not heard of all nodes yet is content with fewer copies.
+        copies = min(self.plan.replication_factor, len(self.lives()))
+        if len(target) != measures.BUCKETS or any(len(nodes) < copies for nodes in target):
             return f"the planner's target is {target}"
         for bucket in range(measures.BUCKETS):
             versioned = self.etcd.view.buckets.get(BucketId(bucket))
