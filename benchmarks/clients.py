@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 from compare import suite
@@ -34,7 +36,7 @@ def main() -> None:
     parser.add_argument("--path", choices=PATHS, default="tcp")
     parser.add_argument("--work", default=",".join(suite.CROWD.workloads))
     options = parser.parse_args()
-    scale = suite.Scale(crowds=(options.clients,), crowd_seconds=options.seconds)
+    scale = suite.Scale(rounds=1, crowds=(options.clients,), crowd_seconds=options.seconds)
     wanted = Wanted([f"p2pkv-{options.path}"], scale.server_bytes // 3, "")
     with (
         tempfile.TemporaryDirectory(prefix="bench-") as directory,
@@ -45,7 +47,7 @@ def main() -> None:
         with Client(etcd.endpoints, cluster=spec.options["cluster"]) as kv:
             for work in options.work.split(","):
                 before = values_read(kv)
-                for row in suite.crowd(spec, scale, [work]):
+                for row in suite.crowds([spec], scale, partial(print, file=sys.stderr), [work]):
                     print(json.dumps(row | {"values": round(values_read(kv) - before)}), flush=True)
 
 

@@ -265,7 +265,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--json", action="store_true")
     as_json = parser.parse_args().json
-    native.require()
     copies, sockets, pieces = measure_copies(), measure_sockets(), measure_pieces()
     if as_json:
         print(json.dumps({"copy_gbs": copies, "socket_gbs": sockets, "piece_ns": pieces}, indent=2))

@@ -5,7 +5,7 @@
 Starts etcd, p2pkv nodes, and each peer whose server and client library are found, all on loopback:
 redis-server (or ``$REDIS_SERVER``) with redis-py and hiredis, memcached (or ``$MEMCACHED``) with
 pylibmc and pymemcache, Mooncake Store's wheel in an environment of its own. Each store has one
-client process with one call at a time (part ``clients``: several); they take turns with each
+client process with one call at a time (``clients``, ``cluster``: many); they take turns at a
 workload, and the figure is the median call of the best turn. Puts go to keys that are not there.
 After each workload a batch is compared byte by byte.
 
@@ -28,15 +28,18 @@ from pathlib import Path
 from typing import Any
 
 import targets
-from compare import report, suite
+from compare import cluster, report, suite
 from compare.processes import Servers
 from compare.servers import NAMES, Wanted, start_all
 from compare.suite import QUICK, Row, Scale
+from compare.work import MIB
 
 from p2pkv import __version__
 from p2pkv.etcd_server import EtcdCluster
 
-PARTS = ("calls", "sequences", "clients", "spin", "copies")
+ALL = ("calls", "sequences", "clients", "spin", "asyncio", "copies", "cluster")
+PARTS = (*ALL, "puts")
+"""``puts`` is a short extract of ``calls``."""
 IN_A_CROWD = ("p2pkv-auto", "p2pkv-tcp", "mooncake-tcp", "mooncake-shm", "redis",
               "memcached-pylibmc")  # fmt: skip
 
@@ -53,14 +56,17 @@ def run(options: argparse.Namespace, scale: Scale) -> list[Row]:
         Servers(Path(directory)) as servers,
     ):
         wanted = Wanted(options.stores, scale.server_bytes, options.mooncake_python)
-        specs = start_all(wanted, servers, etcd, say)
-        say("stores: " + ", ".join(s.name for s in specs))
+        single = set(options.parts) - {"copies", "cluster"}  # those two start their own servers
+        specs = start_all(wanted, servers, etcd, say) if single else []
         crowd = [s for s in specs if s.name in IN_A_CROWD]
         parts: dict[str, Callable[[], list[Row]]] = {
             "calls": lambda: suite.calls(specs, scale, say),
             "sequences": lambda: suite.sequences(specs, scale, say),
             "clients": lambda: suite.crowds(crowd, scale, say),
             "spin": lambda: suite.spinning(specs, scale, say),
+            "puts": lambda: suite.calls(specs, scale, say, suite.PUTS),
+            "asyncio": lambda: suite.awaited(specs, scale, say),
+            "cluster": lambda: cluster.measure(options.stores, servers.directory, etcd, scale, say),
             "copies": lambda: suite.copies("auto", etcd, scale, say),
         }
         for part in options.parts:
@@ -94,21 +100,34 @@ def chosen(allowed: tuple[str, ...]) -> Callable[[str], list[str]]:
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--json", metavar="FILE", help="write machine and rows there")
-    parser.add_argument("--parts", type=chosen(PARTS), default=list(PARTS), metavar="A,B",
-                        help=f"of {', '.join(PARTS)} (default: all)")  # fmt: skip
+    parser.add_argument("--parts", type=chosen(PARTS), default=list(ALL), metavar="A,B",
+                        help=f"of {', '.join(PARTS)} (default: all but puts)")  # fmt: skip
     parser.add_argument("--stores", type=chosen(NAMES), default=list(NAMES), metavar="A,B",
                         help=f"of {', '.join(NAMES)} (default: all that are there)")  # fmt: skip
     parser.add_argument("--mooncake-python", default=os.environ.get("MOONCAKE_PYTHON", ""),
                         metavar="PATH", help="of the environment that has its wheel")  # fmt: skip
     parser.add_argument("--seconds", type=float, default=Scale().seconds, help="of calls per turn")
     parser.add_argument("--rounds", type=int, default=Scale().rounds, help="turns of each store")
+    parser.add_argument("--set-mib", type=int, default=Scale().set_bytes // MIB,
+                        help="values that a client cycles through")  # fmt: skip
+    parser.add_argument("--clients", type=int, nargs="+", default=Scale().crowds, metavar="N",
+                        help="for the part clients; cluster takes the largest")  # fmt: skip
     parser.add_argument("--quick", action="store_true", help="to see that it works; no figures")
     return parser.parse_args(arguments)
 
 
+def scale_of(options: argparse.Namespace) -> Scale:
+    if options.quick:
+        return QUICK
+    set_bytes = options.set_mib * MIB
+    return Scale(options.seconds, options.rounds, set_bytes, tuple(options.clients),
+                 crowd_seconds=5 * options.seconds,
+                 server_bytes=12 * max(set_bytes, 64 * MIB))  # fmt: skip
+
+
 def main() -> None:
     options = parse()
-    scale = QUICK if options.quick else Scale(options.seconds, options.rounds)
+    scale = scale_of(options)
     about = machine()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # servers end with this process
     rows = run(options, scale)

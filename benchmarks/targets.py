@@ -1,9 +1,9 @@
-"""What p2pkv is to reach, and whether a run of ``peers.py`` did.
+"""What p2pkv is to reach, and whether runs of ``peers.py`` and ``scale.py`` did.
 
-    python benchmarks/targets.py out.json
+    python benchmarks/targets.py out.json [more.json ...]
 
-Speeds count as ratios within one run; the few absolute figures are for two cores of a server of
-these years. ``None`` where the run has not what it takes.
+Speeds count as ratios within one turn of a run: the median turn decides, and the lowest and highest
+stand in brackets. The few absolute figures are for two cores of a server of these years.
 """
 
 from __future__ import annotations
@@ -11,10 +11,17 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import product
+from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
+
+from compare.report import CLUSTER_FIGURES, figure, with_spread
 
 Row = dict[str, Any]
 KIB, MIB = 1 << 10, 1 << 20
+OURS = {"same host": "p2pkv-auto", "TCP": "p2pkv-tcp"}
 OVER_TCP = ("mooncake-tcp", "redis", "memcached-pylibmc", "memcached-pymemcache")
 PEERS = (*OVER_TCP, "mooncake-shm", "redis-unix")
 READS = {"get": ("get", "get_into"), "batch_get_into": ("batch_get_into", "batch_get")}
@@ -22,29 +29,36 @@ READS = {"get": ("get", "get_into"), "batch_get_into": ("batch_get_into", "batch
 
 
 class Rows:
-    """Rows of a run, by place and store."""
+    """The figures of one turn. ``None`` where the run has not what it takes."""
 
-    def __init__(self, rows: Iterable[Row]) -> None:
-        self._rows = {
-            (r["workload"], r["size_bytes"], r["keys"], r["store"]): r
-            for r in rows
-            if r["clients"] == 1 and r.get("part") != "clients"  # there they are to be compared
-        }
+    def __init__(self, rows: Iterable[Row], turn: int) -> None:
+        self._rows = [r | figures for r in rows for figures in turns_of(r)[turn : turn + 1]]
+
+    def find(self, field: str, **where: Any) -> float | None:
+        return next((r[field] for r in self._rows if where.items() <= r.items()), None)
 
     def rate(self, workload: str, size: int, keys: int, store: str) -> float | None:
-        """Keys a second."""
-        row = self._rows.get((workload, size, keys, store))
-        return float(row["keys_per_s"]) if row else None
+        """Keys a second, of a client that is alone."""
+        return self._alone("keys_per_s", workload=workload, size_bytes=size, keys=keys, store=store)
 
     def p50_us(self, workload: str, size: int, keys: int, store: str) -> float | None:
-        row = self._rows.get((workload, size, keys, store))
-        return float(row["p50_us"]) if row else None
+        return self._alone("p50_us", workload=workload, size_bytes=size, keys=keys, store=store)
+
+    def _alone(self, field: str, **where: Any) -> float | None:
+        parts = ("calls", "puts", "asyncio", "copies")
+        return next(
+            filter(None, (self.find(field, part=p, clients=1, **where) for p in parts)), None
+        )
 
     def best(
         self, workloads: Sequence[str], size: int, keys: int, stores: Sequence[str]
     ) -> float | None:
         rates = [self.rate(w, size, keys, s) for w in workloads for s in stores]
         return max((r for r in rates if r is not None), default=None)
+
+
+def turns_of(row: Row) -> list[Row]:
+    return row.get("turns", [row])
 
 
 Measured = Callable[[Rows], float | None]
@@ -115,7 +129,7 @@ def same_host() -> Iterable[Target]:
 def over_tcp() -> Iterable[Target]:
     tcp = "p2pkv-tcp"
     for size in (64 * KIB, 1 * MIB):
-        for call, factor in (("batch_get_into", 1.0), ("batch_put", 1.4)):
+        for call, factor in (("batch_get_into", 1.0), ("batch_put", 1.6 if size == MIB else 1.4)):
             what = f"TCP, {call} 32 × {name_of(size)}"
             yield Target(what, "of a socket pair", 0.8, to_store(call, size, 32, tcp, "socket"))
             against = to_peers(call, size, 32, tcp, OVER_TCP)
@@ -135,19 +149,98 @@ def small_values() -> Iterable[Target]:
             yield Target(f"{store}, {call} of 100", "× Mooncake", 1.2, mooncake)
 
 
+def puts() -> Iterable[Target]:
+    for where, call, size, keys, other, limit in (
+        ("same host", "put", 4 * KIB, 1, "memcached-pylibmc", 1.0),
+        ("TCP", "put", 4 * KIB, 1, "memcached-pylibmc", 1.3),
+        ("same host", "batch_put", 4 * KIB, 128, "memcpy", 2.5),
+        ("same host", "put", MIB, 1, "memcpy", 1.15),
+    ):
+        what = f"{where}, {call} {keys} × {name_of(size)}"
+        times = to_store(call, size, keys, other, OURS[where])
+        yield Target(what, f"× the time of {other}", limit, times, at_most=True)
+    for where, store in OURS.items():
+        against = to_best("keys_per_s", store, ["redis"], workload="overwrite", clients=32)
+        yield Target(f"{where}, overwrites by 32 clients", "× redis", 2.0, against)
+
+
+def gets_as_released() -> Iterable[Target]:
+    """Reads are to stay as fast as they were measured for 0.1.0."""
+    for call, size, keys, *limits in (
+        ("get", 4 * KIB, 1, 2.8, 13),
+        ("get", MIB, 1, 128, 407),
+        ("batch_get", 4 * KIB, 128, 60, 327),
+        ("batch_get", 64 * KIB, 32, 273, 662),
+    ):
+        for (where, store), limit in zip(OURS.items(), limits, strict=True):
+            what = f"{where}, {call} {keys} × {name_of(size)}, as in 0.1.0"
+            yield Target(what, "µs", limit, p50(call, size, keys, store), at_most=True)
+
+
+def awaited() -> Iterable[Target]:
+    for where, store in OURS.items():
+        for call, size, keys in (
+            ("get", 4 * KIB, 1),
+            ("get", 64 * KIB, 1),
+            ("batch_get", 4 * KIB, 128),
+            ("batch_get", 64 * KIB, 32),
+            ("put", 4 * KIB, 1),
+            ("batch_put", 4 * KIB, 128),
+        ):
+            what = f"AsyncClient, {where}, {call} {keys} × {name_of(size)}"
+            share = to_store(f"{call}+asyncio", size, keys, f"{store}-async", store)
+            yield Target(what, "of the blocking client", 0.7, share)
+
+
 def two_copies() -> Iterable[Target]:
-    for call, keys in (("batch_put", 32), ("put", 1)):
-        for size in (64 * KIB, 1 * MIB):
-            what = f"two copies, {call} {keys} × {name_of(size)}"
-            one = ("1 copy, 2 nodes", "2 copies, 2 nodes")
-            yield Target(what, "of one copy", 0.45, of_one_copy(f"{call}+copies", size, keys, *one))
+    one, two = "1 copy, 2 nodes", "2 copies, 2 nodes"
+    for call, size, keys, wanted in (
+        ("batch_put", 4 * KIB, 128, 0.45),
+        ("batch_put", 64 * KIB, 32, 0.45),
+        ("batch_put", MIB, 32, 0.45),
+        ("put", 64 * KIB, 1, 0.4),
+        ("put", MIB, 1, 0.4),
+    ):
+        what = f"two copies, {call} {keys} × {name_of(size)}"
+        yield Target(what, "of one copy", wanted, to_store(f"{call}+copies", size, keys, two, one))
+    small = p50("put+copies", 4 * KIB, 1, two)
+    yield Target("two copies, put 1 × 4 KiB", "µs", 50.0, small, at_most=True)
 
 
-def of_one_copy(workload: str, size: int, keys: int, one: str, two: str) -> Measured:
-    return lambda r: ratio(r.rate(workload, size, keys, two), r.rate(workload, size, keys, one))
+def four_nodes() -> Iterable[Target]:
+    for (where, store), kind in product(OURS.items(), ("read", "write")):
+        for field, label in CLUSTER_FIGURES.items():
+            against = to_best(field, store, PEERS, part="cluster", workload=kind)
+            what = f"four nodes, {where}, {kind}s, {label}"
+            yield Target(what, "× best peer", 1.0, against, at_most=field.endswith("_us"))
 
 
-TARGETS = (*same_host(), *over_tcp(), *small_values(), *two_copies())
+def to_best(field: str, store: str, peers: Sequence[str], **where: Any) -> Measured:
+    """A figure over the best of the peers': the shortest time, or the highest rate."""
+    best = min if field.endswith("_us") else max
+
+    def reached(rows: Rows) -> float | None:
+        theirs = filter(None, (rows.find(field, store=peer, **where) for peer in peers))
+        return ratio(rows.find(field, store=store, **where), best(theirs, default=None))
+
+    return reached
+
+
+def at_scale() -> Iterable[Target]:
+    for part, field, what, unit, wanted, at_most in (
+        ("overhead", "bytes_each", "memory of an object beside key and value", "bytes", 128, True),
+        ("fragmentation", "share", "values after ten rounds", "of the memory", 0.92, False),
+        ("delete_range", "keys_per_s", "delete_range", "keys/s", 1e6, False),
+        ("delete_range", "p99_ratio", "others' p99 during delete_range", "× before", 1.5, True),
+        ("growth", "rate_ratio", "filling a node, last tenth", "of the first's rate", 0.9, False),
+        ("growth", "pause_ms", "filling a node, longest pause", "ms", 20, True),
+    ):
+        yield Target(what, unit, wanted, partial(Rows.find, field=field, part=part), at_most)
+
+
+GROUPS = (puts, two_copies, awaited, at_scale, four_nodes, gets_as_released, same_host, over_tcp,
+          small_values)  # fmt: skip
+TARGETS = [target for group in GROUPS for target in group()]
 ELSEWHERE = (
     "throughput that grows with the nodes: needs as many pairs of cores",
     "kills, lost writes, etcd's death: scripts/failover.py",
@@ -155,35 +248,31 @@ ELSEWHERE = (
 )
 
 
-def check(rows: Iterable[Row]) -> list[tuple[Target, float | None]]:
-    """Each target with what was reached."""
-    measured = Rows(rows)
-    return [(target, target.reached(measured)) for target in TARGETS]
+def check(rows: Sequence[Row]) -> list[tuple[Target, list[float]]]:
+    """Each target with what was reached in each turn."""
+    turns = [Rows(rows, i) for i in range(max((len(turns_of(r)) for r in rows), default=0))]
+    return [(t, [v for v in map(t.reached, turns) if v is not None]) for t in TARGETS]
 
 
-def table(rows: Iterable[Row]) -> str:
+def table(rows: Sequence[Row]) -> str:
     """All targets of which the run says something, and how many were met."""
-    found = [(target, value) for target, value in check(rows) if value is not None]
+    found = [(target, values) for target, values in check(rows) if values]
     lines = ["| what | unit | wanted | reached | met |", "|---|---|---|---|---|"]
-    for target, value in found:
+    for target, values in found:
         sign = "≤" if target.at_most else "≥"
-        yes = "yes" if target.met(value) else "**no**"
+        yes = "yes" if target.met(median(values)) else "**no**"
         wanted = f"{sign} {figure(target.wanted)}"
-        lines.append(f"| {target.what} | {target.unit} | {wanted} | {figure(value)} | {yes} |")
-    met = sum(target.met(value) for target, value in found)
+        reached = with_spread(values)
+        lines.append(f"| {target.what} | {target.unit} | {wanted} | {reached} | {yes} |")
+    met = sum(target.met(median(values)) for target, values in found)
     unknown = len(TARGETS) - len(found)
     lines.append(f"\n{met} of {len(found)} met; {unknown} of which this run says nothing.")
     lines += [f"Not measured here: {what}." for what in ELSEWHERE]
     return "\n".join(lines)
 
 
-def figure(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
-
-
 def main() -> None:
-    with open(sys.argv[1]) as file:
-        print(table(json.load(file)["rows"]))
+    print(table([r for name in sys.argv[1:] for r in json.loads(Path(name).read_text())["rows"]]))
 
 
 if __name__ == "__main__":

@@ -101,8 +101,8 @@ def test_a_table_compares_the_best_path_with_the_best_peer() -> None:
 
 def reached(rows: list[dict[str, Any]], unit: str) -> float | None:
     what = "same host, batch_get_into 32 × 64 KiB"
-    (value,) = (v for t, v in targets.check(rows) if (t.what, t.unit) == (what, unit))
-    return value
+    (values,) = (v for t, v in targets.check(rows) if (t.what, t.unit) == (what, unit))
+    return values[0] if values else None
 
 
 def test_a_target_is_measured_against_the_best_peer_by_its_best_call() -> None:
@@ -137,6 +137,22 @@ def test_the_table_of_targets_says_which_were_not_met() -> None:
     text = targets.table([row("p2pkv-auto"), row("memcpy", keys_per_s=400_000)])
     assert "| of memcpy | ≥ 0.85 | 0.80 | **no** |" in text
     assert "\n0 of 1 met" in text
+
+
+def test_ratios_are_taken_within_each_turn_and_the_median_decides() -> None:
+    ours = row("p2pkv-auto", turns=[{"keys_per_s": rate} for rate in (100, 160, 30)])
+    limit = row("memcpy", turns=[{"keys_per_s": rate} for rate in (100, 200, 50)])
+    assert "| ≥ 0.85 | 0.80 (0.60–1.00) | **no** |" in targets.table([ours, limit])
+
+
+def test_in_a_cluster_the_best_peer_has_the_highest_rate_and_the_shortest_time() -> None:
+    rows = [
+        row(store, part="cluster", workload="read", keys_per_s=n, mean_us=n)
+        for store, n in (("p2pkv-tcp", 20), ("redis", 10), ("memcached-pylibmc", 40))
+    ]
+    text = targets.table(rows)
+    assert "blocks a second | × best peer | ≥ 1.00 | 0.50 | **no** |" in text
+    assert "mean µs | × best peer | ≤ 1.00 | 2.00 | **no** |" in text
 
 
 # -- growth

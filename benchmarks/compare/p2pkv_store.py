@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from p2pkv import Client, ClientConfig, EtcdConfig
+from p2pkv import AsyncClient, Client, ClientConfig, EtcdConfig
 
 from .work import Store, Work, check
 
@@ -14,7 +16,10 @@ class P2PKV(Store):
     def __init__(self, endpoints: list[str], path: str, cluster: str) -> None:
         etcd = EtcdConfig(endpoints=tuple(endpoints))
         config = ClientConfig(etcd=etcd, path=path, timeout_s=60.0, cluster=cluster)
-        self.kv = Client.from_config(config)
+        self.kv = self._connect(config)
+
+    def _connect(self, config: ClientConfig) -> Any:
+        return Client.from_config(config)
 
     def load(self, work: Work) -> None:
         super().load(work)
@@ -23,8 +28,8 @@ class P2PKV(Store):
     def clear(self) -> None:
         self.kv.batch_delete(self.keys)
 
-    def put(self, i: int) -> None:
-        self.kv.put(self.keys[i], self.values[i])
+    def put(self, i: int) -> Any:
+        return self.kv.put(self.keys[i], self.values[i])
 
     def get(self, i: int) -> Any:
         return self.kv.get(self.keys[i])
@@ -32,8 +37,8 @@ class P2PKV(Store):
     def get_into(self, i: int) -> None:
         check(self.kv.get_into(self.keys[i], self.w.buffers[0]) == self.w.size, "get_into")
 
-    def batch_put(self, low: int, high: int) -> None:
-        self.kv.batch_put(zip(self.keys[low:high], self.values[low:high], strict=True))
+    def batch_put(self, low: int, high: int) -> Any:
+        return self.kv.batch_put(zip(self.keys[low:high], self.values[low:high], strict=True))
 
     def batch_get(self, low: int, high: int) -> Sequence[Any]:
         return self.kv.batch_get(self.keys[low:high])
@@ -57,3 +62,45 @@ class P2PKVOnHost(P2PKV):
 
     def views(self, low: int, high: int) -> Sequence[Any]:
         return self.kv.batch_get(self.keys[low:high], zero_copy=True)
+
+
+class AsyncP2PKV(P2PKV):
+    """``AsyncClient``. Timed calls are awaited in one task: starting the loop is not timed."""
+
+    def _connect(self, config: ClientConfig) -> Any:
+        async def connect() -> AsyncClient:
+            return AsyncClient.from_config(config)
+
+        self._run = asyncio.new_event_loop().run_until_complete
+        self._client = self._run(connect())
+        return Blocking(self._client, self._run)
+
+    def timed(
+        self, call: Callable[[int], Any], seconds: float, calls_min: int, calls_max: int = 1 << 30
+    ) -> list[int]:
+        """As ``worker.timed``."""
+        clock, times = time.perf_counter_ns, []
+
+        async def calls() -> None:
+            end = clock() + seconds * 1e9
+            while (i := len(times)) < calls_max and (i < calls_min or clock() < end):
+                began = clock()
+                await call(i)
+                times.append(clock() - began)
+
+        blocking, self.kv = self.kv, self._client
+        try:
+            self._run(calls())
+        finally:
+            self.kv = blocking
+        return times
+
+
+class Blocking:
+    """Runs each call of an ``AsyncClient`` to its end."""
+
+    def __init__(self, client: AsyncClient, run: Callable[[Any], Any]) -> None:
+        self._client, self._run = client, run
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        return lambda *arguments: self._run(getattr(self._client, name)(*arguments))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,6 +10,7 @@ from .work import KIB, MIB
 
 Row = dict[str, Any]
 LIMITS = ("socket", "memcpy")
+CLUSTER_FIGURES = {"keys_per_s": "blocks a second", "mean_us": "mean µs", "p99_us": "p99 µs"}
 
 
 def table(rows: Sequence[Row]) -> str:
@@ -28,6 +30,28 @@ def table(rows: Sequence[Row]) -> str:
     return "\n".join(lines)
 
 
+def cluster_table(rows: Sequence[Row]) -> str:
+    """Reads and writes of each store: the median turn, and the spread."""
+    names = list(dict.fromkeys(r["store"] for r in rows))
+    lines = [f"| | {' | '.join(names)} |", "|---" * (len(names) + 1) + "|"]
+    for kind in ("read", "write"):
+        turns = {r["store"]: r["turns"] for r in rows if r["workload"] == kind}
+        for field, label in CLUSTER_FIGURES.items():
+            cells = [with_spread([turn[field] for turn in turns[name]]) for name in names]
+            lines.append(f"| {kind}s, {label} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def with_spread(values: Sequence[float]) -> str:
+    """The median, and in brackets the lowest and the highest."""
+    spread = f" ({figure(min(values))}–{figure(max(values))})" if len(values) > 1 else ""
+    return figure(statistics.median(values)) + spread
+
+
+def figure(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"
+
+
 def place_of(row: Row) -> tuple[str, int, int, int]:
     return row["workload"], row["size_bytes"], row["keys"], row["clients"]
 
@@ -45,7 +69,7 @@ def human(size: int) -> str:
 
 def cell(row: Row) -> str:
     speed = f" ({row['gb_per_s']:.2f})" if row["gb_per_s"] else ""
-    return f"{row['p50_us']:.0f}{speed}"
+    return f"{row['p50_us']:.{1 if row['p50_us'] < 10 else 0}f}{speed}"
 
 
 def against_peers(here: Sequence[Row]) -> float | None:
@@ -67,4 +91,7 @@ def sections(rows: Sequence[Row]) -> str:
     parts: dict[str, list[Row]] = {}
     for row in rows:
         parts.setdefault(row["part"], []).append(row)
-    return "\n\n".join(f"### {name}\n\n{table(part)}" for name, part in parts.items())
+    return "\n\n".join(
+        f"### {name}\n\n{cluster_table(part) if name == 'cluster' else table(part)}"
+        for name, part in parts.items()
+    )

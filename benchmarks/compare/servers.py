@@ -11,16 +11,25 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from p2pkv import Client
-from p2pkv.config import ClientConfig, build
+from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.errors import ConfigError, P2PKVError
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.cluster import FAST
 from p2pkv.transport import ucx_library
 
 from .processes import Servers, Spec, StoreFailed, free_port
 from .work import MIB
 
 PATHS = ("auto", "tcp", "zmq", "ucx")
+SHIPPED: dict[str, Any] = {
+    field.name: field.default
+    for field in msgspec.structs.fields(NodeConfig)
+    if field.name in FAST and field.name != "memory_limit_bytes"
+} | {"swim": {"preset": "lan"}}
+"""Gives a test ``Cluster`` the buckets and the patience of nodes as they are shipped."""
 
 
 class Wanted(NamedTuple):
@@ -95,34 +104,48 @@ def _node(servers: Servers, etcd: EtcdCluster, memory_bytes: int, cluster: str, 
 
 
 def redis(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Spec]:
-    """Nothing is written to disk, and freed memory is kept: large values are stored without a page
-    fault each. Over TCP and over a socket file."""
-    program = os.environ.get("REDIS_SERVER") or shutil.which("redis-server")
+    """Over TCP and over a socket file."""
     names = [name for name in ("redis", "redis-unix") if name in wanted.names]
-    if not (names and program and find_spec("redis")):
+    if not names:
         return
     path = str(servers.directory / "redis.sock")
-    port = servers.start_on_port(
-        lambda port: [program, "--port", str(port), "--bind", "127.0.0.1", "--save", "",
-                      "--appendonly", "no", "--unixsocket", path],
-        MALLOC_CONF="dirty_decay_ms:-1,muzzy_decay_ms:-1",
-    )  # fmt: skip
+    port = start_redis(servers, "--unixsocket", path)
     where: dict[str, dict[str, Any]] = {"redis": {"port": port}, "redis-unix": {"path": path}}
     for name in names:
         yield Spec(name, "redis_store:Redis", pids=[servers.pid], **where[name])
 
 
-def memcached(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Spec]:
+def start_redis(servers: Servers, *more: str) -> int:
+    """Its port. Nothing is written to disk, and freed memory is kept: large values are stored
+    without a page fault each."""
+    program = os.environ.get("REDIS_SERVER") or shutil.which("redis-server")
+    if not (program and find_spec("redis")):
+        raise StoreFailed("redis: needs redis-server and redis-py")
+    return servers.start_on_port(
+        lambda port: [program, "--port", str(port), "--bind", "127.0.0.1", "--save", "",
+                      "--appendonly", "no", *more],
+        MALLOC_CONF="dirty_decay_ms:-1,muzzy_decay_ms:-1",
+    )  # fmt: skip
+
+
+def start_memcached(servers: Servers, memory_bytes: int) -> int:
+    """Its port."""
     program = os.environ.get("MEMCACHED") or shutil.which("memcached")
+    if not program:
+        raise StoreFailed("memcached: not on PATH")
+    user = "root" if os.getuid() == 0 else str(os.getuid())
+    return servers.start_on_port(
+        lambda port: [program, "-l", "127.0.0.1", "-p", str(port), "-U", "0", "-u", user,
+                      "-m", str(memory_bytes // MIB), "-I", "16m", "-c", "1024"],
+    )  # fmt: skip
+
+
+def memcached(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Spec]:
     libraries = {"pylibmc": "Pylibmc", "pymemcache": "Pymemcache"}
     names = [n for n in libraries if f"memcached-{n}" in wanted.names and find_spec(n)]
-    if not (names and program):
+    if not names:
         return
-    user = "root" if os.getuid() == 0 else str(os.getuid())
-    port = servers.start_on_port(
-        lambda port: [program, "-l", "127.0.0.1", "-p", str(port), "-U", "0", "-u", user,
-                      "-m", str(wanted.memory_bytes // MIB), "-I", "16m", "-c", "1024"],
-    )  # fmt: skip
+    port = start_memcached(servers, wanted.memory_bytes)
     for name in names:
         yield Spec(f"memcached-{name}", f"memcached_store:{libraries[name]}", port=port,
                    pids=[servers.pid])  # fmt: skip

@@ -1,7 +1,8 @@
 """What is measured: parts of a run, each a list of rows.
 
 All stores take turns with each workload, several times over, and the figure is the median call of
-the best turn, so that a busy moment of the machine does not decide.
+the best turn, so that a busy moment of the machine does not decide. A row also keeps its
+``turns``, from which ``targets.py`` takes ratios and their spread.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import product
 from typing import Any, NamedTuple
 
 from p2pkv.etcd_server import EtcdCluster
@@ -21,6 +23,7 @@ from .worker import WRITES
 
 Row = dict[str, Any]
 Say = Callable[[str], None]
+BY_TURN = ("p50_us", "keys_per_s")
 
 
 class Scale(NamedTuple):
@@ -58,6 +61,11 @@ CALLS = (
     Place(1 * MIB, 32, (*SINGLES, *BATCHES, "views")),
     Place(4 * MIB, 32, BATCHES),
 )
+PUTS = (Place(4 * KIB, 128, WRITES), Place(1 * MIB, 32, WRITES))
+AWAITED = (
+    Place(4 * KIB, 128, ("get", "batch_get", *WRITES)),
+    Place(64 * KIB, 32, ("get", "batch_get")),
+)
 SEQUENCES = tuple(
     Place(size, keys, ("kv_read", "kv_mixed"))
     for size, keys in ((16 * KIB, 512), (256 * KIB, 128), (1 * MIB, 64), (8 * MIB, 32))
@@ -65,7 +73,7 @@ SEQUENCES = tuple(
 SPINNING = Place(1 * MIB, 64, ("batch_get", "batch_get_into"))
 CROWD = Place(4 * KIB, 32, ("get", "batch_get", "overwrite"))
 CROWD_SET_BYTES = 32 * MIB
-COPIES = (Place(64 * KIB, 32, ("put", "batch_put")), Place(1 * MIB, 32, ("put", "batch_put")))
+COPIES = (Place(4 * KIB, 128, WRITES), Place(64 * KIB, 32, WRITES), Place(1 * MIB, 32, WRITES))
 CLUSTERS = {"1 copy, 2 nodes": (2, 1), "2 copies, 2 nodes": (2, 2), "2 copies, 3 nodes": (3, 2)}
 """Nodes, and copies."""
 
@@ -79,6 +87,12 @@ def out_bytes(places: Sequence[Place]) -> int:
 
 
 # -- turns
+
+
+def best_of(turns: Sequence[Row]) -> Row:
+    """The row of the best turn, with the figures of all."""
+    best = max(turns, key=lambda row: row["keys_per_s"])
+    return best | {"turns": [{name: row[name] for name in BY_TURN} for row in turns]}
 
 
 class Turns:
@@ -112,18 +126,18 @@ class Turns:
 
     def _workload(self, place: Place, workload: str, spin: bool) -> list[Row]:
         self._say(f"{workload} {place.keys} x {place.size}")
-        best: dict[tuple[str, bool], Row] = {}
+        taken: dict[tuple[str, bool], list[Row]] = {}
         base = workload.partition(":")[0]
         for _ in range(self._scale.rounds):
             for name in [n for n in self._workers if base in self._calls[n]]:
                 for spun in (False, True) if spin else (False,):
-                    found = self._try(name, partial(self._turn, name, workload, spun))
-                    old = best.get((name, spun))
-                    if found and (old is None or found["p50_us"] < old["p50_us"]):
-                        best[name, spun] = found
+                    if found := self._try(name, partial(self._turn, name, workload, spun)):
+                        row = self._row(place, workload, name, spun, found)
+                        taken.setdefault((name, spun), []).append(row)
+        best = {key: best_of(rows) for key, rows in taken.items()}
         for name in {n for n, _ in best}:
             self._finish(name, workload, base, best)
-        return [self._row(place, workload, *key, figures) for key, figures in best.items()]
+        return list(best.values())
 
     def _turn(self, name: str, workload: str, spin: bool) -> Row:
         seconds = self._scale.seconds
@@ -159,7 +173,7 @@ class Turns:
             "p50_us": round(figures["p50_us"], 1),
             "p99_us": round(figures["p99_us"], 1),
             "calls": figures["calls"],
-            "verified": figures.get("verified", 0),
+            "verified": 0,
             "keys_per_s": round(keys / typical_us * 1e6),
             "gb_per_s": round(moved / typical_us / 1e3, 3),
         }
@@ -187,11 +201,21 @@ def turns(specs: Sequence[Spec], bytes_out: int, scale: Scale, say: Say) -> Iter
 # -- parts
 
 
-def calls(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
+def calls(
+    specs: Sequence[Spec], scale: Scale, say: Say, places: Sequence[Place] = CALLS
+) -> list[Row]:
     """Single calls and batches of each size; existence and prefixes."""
-    places = scaled(CALLS, scale)
+    places = scaled(places, scale)
     with turns(specs, out_bytes(places), scale, say) as taking:
         return [row for place in places for row in taking.place(place)]
+
+
+def awaited(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
+    """``AsyncClient`` beside the blocking client, one call at a time."""
+    ours = [s for s in specs if s.name in ("p2pkv-auto", "p2pkv-tcp")]
+    twins = [Spec(f"{s.name}-async", "p2pkv_store:AsyncP2PKV", **s.options) for s in ours]
+    rows = calls([*ours, *twins], scale, say, AWAITED)
+    return [row | {"workload": f"{row['workload']}+asyncio"} for row in rows]
 
 
 def sequences(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
@@ -228,39 +252,52 @@ def copies(path: str, etcd: EtcdCluster, scale: Scale, say: Say) -> list[Row]:
     return [row | {"workload": f"{row['workload']}+copies"} for row in rows]
 
 
-def crowds(specs: Sequence[Spec], scale: Scale, say: Say) -> list[Row]:
+def crowds(
+    specs: Sequence[Spec], scale: Scale, say: Say, workloads: Sequence[str] = CROWD.workloads
+) -> list[Row]:
     """Several client processes at once: what they get together, and the slowest of them.
 
     All begin together. ``slowest``: the calls of the slowest over the mean of all, 1 is perfectly
     fair. ``server_us_per_call``: processor time that the store's servers took for a call.
     """
-    rows: list[Row] = []
-    for spec in [s for s in specs if not s.limit]:
-        say(f"{max(scale.crowds)} clients of {spec.name}")
-        try:
-            rows += crowd(spec, scale)
-        except StoreFailed as e:
-            say(f"given up: {e}")
-    return rows
+    taken: dict[tuple[str, int, str], list[Row]] = {}
+    with contextlib.ExitStack() as stack:
+        workers: dict[Spec, list[WorkerProcess]] = {}
+        for spec in specs:
+            say(f"{max(scale.crowds)} clients of {spec.name}")
+            with or_given_up(spec, workers, say):
+                many = crowd(spec, max(scale.crowds), CROWD, CROWD_SET_BYTES)
+                workers[spec] = stack.enter_context(many)
+        for workload, count, _ in product(workloads, scale.crowds, range(scale.rounds)):
+            for spec in list(workers):
+                with or_given_up(spec, workers, say):
+                    row = crowd_row(spec, workload, workers[spec][:count], scale.crowd_seconds)
+                    taken.setdefault((workload, count, spec.name), []).append(row)
+        for left in workers.values():
+            together(left, "clear")
+    return [best_of(rows) for rows in taken.values()]
 
 
-def crowd(spec: Spec, scale: Scale, workloads: Sequence[str] = CROWD.workloads) -> list[Row]:
-    """Raises StoreFailed."""
+@contextlib.contextmanager
+def or_given_up(spec: Spec, taking_part: dict[Spec, Any], say: Say) -> Iterator[None]:
+    try:
+        yield
+    except StoreFailed as e:
+        say(f"given up: {e}")
+        taking_part.pop(spec, None)
+
+
+@contextlib.contextmanager
+def crowd(spec: Spec, count: int, place: Place, set_bytes: int) -> Iterator[list[WorkerProcess]]:
+    """Clients that have stored ``set_bytes`` between them. Raises StoreFailed."""
     with contextlib.ExitStack() as stack:
         workers = [
-            stack.enter_context(WorkerProcess(spec, CROWD.size * CROWD.keys, i, **spec.crowd))
-            for i in range(max(scale.crowds))
+            stack.enter_context(WorkerProcess(spec, out_bytes([place]), i, **spec.crowd))
+            for i in range(count)
         ]
-        size = {"size": CROWD.size, "batch": CROWD.keys}
-        together(workers, "load", **size, set_bytes=CROWD_SET_BYTES // len(workers))
+        together(workers, "load", size=place.size, batch=place.keys, set_bytes=set_bytes // count)
         together(workers, "fill")
-        rows = [
-            crowd_row(spec, workload, workers[:count], scale.crowd_seconds)
-            for workload in workloads
-            for count in scale.crowds
-        ]
-        together(workers, "clear")
-    return rows
+        yield workers
 
 
 def crowd_row(spec: Spec, workload: str, workers: list[WorkerProcess], seconds: float) -> Row:

@@ -38,6 +38,7 @@ class Worker:
         module, _, name = spec["store"].partition(":")
         kind = getattr(importlib.import_module(f"compare.{module}"), name)
         self.store: Store = kind(**spec["options"])
+        self.timed = getattr(self.store, "timed", timed)
         self.owner = spec["owner"]
         self.out = self.store.allocate(spec["out_bytes"])
 
@@ -71,7 +72,7 @@ class Worker:
                 for i in range(WARM_UPS):
                     call(i)
                 wait_until(begin_ns)
-                times = timed(call, seconds, CALLS_MIN)
+                times = self.timed(call, seconds, CALLS_MIN)
         return summary(times)
 
     def _measure_writes(self, call: Call, seconds: float, base: str) -> list[int]:
@@ -81,8 +82,22 @@ class Worker:
         while sum(times) < seconds * 1e9 or len(times) < CALLS_MIN:
             self.store.clear()
             left = seconds - sum(times) / 1e9
-            times += timed(call, left, min(calls, CALLS_MIN), calls)
+            times += self.timed(call, left, min(calls, CALLS_MIN), calls)
         return times
+
+    def serve(self, begin_ns: int, end_ns: int) -> dict[str, Any]:
+        """As an engine: loads sequences at random, and saves some. Nanoseconds of each call."""
+        load = "batch_get_into" if has(self.store, "batch_get_into") else "batch_get"
+        calls = {"read": self._call(load, 0), "write": self._call("overwrite", 0)}
+        times: dict[str, list[int]] = {kind: [] for kind in calls}
+        wait_until(begin_ns)
+        began = time.monotonic_ns()
+        while began < end_ns or not all(times.values()):
+            kind = "read" if random.randrange(OVERWRITES_EVERY) else "write"
+            calls[kind](random.randrange(self.w.n))
+            times[kind].append(time.monotonic_ns() - began)
+            began += times[kind][-1]
+        return {**times, "ended_ns": began}
 
     def verify(self, workload: str) -> dict[str, Any]:
         """Compare one batch byte by byte; ``values`` of them."""
