@@ -58,6 +58,7 @@ def fragmentation(etcd: EtcdCluster, share: float) -> Row:
     """Sizes begin at 4 to 8 KiB, and grow by half in each round.
 
     A round puts as many bytes as hold no values: what the node cannot place, it evicts.
+    ``unevicted``: the most that it held in the last round before it evicted anything.
     """
     memory = max(64, int(512 * share)) * MIB
     sizes: dict[bytes, int] = {}
@@ -69,10 +70,15 @@ def fragmentation(etcd: EtcdCluster, share: float) -> Row:
         for round_ in range(11):
             kv.batch_delete(random.sample(list(sizes), len(sizes) // 2))
             sizes = still_there(kv, sizes)
-            sizes |= put_bytes(kv, memory - sum(sizes.values()), int(4 * KIB * 1.5**round_))
+            held = fill_up(kv, sizes, memory, int(4 * KIB * 1.5**round_))
             sizes = still_there(kv, sizes)
             shares.append(round(sum(sizes.values()) / memory, 3))
-    return {"memory_bytes": memory, "share": shares[-1], "by_round": shares}
+    return {
+        "memory_bytes": memory,
+        "share": shares[-1],
+        "unevicted": held / memory,
+        "by_round": shares,
+    }
 
 
 def delete_range(etcd: EtcdCluster, share: float) -> Row:
@@ -126,7 +132,6 @@ def node_for(count: int, etcd: EtcdCluster) -> Cluster:
         etcd=etcd,
         memory_limit_bytes=1024 * MIB + 400 * count,
         metadata_limit_bytes=16 * MIB + 1000 * count,
-        index_limit_bytes=MIB + 200 * count,
         **SHIPPED,
     )
 
@@ -143,18 +148,20 @@ def fill(kv: Client, count: int, values: Sequence[bytes] = SMALL) -> list[int]:
     return times
 
 
-def put_bytes(kv: Client, total: int, least: int) -> dict[bytes, int]:
-    """Values of ``least`` bytes to twice as many, under new keys; their sizes."""
-    sizes: dict[bytes, int] = {}
-    while total > 0:
+def fill_up(kv: Client, sizes: dict[bytes, int], memory: int, least: int) -> int:
+    """Adds values of ``least`` bytes to twice as many; the bytes held before the first eviction."""
+    held = total = sum(sizes.values())
+    while total < memory:
         batch = {
             KEY % random.getrandbits(56): random.randrange(least, 2 * least)
             for _ in range(max(1, 512 * KIB // least))
         }
         kv.batch_put({key: bytes(size) for key, size in batch.items()})
         sizes |= batch
-        total -= sum(batch.values())
-    return sizes
+        total += sum(batch.values())
+        if stored(kv) == len(sizes):
+            held = total
+    return held
 
 
 def still_there(kv: Client, sizes: dict[bytes, int]) -> dict[bytes, int]:

@@ -230,6 +230,7 @@ def at_scale() -> Iterable[Target]:
     for part, field, what, unit, wanted, at_most in (
         ("overhead", "bytes_each", "memory of an object beside key and value", "bytes", 128, True),
         ("fragmentation", "share", "values after ten rounds", "of the memory", 0.92, False),
+        ("fragmentation", "unevicted", "the same, before evicting", "of the memory", 0.92, False),
         ("delete_range", "keys_per_s", "delete_range", "keys/s", 1e6, False),
         ("delete_range", "p99_ratio", "others' p99 during delete_range", "× before", 1.5, True),
         ("growth", "rate_ratio", "filling a node, last tenth", "of the first's rate", 0.9, False),

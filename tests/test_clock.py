@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from indexside import an_object, fill, open_all, place, soon
 
-from p2pkv import _native, clock
+from p2pkv import clock
 
 HERE = Path(__file__).parent
 SOURCES = HERE.parent / "p2pkv"
@@ -61,7 +61,6 @@ print(slept, *place.reader().get([b"old"], 1 << 20))
 """
 
 
-@pytest.mark.skipif(not _native.available, reason="the native module was not built")
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="not Linux")
 def test_what_was_published_before_the_host_slept_is_not_read_afterwards(tmp_path: Path) -> None:
     compiler = shutil.which("cc")

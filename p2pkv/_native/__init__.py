@@ -45,12 +45,10 @@ core: Final[tuple[Any, Any]] = (_ffi, _lib)
 """For the modules of this package."""
 
 
-_of_buffers = function("p2pkv_pieces_of_buffers", ctypes.py_object, ctypes.c_int)
-_of_places = function(
-    "p2pkv_pieces_of_places", ctypes.c_size_t, ctypes.c_size_t, ctypes.py_object, ctypes.py_object
-)
+_of_buffers = builtin("p2pkv_pieces_of_buffers")
+_of_places = builtin("p2pkv_pieces_of_places")
 _of_part = function("p2pkv_pieces_of_part", ctypes.c_size_t, ctypes.c_ssize_t, ctypes.c_ssize_t)
-_free = function("p2pkv_pieces_free", ctypes.c_size_t)
+_free = builtin("p2pkv_pieces_free")
 _buckets = function("p2pkv_py_buckets", ctypes.py_object, ctypes.c_ulonglong)
 
 

@@ -48,7 +48,10 @@ static int add(struct p2pkv_pieces *pieces, size_t i, void *address, size_t leng
 }
 
 /* (address, bytes) of pieces that hold each buffer of the sequence until they are freed. */
-P2PKV_EXPORT PyObject *p2pkv_pieces_of_buffers(PyObject *sequence, int writable) {
+P2PKV_EXPORT PyObject *p2pkv_pieces_of_buffers(PyObject *self, PyObject *const *args,
+                                               Py_ssize_t n) {
+    PyObject *sequence = args[0];
+    int writable = args[1] == Py_True;
     Py_ssize_t count = PySequence_Size(sequence);
     struct p2pkv_pieces *pieces;
     if (count < 0 || (pieces = pieces_new(count, sizeof(Py_buffer))) == NULL)
@@ -108,8 +111,9 @@ static int fill_places(struct p2pkv_pieces *pieces, size_t base, size_t limit, P
 }
 
 /* (address, bytes) of pieces at `base` + offset. Whoever calls keeps the memory in place. */
-P2PKV_EXPORT PyObject *p2pkv_pieces_of_places(size_t base, size_t limit, PyObject *offsets,
-                                              PyObject *lengths) {
+P2PKV_EXPORT PyObject *p2pkv_pieces_of_places(PyObject *self, PyObject *const *args, Py_ssize_t n) {
+    size_t base = PyLong_AsSize_t(args[0]), limit = PyLong_AsSize_t(args[1]);
+    PyObject *offsets = args[2], *lengths = args[3];
     Py_ssize_t count = PySequence_Size(offsets), others = PySequence_Size(lengths);
     struct p2pkv_pieces *pieces;
     if (count < 0 || others < 0)
@@ -139,8 +143,8 @@ P2PKV_EXPORT PyObject *p2pkv_pieces_of_part(size_t whole, Py_ssize_t first, Py_s
     return described(pieces);
 }
 
-P2PKV_EXPORT PyObject *p2pkv_pieces_free(size_t address) {
-    struct p2pkv_pieces *pieces = (void *)address;
+P2PKV_EXPORT PyObject *p2pkv_pieces_free(PyObject *self, PyObject *const *args, Py_ssize_t n) {
+    struct p2pkv_pieces *pieces = PyLong_AsVoidPtr(args[0]);
     if (pieces->owner)
         release(pieces->owner, pieces->count);
     PyMem_Free(pieces);

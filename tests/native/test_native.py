@@ -31,8 +31,6 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.wire import PLAIN
 from p2pkv.store.objects import Object, write_header
 
-pytestmark = pytest.mark.skipif(not native.available, reason="the native module was not built")
-
 SECOND = 1_000_000_000
 MIB = 1 << 20
 Pair = tuple[socket.socket, socket.socket]
