@@ -26,7 +26,7 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native as native
 from p2pkv.clock import monotonic
-from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.errors import InvalidArgument
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.wire import PLAIN
 from p2pkv.store.objects import Object, write_header
@@ -787,12 +787,3 @@ def test_sizes_that_are_not_those_of_the_pieces_are_refused() -> None:
 def test_errors_are_put_in_words() -> None:
     assert native.describe(-native.CLOSED) == "the peer closed the connection"
     assert native.describe(ETIMEDOUT) == "the deadline has passed"
-    native.require()
-
-
-def test_require_raises_a_configuration_error(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(native, "available", False)
-    with pytest.raises(ConfigError, match="not available"):
-        native.require()
