@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import json
 import os
 import random
@@ -90,10 +91,11 @@ class Worker:
         load = "batch_get_into" if has(self.store, "batch_get_into") else "batch_get"
         calls = {"read": self._call(load, 0), "write": self._call("overwrite", 0)}
         times: dict[str, list[int]] = {kind: [] for kind in calls}
+        turn = itertools.count(random.randrange(OVERWRITES_EVERY))  # not all write at once
         wait_until(begin_ns)
         began = time.monotonic_ns()
         while began < end_ns or not all(times.values()):
-            kind = "read" if random.randrange(OVERWRITES_EVERY) else "write"
+            kind = "read" if next(turn) % OVERWRITES_EVERY else "write"
             calls[kind](random.randrange(self.w.n))
             times[kind].append(time.monotonic_ns() - began)
             began += times[kind][-1]
