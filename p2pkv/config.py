@@ -209,7 +209,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     data_port: Port = 0
     """For values from and to clients and other nodes."""
     read_port: Port = 0
-    """For gets that ``read_threads`` answer."""
+    """Not used: reads come by ``data_port``."""
     gossip_port: Port = 0
     """Between nodes: who is alive."""
     replication_port: Port = 0
@@ -243,7 +243,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Shared memory for values. The node takes it ahead of use, and holds less where the host has
     less."""
     metadata_limit_bytes: Bytes = 0
-    """Bound for keys; 0: 1/8 of memory_limit_bytes, at least 16 MiB."""
+    """Bound for keys and 128 bytes an object; 0: 1/8 of memory_limit_bytes, at least 16 MiB."""
     hard_pin_quota: Annotated[float, Limit(ge=0, le=1)] = 0.25
     """Share of memory_limit_bytes that hard-pinned objects may take."""
     huge_pages: bool = False
@@ -263,11 +263,11 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     published_index: bool = True
     """Let clients on this host find and read values in shared memory without asking the node."""
     index_limit_bytes: Bytes = 0
-    """Shared memory for that index, 200 bytes an object. 0: 1/64 of memory_limit_bytes, at least
-    1 MiB, at most 1 GiB. Objects that find no room in it are asked for."""
+    """Shared memory that the index takes at once; it grows up to metadata_limit_bytes. 0: 1/128 of
+    memory_limit_bytes, at least 1 MiB, at most 1 GiB."""
 
     read_threads: Annotated[int, Limit(ge=0, le=64)] = 1
-    """Threads that answer clients on other hosts from that index. 0: the node's event loop
+    """Native threads that answer reads and writes on data connections. 0: the node's event loop
     answers everything."""
 
     # -- sessions
@@ -363,9 +363,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     @property
     def index_bytes(self) -> int:
-        if not self.published_index:
-            return 0
-        return self.index_limit_bytes or min(max(1 * MiB, self.memory_limit_bytes // 64), 1 * GiB)
+        return self.index_limit_bytes or min(max(1 * MiB, self.memory_limit_bytes // 128), 1 * GiB)
 
 
 class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -12,13 +12,12 @@ import logging
 import random
 import secrets
 from collections.abc import Callable, Coroutine, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from p2pkv import _native, clock, ring
-from p2pkv._native.index import Writer
+from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S
 from p2pkv.config import ClientConfig, NodeConfig, build
@@ -97,7 +96,8 @@ class Node:
         self._renewed = asyncio.Event()
         self._ready: asyncio.Future[None] | None = None
         self._main: asyncio.Task[None] | None = None
-        self._published: Writer | None = None
+        self._last_stats: wire.NodeStats | None = None
+        """What ``stats`` tells while there is no store."""
 
     # -- life
 
@@ -197,25 +197,33 @@ class Node:
             config.node_id,
             huge_pages=config.huge_pages,
             prefault=config.prefault,
-            index_bytes=config.index_bytes if _native.available else 0,
+            index_bytes=config.index_bytes,
         )
         leave_memory(arena)
         try:
             self._fabric = await Fabric.open(config.ucx, arena)
             try:
-                self._published = publish_in(arena, meta.bucket_count)
-                await self._run_with(authority, meta, arena)
+                with closing(self._make_store(meta, arena)) as self._store:
+                    if config.published_index:
+                        self._store.publish()
+                    await self._run_with(authority, meta, arena)
             finally:
-                self._hide()
                 if self._fabric is not None:
                     await self._fabric.close()
         finally:
             arena.close()
 
-    def _hide(self) -> None:
-        """Whoever reads on its own asks from here on."""
-        if self._published is not None:
-            self._published.close()
+    def _make_store(self, meta: Meta, arena: Arena) -> Store:
+        config = self.config
+        return Store(
+            arena,
+            metadata_limit_bytes=config.metadata_bytes,
+            hard_pin_quota=config.hard_pin_quota,
+            key_bytes_max=config.limits.key_bytes_max,
+            value_bytes_max=config.limits.value_bytes_max,
+            bucket_count=meta.bucket_count,
+            index_bytes=config.index_bytes,
+        )
 
     async def _run_with(self, authority: Authority, meta: Meta, arena: Arena) -> None:
         listeners = self._listeners = Listeners(
@@ -232,7 +240,6 @@ class Node:
                 {TALK: lambda frame: self._replicator.take(frame)},
                 lambda member: self._replicator.broke(member),
             ),
-            reads=self._published is not None,
         )
         try:
             self.endpoint = listeners.control_endpoint
@@ -248,7 +255,8 @@ class Node:
                 try:
                     await self._serve(authority)
                 finally:
-                    self._hide()
+                    self._close_gates()
+                    self._last_stats = self.stats()
                     await self._driver.aclose()
             finally:
                 await _quietly(authority.resign())
@@ -271,12 +279,13 @@ class Node:
             proposed=lambda bucket: self._replicas.proposed(bucket),
         )
         self._compose_membership(member)
-        self._compose_store(member, meta, arena)
+        self._compose_writing(member, meta)
         self._compose_server(member, meta, arena)
         self._compose_replication(authority, member)
         self._compose_placement(authority)
         self._route_requests()
         self._metrics = self._make_metrics()
+        self._last_stats = None
 
         self._register_contacts(gap=True)
         self._link_prober.adopt(view)
@@ -294,17 +303,9 @@ class Node:
             self._contact_ns, self._fencing, self.liveness, gossip, config.heartbeat_s, is_newest
         )
 
-    def _compose_store(self, member: Member, meta: Meta, arena: Arena) -> None:
-        """What holds the objects, and decides on writes."""
+    def _compose_writing(self, member: Member, meta: Meta) -> None:
+        """What knows the clients, and decides on writes."""
         config = self.config
-        self._store = Store(
-            arena,
-            metadata_limit_bytes=config.metadata_bytes,
-            hard_pin_quota=config.hard_pin_quota,
-            key_bytes_max=config.limits.key_bytes_max,
-            value_bytes_max=config.limits.value_bytes_max,
-            published=self._published,
-        )
         self._sessions = Sessions(
             self._store,
             ttl_ns=clock.seconds(config.session_ttl_s),
@@ -321,7 +322,6 @@ class Node:
             partial(self._make_replicas, member, meta),
             wake=lambda: self._replicator.wake(),
             hurry=lambda: self._replicator.hurry(),
-            empty_rooms=self._listeners.data.empty_rooms,
         )
         self._replicas: Replicas = self._journal.replicas
         self._scrub = Scrub(self._store, give=config.checksums != "never")
@@ -454,10 +454,9 @@ class Node:
                 "message_bytes_max": limits.message_bytes_max,
                 "inflight_max": limits.inflight_max,
             },
-            (self._listeners.data_endpoint,),
+            (self._listeners.data_endpoint, *self._listeners.data.local_endpoints),
             arena=(str(arena.path), arena.size, arena.proof),
-            index=(*arena.index_place, clock.namespace()) if self._published is not None else None,
-            reads=self._listeners.reads_place,
+            index=(*arena.index_place, clock.namespace()) if self.config.published_index else None,
             ucx=Ability.NONE if self._fabric is None else self._fabric.ability,
         )
 
@@ -465,7 +464,7 @@ class Node:
 
     async def _serve(self, authority: Authority) -> None:
         """Run all tasks until ``stop``, or until one of them fails."""
-        self._listeners.start(self._frontend, self._store.arena, self._published)
+        self._listeners.start(self._frontend, self._handlers)
         assert self._ready is not None
         async with asyncio.TaskGroup() as group:
             jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [
@@ -511,6 +510,7 @@ class Node:
         async with aclosing(self._authority_of().follow(view)) as deltas:  # type: ignore[type-var]
             async for delta in deltas:
                 self._cluster_view.take_delta(delta)
+                self._handlers.core.tell_revision(self._cluster_view.revision)
                 if self._cluster_view.is_refounded:
                     self._stopping.set()
                 if delta.nodes or delta.links:
@@ -527,21 +527,24 @@ class Node:
             self._journal.reap(now)
             self._sessions.reap(now)
             self._handlers.sharing.quarantine.reap(now)
-            self._listeners.keep_house(now)
+            self._listeners.data.drop_stalled(now)
             self._open_gates()
             self._resets.report()
             await asyncio.sleep(HOUSEKEEPING_S)
 
     def _open_gates(self) -> None:
-        """Let others read what we serve, for as long as we may.
+        """Let threads and local readers at what we serve, for as long as we may.
 
         Gates are closed where a bucket ceases to be served; this only ever opens them.
         """
-        if self._published is not None:
-            until = self._fencing.serves_until(self._contact_ns())
-            self._published.open_gates(
-                self._replicas.served_until(until, self._cluster_view.bucket_count)
-            )
+        until = self._fencing.serves_until(self._contact_ns())
+        self._store.set_gates(self._replicas.served_until(until, self._cluster_view.bucket_count))
+
+    def _close_gates(self) -> None:
+        """Threads, and whoever reads on its own, ask Python from here on."""
+        self._store.withdraw()
+        for bucket in self._store.buckets:
+            self._store.close_gate(bucket)
 
     # -- events
 
@@ -553,6 +556,7 @@ class Node:
         self._replicas.adopt(ours, clock.monotonic())
 
     def _on_ring_change(self) -> None:
+        self._handlers.core.tell_revision(self._cluster_view.revision)
         self._router.install(self._cluster_view.table())
         self._planner.wake()
         self._replicator.wake()
@@ -604,7 +608,7 @@ class Node:
 
     def stats(self) -> wire.NodeStats:
         """Labels and figures of this node; units end the names, counters end in ``_total``."""
-        return self._metrics.collect(clock.monotonic())
+        return self._last_stats or self._metrics.collect(clock.monotonic())
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """The client's calls, from within this process: no socket for this node's own share."""
@@ -624,12 +628,6 @@ class Node:
 
 class _Refounded(Conflict):
     """The cluster that this node is in has given way to another one of the same name."""
-
-
-def publish_in(arena: Arena, buckets: int) -> Writer | None:
-    """The published index behind the arena's memory, if there is room for one."""
-    memory = arena.map_index()
-    return None if memory is None else Writer(memory, buckets)
 
 
 async def _quietly(ending: Coroutine[Any, Any, None]) -> None:

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
-from indexside import an_object, fill, open_all, place, soon
+from storeside import Keyed, S
 
 from p2pkv import clock
 
@@ -50,14 +50,14 @@ READ = """
 import socket, sys, time
 from p2pkv import _native, clock
 from p2pkv._native import index
-sys.path.insert(0, sys.argv[2])
-from indexside import Place
+sys.path.insert(0, sys.argv[1])
+from storeside import mapped
 slept = clock.monotonic() - time.monotonic_ns() > 3000 * 10**9
 a, b = socket.socketpair()
 buffer = _native.Pieces.targets([memoryview(bytearray(1))])
 assert _native.recv_all(a.fileno(), buffer, clock.monotonic() + 10**7)[1]
-place = Place(sys.argv[1], 1 << 20, 256)
-print(slept, *place.reader().get([b"old"], 1 << 20))
+reader = index.Reader([mapped(sys.argv[2], *map(int, sys.argv[3:]))])
+print(slept, *reader.get([b"old"], 1 << 20))
 """
 
 
@@ -68,14 +68,14 @@ def test_what_was_published_before_the_host_slept_is_not_read_afterwards(tmp_pat
         pytest.skip("no C compiler")
     library, source = tmp_path / "suspended.so", HERE / "native" / "suspended.c"
     subprocess.run([compiler, "-shared", "-fPIC", "-o", str(library), str(source)], check=True)
-    with place() as spot:
-        writer, item = spot.writer(), an_object(b"old", size=3)
-        fill(spot.mapped()[0], item, b"old")
-        writer.publish([item])
-        open_all(writer, soon(1000))
+    with Keyed() as kv:
+        kv.put(b"old", size=3)
+        kv.store.publish()
+        kv.open_gates(clock.monotonic() + 1000 * S)
+        place = [HERE / "helpers", kv.arena.path, kv.arena.size, *kv.arena.index_place]
         for preload, seen in (("", "False [b'old'] []"), (str(library), "True [None] [0]")):
             done = subprocess.run(
-                [sys.executable, "-c", READ, spot.path, str(HERE / "helpers")],
+                [sys.executable, "-c", READ, *map(str, place)],
                 env={**os.environ, "LD_PRELOAD": preload},
                 capture_output=True,
                 text=True,

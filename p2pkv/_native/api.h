@@ -77,20 +77,12 @@ int p2pkv_call(int fd, uintptr_t request, uintptr_t head, p2pkv_exchange *state,
 
 /* -- the published index (index.h); `memory` is its address */
 
-/* Bytes that an index of so many slots takes. */
-uint64_t p2pkv_index_bytes(uint64_t slots, uint32_t buckets);
+/* Lets readers trust it for as long as this process lives; what `withdraw` wants, or 0 with errno. */
+uintptr_t p2pkv_index_publish(uintptr_t memory);
+void p2pkv_index_withdraw(uintptr_t keeper);
 
-/* Makes an index in memory that is all zero; what `close` wants, or 0 with errno. The memory must
- * stay mapped until it is closed. */
-uintptr_t p2pkv_index_create(uintptr_t memory, uint64_t bytes, uint32_t buckets);
-void p2pkv_index_close(uintptr_t keeper);
+/* For a reader: whether an index of our layout is there. Makes all but its marks read-only. */
+int p2pkv_index_attach(uintptr_t memory, uint64_t bytes);
 
-/* Whether an index of this layout is there. */
-int p2pkv_index_check(uintptr_t memory, uint64_t bytes);
-
-/* Whether the node that made it lives and has not closed it. */
+/* Whether its node lives and publishes it. */
 int p2pkv_index_alive(uintptr_t memory);
-
-/* Until when each bucket from `first` on is served by nobody else; `untils` are uint64_t. */
-void p2pkv_index_open_gates(uintptr_t memory, uintptr_t untils, uint32_t first, uint32_t count);
-void p2pkv_index_close_gate(uintptr_t memory, uint32_t bucket);

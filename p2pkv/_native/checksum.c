@@ -1,6 +1,6 @@
 /*
  * XXH3 of 64 bits, as specified in the xxHash project's doc/xxhash_spec.md. Values have
- * seed 0; keys, which are short, any.
+ * seed 0; keys any.
  *
  * Values of more than 240 bytes go through eight accumulators, 64 bytes (a stripe) at a time. Sixteen
  * stripes are a block, after which the accumulators are scrambled. The last 64 bytes are a stripe of
@@ -20,6 +20,7 @@
 #endif
 
 enum {
+    SHORT_MAX = 240,
     STRIPE = 64,
     BLOCK_STRIPES = 16,
     SECRET = 192,
@@ -54,6 +55,7 @@ static const uint8_t secret[SECRET] = {
 /* A value on its way through the accumulators. */
 struct state {
     uint64_t lanes[8];
+    const uint8_t *secret;
     size_t stripe;         /* of the block */
     size_t held;           /* bytes that wait for what follows them: 1 to 64 after the first */
     uint8_t wait[STRIPE];
@@ -146,7 +148,7 @@ static uint64_t of_129_to_240(const uint8_t *p, size_t n, uint64_t seed) {
     return avalanche(hash + mixed_16(p + n - 16, secret + 136 - 17, seed));
 }
 
-uint64_t p2pkv_hash_short(const void *bytes, size_t n, uint64_t seed) {
+static uint64_t of_short(const void *bytes, size_t n, uint64_t seed) {
     const uint8_t *p = bytes;
     return n <= 16    ? of_0_to_16(p, n, seed)
            : n <= 128 ? of_17_to_128(p, n, seed)
@@ -164,9 +166,9 @@ static void take_portable(uint64_t lanes[8], const uint8_t *p, const uint8_t *ke
         }
 }
 
-static void scramble(uint64_t lanes[8]) {
+static void scramble(uint64_t lanes[8], const uint8_t *key) {
     for (int i = 0; i < 8; i++)
-        lanes[i] = (lanes[i] ^ lanes[i] >> 47 ^ load_u64(secret + SCRAMBLE_AT + 8 * i)) * PRIME32_1;
+        lanes[i] = (lanes[i] ^ lanes[i] >> 47 ^ load_u64(key + SCRAMBLE_AT + 8 * i)) * PRIME32_1;
 }
 
 #if defined(__x86_64__)
@@ -221,6 +223,7 @@ static void begin(struct state *state) {
     const uint64_t lanes[8] = {PRIME32_3, PRIME64_1, PRIME64_2, PRIME64_3,
                                PRIME64_4, PRIME32_2, PRIME64_5, PRIME32_1};
     memcpy(state->lanes, lanes, sizeof lanes);
+    state->secret = secret;
     state->stripe = state->held = 0;
 }
 
@@ -229,10 +232,10 @@ static void take_stripes(struct state *state, taker *take, const uint8_t *p, siz
     while (stripes > 0) {
         size_t n = BLOCK_STRIPES - state->stripe;
         n = n < stripes ? n : stripes;
-        take(state->lanes, p, secret + 8 * state->stripe, n);
+        take(state->lanes, p, state->secret + 8 * state->stripe, n);
         p += n * STRIPE, stripes -= n, state->stripe += n;
         if (state->stripe == BLOCK_STRIPES) {
-            scramble(state->lanes);
+            scramble(state->lanes, state->secret);
             state->stripe = 0;
         }
     }
@@ -263,21 +266,31 @@ static uint64_t finish(struct state *state, uint64_t bytes) {
     uint8_t stripe[STRIPE];
     memcpy(stripe, state->last + state->held, STRIPE - state->held);
     memcpy(stripe + STRIPE - state->held, state->wait, state->held);
-    take_portable(state->lanes, stripe, secret + LAST_AT, 1);
+    take_portable(state->lanes, stripe, state->secret + LAST_AT, 1);
     uint64_t hash = bytes * PRIME64_1;
     for (int i = 0; i < 8; i += 2)
-        hash += folded(state->lanes[i] ^ load_u64(secret + MERGE_AT + 8 * i),
-                       state->lanes[i + 1] ^ load_u64(secret + MERGE_AT + 8 * (i + 1)));
+        hash += folded(state->lanes[i] ^ load_u64(state->secret + MERGE_AT + 8 * i),
+                       state->lanes[i + 1] ^ load_u64(state->secret + MERGE_AT + 8 * (i + 1)));
     return avalanche(hash);
 }
 
-uint64_t p2pkv_hash(const uint8_t *bytes, size_t n) {
+uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed) {
+    if (n <= SHORT_MAX)
+        return of_short(bytes, n, seed);
     struct state state;
-    if (n <= P2PKV_HASH_SHORT_MAX)
-        return p2pkv_hash_short(bytes, n, 0);
+    uint8_t seeded[SECRET];
     begin(&state);
+    if (seed) {
+        for (int i = 0; i < SECRET; i++)
+            seeded[i] = (uint8_t)((load_u64(secret + (i & ~7)) + (i & 8 ? -seed : seed)) >> i % 8 * 8);
+        state.secret = seeded;
+    }
     feed(&state, find_taker(0), bytes, n);
     return finish(&state, n);
+}
+
+uint64_t p2pkv_hash(const uint8_t *bytes, size_t n) {
+    return p2pkv_hash_seeded(bytes, n, 0);
 }
 
 /* -- batches */
@@ -310,7 +323,7 @@ struct copying {
 
 static uint64_t one_value(struct copying *copying, uint64_t size) {
     struct state state;
-    uint8_t together[P2PKV_HASH_SHORT_MAX];
+    uint8_t together[SHORT_MAX];
     size_t run, done = 0;
     begin(&state);
     for (uint64_t left = size; left > 0; left -= run) {
@@ -319,7 +332,7 @@ static uint64_t one_value(struct copying *copying, uint64_t size) {
         uint8_t *target = NULL;
         if (copying->to != NULL)
             target = run_at(copying->to, &copying->into, run, &run);
-        if (size <= P2PKV_HASH_SHORT_MAX)
+        if (size <= SHORT_MAX)
             memcpy(together + done, source, run);
         else
             feed(&state, copying->take, source, run);
@@ -330,7 +343,7 @@ static uint64_t one_value(struct copying *copying, uint64_t size) {
         p2pkv_advance(copying->from, &copying->at, run);
         done += run;
     }
-    return size <= P2PKV_HASH_SHORT_MAX ? p2pkv_hash_short(together, (size_t)size, 0) : finish(&state, size);
+    return size <= SHORT_MAX ? of_short(together, (size_t)size, 0) : finish(&state, size);
 }
 
 static void all_values(struct copying *copying, const uint64_t *sizes, size_t n, uint64_t *sums) {

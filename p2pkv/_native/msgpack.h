@@ -2,7 +2,7 @@
 #define P2PKV_MSGPACK_H
 
 /*
- * The little of MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md) that usual puts
+ * The little of MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md) that requests
  * and their answers are made of: arrays, unsigned integers, binary strings. Written as short as can
  * be, as msgspec does.
  */
@@ -100,9 +100,13 @@ static inline uint8_t *p2pkv_pack_array(uint8_t *at, size_t items) {
                                : p2pkv_pack_big(at, 0xdd, items, 4);
 }
 
-static inline uint8_t *p2pkv_pack_bytes(uint8_t *at, const void *bytes, size_t length) {
+static inline uint8_t *p2pkv_pack_bytes_length(uint8_t *at, size_t length) {
     int log = length > UINT16_MAX ? 2 : length > UINT8_MAX;
-    at = p2pkv_pack_big(at, (uint8_t)(0xc4 + log), length, 1 << log);
+    return p2pkv_pack_big(at, (uint8_t)(0xc4 + log), length, 1 << log);
+}
+
+static inline uint8_t *p2pkv_pack_bytes(uint8_t *at, const void *bytes, size_t length) {
+    at = p2pkv_pack_bytes_length(at, length);
     memcpy(at, bytes, length);
     return at + length;
 }

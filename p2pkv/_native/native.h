@@ -12,7 +12,6 @@
 #pragma GCC visibility push(default)
 #include "api.h"
 #include "put_api.h"
-#include "prepare_api.h"
 #include "read_api.h"
 #pragma GCC visibility pop
 
@@ -56,9 +55,8 @@ void p2pkv_touch(const char *target, size_t n);
 /* XXH3 (64 bits) of bytes in one piece. */
 uint64_t p2pkv_hash(const uint8_t *bytes, size_t n);
 
-/* The same, with a seed, of up to so many bytes. */
-enum { P2PKV_HASH_SHORT_MAX = 240 };
-uint64_t p2pkv_hash_short(const void *bytes, size_t n, uint64_t seed);
+/* The same with a seed, for keys. */
+uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed);
 
 /* Until something may be received: 0, ETIMEDOUT, or the errno of poll. It polls for `spin_ns` first;
  * `*slept` tells whether that was in vain. */

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from p2pkv import _native
-from p2pkv._native.index import Writer
 
 REST, NEXT, NONE = range(3)
 """Which room a put's client was told of: what is left of its own, the next one; or none, and the
@@ -23,17 +22,6 @@ _ffi, _lib = _native.core
 
 
 _size, _object, _number = ctypes.c_size_t, ctypes.py_object, ctypes.c_ulonglong
-_take: Final = _native.function(
-    "p2pkv_py_take_put",
-    _size,
-    _object,
-    _size,
-    ctypes.c_ssize_t,
-    ctypes.c_int,
-    ctypes.c_int,
-    _object,
-    *[_number] * 9,
-)
 _put: Final = _native.function(
     "p2pkv_py_put_ahead",
     _size,
@@ -45,9 +33,6 @@ _put: Final = _native.function(
     _number,
     _number,
     ctypes.c_longlong,
-)
-_read: Final = _native.function(
-    "p2pkv_py_read_copied", _size, _object, _size, ctypes.c_ssize_t, ctypes.c_int, *[_number] * 3
 )
 
 
@@ -66,168 +51,6 @@ class Forms(NamedTuple):
         forms.options_bytes = len(self.options[0])
         for i, packed in enumerate(self.options):
             _ffi.memmove(forms.options[i], packed, len(packed))
-
-
-class Taken(NamedTuple):
-    """A put that was taken."""
-
-    length: int
-    """Of its message, in bytes."""
-    request: int
-    made: list[Any]
-    gone: list[Any]
-    """The objects that it replaced."""
-    wanted: int
-    """Bytes of room that its client wants for what it may put next."""
-    room: int
-    """REST, NEXT or NONE."""
-    unsent: bytes | None
-    """Of the answer."""
-
-
-class Proposed(NamedTuple):
-    """A usual put that others must have, too: nothing is done yet. Lists have one for each key."""
-
-    length: int
-    """Of its message, in bytes."""
-    request: int
-    wanted: int
-    """Bytes of room that its client wants for what it may put next."""
-    buckets: list[int]
-    places: list[tuple[int, bytes]]
-    """Bucket and key."""
-    ops: list[Any]
-    made: list[Any]
-    """Objects that are not visible; their values have headers."""
-
-
-class Landing:
-    """Values of puts that are arriving: where they go in the arena is held until ``close``."""
-
-    __slots__ = ("_bytes", "_landing")
-
-    def __init__(self, landing: Any) -> None:
-        self._landing = landing
-        self._bytes = int(landing.left)
-
-    @property
-    def left(self) -> int:
-        """Bytes that are still to come."""
-        return int(self._landing.left)
-
-    @property
-    def message(self) -> tuple[int, int]:
-        """Address and bytes of a copy of the message, without the values."""
-        landing = self._landing
-        return int(_ffi.cast("uintptr_t", landing.message)), int(landing.message_bytes)
-
-    @property
-    def kind(self) -> int:
-        """Of the message."""
-        return int(self._landing.message[KIND_AT])
-
-    def copy(self) -> bytes:
-        """The message."""
-        return bytes(_ffi.buffer(self._landing.message, self._landing.message_bytes))
-
-    def payload(self) -> bytearray:
-        """A copy of the values, which are all there."""
-        copy = bytearray(self._bytes)
-        if copy:
-            _lib.p2pkv_landing_copy(
-                self._landing, int(_ffi.cast("uintptr_t", _ffi.from_buffer(copy)))
-            )
-        return copy
-
-    def feed(self, address: int, have: int) -> int:
-        """Take bytes that were received already; how many of them are the values'."""
-        return int(_lib.p2pkv_landing_feed(self._landing, address, have))
-
-    def receive(self, fd: int) -> int:
-        """Receive what is there, up to a MiB. How many bytes came, 0 for none, or the negative of
-        an error as in ``_native``."""
-        return int(_lib.p2pkv_landing_receive(self._landing, fd))
-
-    def close(self) -> None:
-        """May be called again."""
-        landing, self._landing = self._landing, _ffi.NULL
-        _lib.p2pkv_landing_end(landing)
-
-
-class PutDesk:
-    """A node's end. ``things``: the sets of buckets that it is primary of, and of those that others
-    must have, too; all buckets, the usual options, the class of objects, and how new ones stand.
-    ``copied``: the last three for objects that are not visible yet, and the class of operations."""
-
-    __slots__ = ("_address", "_copied", "_desk", "_things")
-
-    def __init__(
-        self,
-        forms: Forms,
-        published: Writer,
-        arena: int,
-        things: tuple[Any, ...],
-        copied: tuple[Any, ...],
-        *,
-        keys_max: int,
-        key_bytes_max: int,
-        value_bytes_max: int,
-        payload_bytes_max: int,
-    ) -> None:
-        self._desk = desk = _ffi.new("p2pkv_put_desk *")
-        forms.write_to(desk.forms)
-        desk.index, desk.arena = published.address, arena
-        desk.keys_max, desk.key_bytes_max = keys_max, key_bytes_max
-        desk.value_bytes_max, desk.payload_bytes_max = value_bytes_max, payload_bytes_max
-        self._address = int(_ffi.cast("uintptr_t", desk))
-        self._things = things
-        self._copied = copied
-
-    def needs(self, message: int, have: int) -> int:
-        """Bytes of the arena for the values that follow the put at the address ``message``; 0: it
-        is not usual."""
-        return int(_lib.p2pkv_landing_needs(self._desk, message, have))
-
-    def land(self, message: int, have: int, room: tuple[int, int]) -> Landing | None:
-        """Where the values go that follow the put at the address ``message``, if it is usual."""
-        landing = _lib.p2pkv_landing_begin(self._desk, message, have, *room)
-        return Landing(landing) if landing else None
-
-    def take(
-        self,
-        message: int,
-        have: int,
-        follow: bool,
-        fd: int,
-        answers: Any,
-        forgotten: int,
-        room: tuple[int, int],
-        next: tuple[int, int],
-        version: int,
-        metadata: int,
-        each: int,
-        revision: int,
-    ) -> Taken | None:
-        """Commit and answer the put that begins at the address ``message``, if it is a usual one.
-
-        ``follow``: one whose values came behind it; they are in the room now, which is the node's.
-        ``answers`` and ``forgotten``: the numbers of those that its session knows. ``room``, and
-        the ``next`` one, are start and end. ``version``: the last one that was given. ``metadata``:
-        how many bytes of that there is room for, ``each``: what an object takes beside its key.
-        """
-        taken = _take(
-            self._address, self._things, message, have, follow, fd, answers, forgotten,
-            *room, *next, version, metadata, each, revision,
-        )  # fmt: skip
-        return None if taken is None else Taken._make(taken)
-
-    def propose(
-        self, message: int, have: int, follow: bool, room: tuple[int, int], version: int
-    ) -> Proposed | None:
-        """What the put at the address ``message`` would do, if it is a usual one; arguments as for
-        ``take``. It is to be decided whether it may."""
-        read = _read(self._address, self._copied, message, have, follow, *room, version)
-        return None if read is None else Proposed._make(read)
 
 
 class PutLink:

@@ -1,5 +1,5 @@
 /*
- * The published index for Python: whole batches of keys and objects in one call. As in
+ * Reading by the indexes of all nodes of the host: whole batches of keys in one call. As in
  * python_pieces.c these functions want the GIL; large copies are made without it.
  */
 #include "python_abi.h"
@@ -9,220 +9,6 @@
 #include "index.h"
 
 enum { CHUNK = 16, OFF_GIL_MIN = 256 << 10 };
-
-/* -- writing: objects of the store, by their attributes */
-
-enum { REFUSED = P2PKV_SLOT_REFUSED, NOWHERE = P2PKV_SLOT_NOWHERE, UNFIT = P2PKV_SLOT_UNFIT };
-
-struct names {
-    PyObject *key, *bucket, *offset, *size, *version, *expires_at, *slot, *options, *write_once;
-};
-
-static const struct names *names(void) {
-    static struct names n;
-    if (n.write_once == NULL) {
-        n.key = PyUnicode_InternFromString("key");
-        n.bucket = PyUnicode_InternFromString("bucket");
-        n.offset = PyUnicode_InternFromString("offset");
-        n.size = PyUnicode_InternFromString("size");
-        n.version = PyUnicode_InternFromString("version");
-        n.expires_at = PyUnicode_InternFromString("expires_at");
-        n.slot = PyUnicode_InternFromString("slot");
-        n.options = PyUnicode_InternFromString("options");
-        n.write_once = PyUnicode_InternFromString("write_once");
-    }
-    return n.write_once == NULL ? NULL : &n;
-}
-
-static int number_of(PyObject *object, PyObject *name, uint64_t *value) {
-    PyObject *found = PyObject_GetAttr(object, name);
-    if (found == NULL)
-        return -1;
-    *value = PyLong_AsUnsignedLongLong(found);
-    Py_DECREF(found);
-    return *value == (uint64_t)-1 && PyErr_Occurred() ? -1 : 0;
-}
-
-static int slot_of(PyObject *object, const struct names *n, long long *slot) {
-    PyObject *found = PyObject_GetAttr(object, n->slot);
-    if (found == NULL)
-        return -1;
-    *slot = PyLong_AsLongLong(found);
-    Py_DECREF(found);
-    return *slot == -1 && PyErr_Occurred() ? -1 : 0;
-}
-
-static int set_slot(PyObject *object, const struct names *n, long long slot) {
-    PyObject *value = PyLong_FromLongLong(slot);
-    int failed = value == NULL || PyObject_SetAttr(object, n->slot, value);
-    Py_XDECREF(value);
-    return failed ? -1 : 0;
-}
-
-static int is_write_once(PyObject *object, const struct names *n, uint32_t *flags) {
-    PyObject *options = PyObject_GetAttr(object, n->options);
-    PyObject *once = options ? PyObject_GetAttr(options, n->write_once) : NULL;
-    int truth = once ? PyObject_IsTrue(once) : -1;
-    Py_XDECREF(options);
-    Py_XDECREF(once);
-    *flags = truth > 0 ? P2PKV_FLAG_WRITE_ONCE : 0;
-    return truth < 0 ? -1 : 0;
-}
-
-static int entry_of(PyObject *object, const struct names *n, struct p2pkv_entry *entry) {
-    uint64_t bucket;
-    if (number_of(object, n->bucket, &bucket) || number_of(object, n->offset, &entry->offset) ||
-        number_of(object, n->size, &entry->size) ||
-        number_of(object, n->version, &entry->version) ||
-        number_of(object, n->expires_at, &entry->expires_at) ||
-        is_write_once(object, n, &entry->flags))
-        return -1;
-    entry->bucket = (uint32_t)bucket;
-    return 0;
-}
-
-/* The bytes of a key, bytes or str; 0: not one that is published. An error is swallowed: whoever
- * checks keys says what is wrong with it. */
-static int key_of(PyObject *object, struct p2pkv_key *key) {
-    const char *bytes = NULL;
-    Py_ssize_t length = 0;
-    if (PyUnicode_Check(object))
-        bytes = PyUnicode_AsUTF8AndSize(object, &length);
-    else if (PyBytes_Check(object)) {
-        bytes = PyBytes_AsString(object);
-        length = PyBytes_Size(object);
-    }
-    if (bytes == NULL) {
-        PyErr_Clear();
-        return 0;
-    }
-    return p2pkv_key_set(key, bytes, (size_t)length);
-}
-
-static int publish_one(struct p2pkv_index *index, PyObject *object, const struct names *n) {
-    struct p2pkv_entry entry = {0};
-    struct p2pkv_key key;
-    long long before;
-    if (entry_of(object, n, &entry) || slot_of(object, n, &before))
-        return -1;
-    PyObject *name = PyObject_GetAttr(object, n->key);
-    if (name == NULL)
-        return -1;
-    int64_t slot = REFUSED;
-    if (!key_of(name, &key))
-        slot = UNFIT;
-    else if (entry.bucket < index->buckets)
-        slot = p2pkv_index_publish(index, &key, &entry);
-    Py_DECREF(name);
-    if (slot == before)
-        return 0;
-    p2pkv_index_recount(index, entry.bucket, before, slot);
-    return set_slot(object, n, slot);
-}
-
-static int withdraw_one(struct p2pkv_index *index, PyObject *object, const struct names *n) {
-    long long slot;
-    uint64_t version, bucket;
-    if (slot_of(object, n, &slot))
-        return -1;
-    if (slot == NOWHERE)
-        return 0;
-    if (slot >= 0) {
-        if (number_of(object, n->version, &version))
-            return -1;
-        p2pkv_index_withdraw(index, (uint64_t)slot, version);
-    } else {
-        if (number_of(object, n->bucket, &bucket))
-            return -1;
-        p2pkv_index_recount(index, (uint32_t)bucket, slot, NOWHERE);
-    }
-    return set_slot(object, n, NOWHERE);
-}
-
-typedef int (*step)(struct p2pkv_index *, PyObject *, const struct names *);
-
-static PyObject *for_each(size_t memory, PyObject *objects, step one) {
-    const struct names *n = names();
-    PyObject *iterator = n ? PyObject_GetIter(objects) : NULL, *object;
-    if (iterator == NULL)
-        return NULL;
-    while ((object = PyIter_Next(iterator)) != NULL) {
-        int failed = one((void *)memory, object, n);
-        Py_DECREF(object);
-        if (failed)
-            break;
-    }
-    Py_DECREF(iterator);
-    if (PyErr_Occurred())
-        return NULL;
-    Py_RETURN_NONE;
-}
-
-/* Where this fails, what is not in the index is not counted: from then on it tells of hits only. */
-P2PKV_EXPORT PyObject *p2pkv_py_publish(size_t memory, PyObject *objects) {
-    struct p2pkv_index *index = (void *)memory;
-    PyObject *done = for_each(memory, objects, publish_one);
-    if (done == NULL)
-        atomic_store_explicit(&index->broken, 1, memory_order_seq_cst);
-    return done;
-}
-
-P2PKV_EXPORT PyObject *p2pkv_py_withdraw(size_t memory, PyObject *objects) {
-    return for_each(memory, objects, withdraw_one);
-}
-
-/* The objects of which a thread of this process holds the value, as a list. */
-P2PKV_EXPORT PyObject *p2pkv_py_held(size_t memory, PyObject *objects) {
-    const struct names *n = names();
-    PyObject *result = n ? PyList_New(0) : NULL;
-    PyObject *iterator = result ? PyObject_GetIter(objects) : NULL, *object;
-    if (iterator == NULL) {
-        Py_XDECREF(result);
-        return NULL;
-    }
-    while ((object = PyIter_Next(iterator)) != NULL) {
-        uint64_t offset;
-        int failed = number_of(object, n->offset, &offset);
-        if (!failed && p2pkv_index_held((void *)memory, offset))
-            failed = PyList_Append(result, object);
-        Py_DECREF(object);
-        if (failed)
-            break;
-    }
-    Py_DECREF(iterator);
-    if (PyErr_Occurred()) {
-        Py_DECREF(result);
-        return NULL;
-    }
-    return result;
-}
-
-/* Whether a reader has used what stands in the slot since this was asked last. */
-P2PKV_EXPORT PyObject *p2pkv_py_take_use(size_t memory, long long at) {
-    struct p2pkv_index *index = (void *)memory;
-    if (at < 0 || (uint64_t)at >= index->groups * P2PKV_INDEX_WAYS)
-        Py_RETURN_FALSE;
-    _Atomic uint32_t *used = &p2pkv_slots(index)[at].used;
-    if (!atomic_load_explicit(used, memory_order_relaxed))
-        Py_RETURN_FALSE;
-    atomic_store_explicit(used, 0, memory_order_relaxed);
-    Py_RETURN_TRUE;
-}
-
-static unsigned long long figure(_Atomic uint64_t *counted) {
-    return atomic_load_explicit(counted, memory_order_relaxed);
-}
-
-/* Figures of the index, in the order of index.py's Figures. */
-P2PKV_EXPORT PyObject *p2pkv_py_figures(size_t memory) {
-    struct p2pkv_index *index = (void *)memory;
-    return Py_BuildValue("KKKKKKKK", (unsigned long long)(index->groups * P2PKV_INDEX_WAYS),
-                         figure(&index->published), figure(&index->refused), figure(&index->hits),
-                         figure(&index->misses), figure(&index->present), figure(&index->absent),
-                         figure(&index->torn));
-}
-
-/* -- reading: the indexes of all nodes of the host */
 
 struct map {
     struct p2pkv_index *index;
@@ -236,9 +22,10 @@ struct maps {
 };
 
 struct found {
-    struct p2pkv_entry entry;
+    struct p2pkv_sight sight;
     const struct map *map; /* whose word it is; NULL: the owner is to be asked */
-    int there;             /* 0: the map's node serves the bucket, and has no such key */
+    bool there;            /* false: the map's node serves the bucket, and has no such key */
+    uint64_t now;
 };
 
 static int maps_of(PyObject *packed, struct maps *maps) {
@@ -250,56 +37,77 @@ static int maps_of(PyObject *packed, struct maps *maps) {
     return 0;
 }
 
-/* A node that gives its bucket away still has the key where the gate is closed already. */
-static void find_one(const struct maps *maps, const struct p2pkv_key *key, struct found *found) {
-    for (size_t m = 0; m < maps->count; m++)
-        if (p2pkv_index_find(maps->map[m].index, key, &found->entry) > 0 &&
-            found->entry.serve_until) {
-            found->map = &maps->map[m];
-            found->there = 1;
-            return;
-        }
-    for (size_t m = 0; m < maps->count; m++) {
-        struct p2pkv_index *index = maps->map[m].index;
-        if (p2pkv_index_absent(index, key, &found->entry) &&
-            (m + 1 == maps->count || p2pkv_entry_fresh(&found->entry, p2pkv_index_now(index)))) {
-            found->map = &maps->map[m]; /* and not one that served the bucket before the others */
-            return;
-        }
-    }
+/* False for what is no key: whoever checks keys says what is wrong with it. */
+static bool key_of(PyObject *object, const struct p2pkv_index *index, struct p2pkv_key *key) {
+    char *bytes = NULL;
+    Py_ssize_t length = 0;
+    if (PyUnicode_Check(object))
+        bytes = (char *)PyUnicode_AsUTF8AndSize(object, &length);
+    else
+        PyBytes_AsStringAndSize(object, &bytes, &length);
+    if (bytes == NULL)
+        PyErr_Clear();
+    if (bytes == NULL || length == 0 || length > index->key_bytes_max)
+        return false;
+    *key = p2pkv_key_of(bytes, (size_t)length, (uint32_t)index->layout.buckets);
+    return true;
 }
 
-/* What stands where, for `n` keys from `first` on. */
+/* The living node whose gate is open longest: another may have served the bucket before. */
+static const struct map *map_for(const struct maps *maps, uint32_t bucket) {
+    const struct map *best = maps->map;
+    uint64_t longest = 0;
+    for (size_t m = 0; maps->count > 1 && m < maps->count; m++) {
+        const struct p2pkv_index *index = maps->map[m].index;
+        if (index->layout.buckets != maps->map->index->layout.buckets)
+            continue;
+        uint64_t until = p2pkv_gates(index)[bucket];
+        if (until > longest && p2pkv_index_alive((uintptr_t)index))
+            best = &maps->map[m], longest = until;
+    }
+    return best;
+}
+
+static const struct p2pkv_chain *chain_of(const struct found *found, const struct p2pkv_key *key) {
+    return p2pkv_chain_of(found->map->index, p2pkv_chain_hash(key));
+}
+
+/* What stands where, for `n` keys from `first` on. In passes, so that their cache misses overlap. */
 static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first, Py_ssize_t n,
                        struct found *found) {
     struct p2pkv_key chunk[CHUNK];
     for (Py_ssize_t i = 0; i < n; i++) {
         found[i].map = NULL;
-        found[i].there = 0;
-        if (!key_of(PyList_GetItem(keys, first + i), &chunk[i]))
-            chunk[i].bytes = 0;
-        else if (maps->count)
-            p2pkv_index_prefetch(maps->map[0].index, &chunk[i]);
+        if (maps->count && key_of(PyList_GetItem(keys, first + i), maps->map->index, &chunk[i])) {
+            found[i].map = map_for(maps, chunk[i].bucket);
+            __builtin_prefetch(chain_of(&found[i], &chunk[i]));
+        }
     }
     for (Py_ssize_t i = 0; i < n; i++)
-        if (chunk[i].bytes)
-            find_one(maps, &chunk[i], &found[i]);
+        if (found[i].map != NULL)
+            __builtin_prefetch(p2pkv_entries(found[i].map->index) +
+                               chain_of(&found[i], &chunk[i])->first);
+    for (Py_ssize_t i = 0; i < n; i++) {
+        if (found[i].map && !p2pkv_index_find(found[i].map->index, &chunk[i], &found[i].sight))
+            found[i].map = NULL;
+        found[i].there = found[i].map && found[i].sight.entry;
+    }
+}
+
+static bool is_within(const struct p2pkv_sight *sight, uint64_t bytes) {
+    return sight->offset >= P2PKV_VALUE_HEADER && sight->offset + sight->size <= bytes;
 }
 
 /* Drops what does not count by clocks that are read now. */
 static void keep_fresh(const struct maps *maps, struct found *found, Py_ssize_t n) {
-    for (size_t m = 0; m < maps->count; m++) {
-        const struct map *map = &maps->map[m];
-        uint64_t now = p2pkv_index_now(map->index);
-        for (Py_ssize_t i = 0; i < n; i++) {
-            if (found[i].map != map)
+    for (const struct map *map = maps->map; map < maps->map + maps->count; map++) {
+        uint64_t now = 0;
+        for (struct found *one = found; one < found + n; one++) {
+            if (one->map != map)
                 continue;
-            const struct p2pkv_entry *entry = &found[i].entry;
-            int within = !found[i].there || (entry->offset >= P2PKV_VALUE_HEADER &&
-                                             entry->offset <= map->arena_bytes &&
-                                             entry->size <= map->arena_bytes - entry->offset);
-            if (!within || !p2pkv_entry_fresh(entry, now))
-                found[i].map = NULL;
+            one->now = now = now ? now : p2pkv_index_now(map->index);
+            if (now >= one->sight.until || (one->there && !is_within(&one->sight, map->arena_bytes)))
+                one->map = NULL;
         }
     }
 }
@@ -313,13 +121,13 @@ static void count(_Atomic uint64_t *counted, uint64_t n) {
 static void count_answers(const struct maps *maps, const struct found *found, Py_ssize_t n,
                           int values) {
     for (size_t m = 0; m < maps->count; m++) {
-        struct p2pkv_index *index = maps->map[m].index;
+        struct p2pkv_counts *counts = p2pkv_counts(maps->map[m].index);
         uint64_t of[2] = {0, 0};
         for (Py_ssize_t i = 0; i < n; i++)
             if (found[i].map == &maps->map[m])
                 of[found[i].there]++;
-        count(values ? &index->misses : &index->absent, of[0]);
-        count(values ? &index->hits : &index->present, of[1]);
+        count(values ? &counts->misses : &counts->absent, of[0]);
+        count(values ? &counts->hits : &counts->present, of[1]);
     }
 }
 
@@ -385,9 +193,9 @@ static int reading_begin(struct reading *r, PyObject *packed, PyObject *keys) {
 }
 
 static void reading_add(struct reading *r, const struct found *found, void *target) {
-    size_t size = (size_t)found->entry.size;
+    size_t size = (size_t)found->sight.size;
     r->to[r->count] = (struct iovec){target, size};
-    r->from[r->count] = (struct iovec){found->map->arena + found->entry.offset, size};
+    r->from[r->count] = (struct iovec){found->map->arena + found->sight.offset, size};
     r->bytes += size;
     r->count++;
 }
@@ -437,10 +245,10 @@ static void reading_run(struct reading *r) {
         const struct map *map = r->found[i].map;
         if (map == NULL || !r->found[i].there)
             continue;
-        if (p2pkv_entry_unchanged(&r->found[i].entry, map->arena)) {
-            p2pkv_index_use(map->index, &r->found[i].entry);
+        if (p2pkv_sight_holds(&r->found[i].sight, map->arena)) {
+            p2pkv_index_mark(map->index, r->found[i].sight.entry, r->found[i].now);
         } else {
-            count(&map->index->torn, 1);
+            count(&p2pkv_counts(map->index)->torn, 1);
             r->found[i].map = NULL;
         }
     }
@@ -482,7 +290,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObj
     }
     for (Py_ssize_t i = 0; i < r.n; i++) {
         struct found *found = &r.found[i];
-        if (found->map == NULL || (found->there && found->entry.size > bytes_max - r.bytes)) {
+        if (found->map == NULL || (found->there && found->sight.size > bytes_max - r.bytes)) {
             found->map = NULL;
             continue;
         }
@@ -491,7 +299,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObj
         if (target == NULL || p2pkv_take_target(target, &buffers[i])) {
             PyErr_Clear();
             found->map = NULL;
-        } else if (found->there && (uint64_t)buffers[i].len < found->entry.size) {
+        } else if (found->there && (uint64_t)buffers[i].len < found->sight.size) {
             found->map = NULL;
         } else if (found->there) {
             reading_add(&r, found, buffers[i].buf);
@@ -505,7 +313,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObj
     for (Py_ssize_t i = 0; i < r.n && result != NULL; i++) {
         PyObject *size;
         if (r.found[i].map != NULL && r.found[i].there) {
-            size = PyLong_FromUnsignedLongLong(r.found[i].entry.size);
+            size = PyLong_FromUnsignedLongLong(r.found[i].sight.size);
         } else {
             Py_INCREF(Py_None);
             size = Py_None;
@@ -532,8 +340,8 @@ P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *packed, PyObject *keys, unsigned l
     for (Py_ssize_t i = 0; i < r.n && result != NULL; i++) {
         struct found *found = &r.found[i];
         PyObject *value = Py_None;
-        if (found->map != NULL && found->there && found->entry.size <= bytes_max - r.bytes) {
-            value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)found->entry.size);
+        if (found->map != NULL && found->there && found->sight.size <= bytes_max - r.bytes) {
+            value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)found->sight.size);
             if (value != NULL)
                 reading_add(&r, found, PyBytes_AsString(value));
         } else {
@@ -578,16 +386,16 @@ P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
         count_answers(&maps, found, some, 1);
         for (Py_ssize_t i = 0; i < some && result != NULL; i++) {
             const struct map *map = found[i].map;
-            const struct p2pkv_entry *entry = &found[i].entry;
+            const struct p2pkv_sight *sight = &found[i].sight;
             PyObject *place = Py_None;
             if (map == NULL) {
                 Py_INCREF(place);
             } else {
-                p2pkv_index_use(map->index, entry);
+                p2pkv_index_mark(map->index, sight->entry, found[i].now);
                 place = Py_BuildValue("nKKK", (Py_ssize_t)(map - maps.map),
-                                      (unsigned long long)entry->offset,
-                                      (unsigned long long)entry->size,
-                                      (unsigned long long)entry->version);
+                                      (unsigned long long)sight->offset,
+                                      (unsigned long long)sight->size,
+                                      (unsigned long long)sight->version);
             }
             if (place == NULL || PyList_SetItem(result, first + i, place))
                 Py_CLEAR(result);

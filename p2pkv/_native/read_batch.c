@@ -72,7 +72,7 @@ static p2pkv_read_link *link_of(const Owners *owners, const struct name *name, i
     p2pkv_read_link *link = member < 0 ? NULL : owners->links[member];
     if (link == NULL || link->fd < 0 || link->torn || now > link->until_ns)
         return NULL;
-    return name->length <= P2PKV_INDEX_KEY_MAX ? link : NULL; /* the index has no longer ones */
+    return name->length <= P2PKV_KEY_MAX ? link : NULL; /* the index has no longer ones */
 }
 
 /* What became of a connection: one that failed is inside a message, and is not used again. */

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import ctypes
-import os
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from p2pkv import _native
 from p2pkv._native import Pieces
-from p2pkv.errors import ConfigError
 
 KEYS_MAX: Final = 4096
 """Of one request."""
@@ -160,81 +158,3 @@ def owners_of(
     links = [end._address if end is not None else 0 for end in ends]
     owners: Owners = _owners(members, links, list(ends), timeout_ns, patience_ns, part)
     return owners
-
-
-class ReadFigures(NamedTuple):
-    """A read server at one moment; all but ``connections`` only rise."""
-
-    connections: int
-    dropped: int
-    requests: int
-    values: int
-    misses: int
-    """Values that were asked for and are not there."""
-    flags: int
-    """Keys of which it said that they are there."""
-    absent: int
-    """Keys of which it said that they are not there."""
-    asks: int
-    """Keys for which the owner was to be asked."""
-    bytes: int
-    """Of values."""
-    refused: int
-    """Times that no descriptor was left for a connection."""
-
-
-class ReadThreads:
-    """A node's end: threads that answer from the published index without the GIL.
-
-    ``index`` and ``arena`` are (address, bytes), mapped until it is closed; ``listener`` is a
-    listening non-blocking socket's number, open until then. Raises ConfigError.
-    """
-
-    def __init__(
-        self,
-        index: int,
-        arena: tuple[int, int],
-        listener: int,
-        token: bytes,
-        *,
-        payload_max: int,
-        stall_ns: int,
-        spin_ns: int,
-        connections_max: int,
-        threads: int,
-        descriptors: int = (1 << 31) - 1,
-    ) -> None:
-        """``descriptors``: a connection has a number below it."""
-        options = _ffi.new("p2pkv_read_options *")
-        options.index, (options.arena, options.arena_bytes) = index, arena
-        options.listener, options.payload_max = listener, payload_max
-        options.stall_ns, options.spin_ns = stall_ns, spin_ns
-        options.connections_max, options.threads = connections_max, threads
-        options.descriptors = descriptors
-        _ffi.memmove(options.token, token, TOKEN_BYTES)
-        error = _ffi.new("int *")
-        self._stop = _lib.p2pkv_read_server_stop
-        self._pid = os.getpid()
-        self._server = _lib.p2pkv_read_server_start(options, error)
-        if not self._server:
-            raise ConfigError(f"read threads: {os.strerror(error[0])}")
-        self._last = ReadFigures(*[0] * len(ReadFigures._fields))
-
-    def figures(self) -> ReadFigures:
-        if self._server:
-            figures = _ffi.new("uint64_t[]", len(ReadFigures._fields))
-            _lib.p2pkv_read_server_figures(self._server, figures)
-            self._last = ReadFigures(*figures)
-        return self._last
-
-    def close(self) -> None:
-        """Close all connections, and return when no thread is left. May be called again; a forked
-        process, which has no such threads, does nothing."""
-        if self._server and os.getpid() == self._pid:
-            self.figures()
-            server, self._server = self._server, 0
-            self._stop(server)
-
-    def __del__(self) -> None:
-        if getattr(self, "_server", 0):
-            self.close()

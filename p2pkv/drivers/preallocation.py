@@ -20,7 +20,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Kind
-from p2pkv.store.objects import extents_bytes
+from p2pkv.store.objects import extent_bytes
 from p2pkv.transport.shared_memory import SharedArena, in_other_words
 from p2pkv.transport.zeromq import ClientSession
 
@@ -120,7 +120,7 @@ class Ahead:
         body: Any = request.body
         if self._puts is None or not self.size or self.busy or not is_usual(request):
             return None
-        needed = sum(extents_bytes(body.sizes))
+        needed = sum(list(map(extent_bytes, body.sizes)))
         if needed > self.size:
             return None
         if sum(body.sizes) < AHEAD_MIN:  # the next large one still finds its room
@@ -149,7 +149,7 @@ class Ahead:
         size = sum(body.sizes)
         if size < AHEAD_MIN:
             return None
-        filling = Filling(request, sum(extents_bytes(body.sizes)), self.needed)
+        filling = Filling(request, sum(list(map(extent_bytes, body.sizes))), self.needed)
         if size > AHEAD_MAX or filling.needed > self.arena.size // SHARE_MAX:
             return Filling(request, filling.needed, 0) if self.size else None
         self.needed = filling.needed
@@ -212,4 +212,4 @@ def _values_of(payload: Sequence[Any], sizes: Sequence[int]) -> Sequence[Parts]:
 
 def _offsets(start: int, sizes: Sequence[int]) -> list[int]:
     """Where values begin that lie in a room from its start on."""
-    return list(accumulate(extents_bytes(sizes)[:-1], initial=start + HEADER_BYTES))
+    return list(accumulate(list(map(extent_bytes, sizes))[:-1], initial=start + HEADER_BYTES))

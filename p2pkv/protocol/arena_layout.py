@@ -11,6 +11,10 @@ GRANULE = 64
 
 HEADER_BYTES = GRANULE
 
+PROOF_BYTES = 16
+TAKEN = Struct("<Q")
+"""Behind the arena its file has a random proof, and then how many bytes of it have pages."""
+
 
 class State(IntEnum):
     """The life of an object; it only goes on."""

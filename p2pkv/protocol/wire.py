@@ -815,6 +815,11 @@ def decode(frame: Buffer, head_bytes_max: int) -> Head:
     return Head(kind, request, revision, body)
 
 
+def decode_body(kind: int, body: bytes | msgspec.Raw) -> Any:
+    """A body that this process has encoded."""
+    return _decoders[kind].decode(body)
+
+
 def packed(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[memoryview]:
     """Views of values that lie back to back, none across a frame's end. Raises ProtocolError."""
     views: list[memoryview] = []

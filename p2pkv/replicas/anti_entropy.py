@@ -27,7 +27,7 @@ from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.snapshots import entry_of, options_of
+from p2pkv.replicas.snapshots import allocate, entry_of, holding
 from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.store.digests import (
     DOUBTS,
@@ -240,8 +240,8 @@ class AntiEntropy:
         room = min(answer.room for answer in answers)
         largest = min(answer.largest for answer in answers)
         now, sent, total = self._now(), 0, 0
-        for key, item in list(self._store.index[bucket].items()):
-            if key_hash(key) not in hashes or item.extent_bytes > min(room, largest):
+        for item in self._store.objects(bucket, now):
+            if key_hash(item.key) not in hashes or item.extent_bytes > min(room, largest):
                 continue
             if sent == RESEND_KEYS or total >= RESEND_BYTES:
                 break
@@ -290,29 +290,27 @@ class AntiEntropy:
             return
         if checksum is not None and not expected:
             return
-        [item] = self._store.allocate_batch(
-            [bucket], [entry.key], [entry.size], options_of(entry), self._now(), decided=True
-        )
-        if not isinstance(item, Object):
+        [item] = allocate(self._store, bucket, [entry], self._now())
+        if item is None:
             return
-        item.checksum = expected or None
-        self._store.acquire(item)  # the bucket may leave while the rest is fetched
+        item.checksum = expected
+        self._store.hold_batch([item])  # the bucket may leave while the rest is fetched
         try:
             there = await self._take_rest(item, member, hash_, stamp, value)
-            if there and not self._store.differing([item], [expected]):
+            if there and not self._store.corrupt_among([item]):
                 self._journal.given_up.pop((bucket, hash_), None)
                 self.restored_total += self._journal.restore(item)
             else:
                 self._store.abort_batch([item])
         finally:
-            self._store.release(item)
+            self._store.release_batch([item])
 
     async def _take_rest(
         self, item: Object, member: Member, hash_: int, stamp: int, value: bytes
     ) -> bool:
         """Fill the object with ``value`` and what follows it. Whether all of it is there."""
         at = 0
-        while item.state is State.ALLOCATED and len(value) <= item.size - at:
+        while self._store.state_of(item) is State.ALLOCATED and len(value) <= item.size - at:
             self._store.write(item.offset + at, memoryview(value))
             at += len(value)
             if at == item.size:
@@ -366,27 +364,28 @@ class AntiEntropy:
 
     def _room(self) -> tuple[int, int]:
         """Bytes that can be stored without evicting anything, and of the largest free extent."""
-        store, space = self._store, self._store.extents.allocator
+        store, space = self._store, self._store.stats()
         spare = store.metadata_limit_bytes // SPARE_SHARE + RESEND_KEYS * METADATA_BYTES
-        if store.extents.metadata_bytes + spare > store.metadata_limit_bytes:
+        if space.metadata_bytes + spare > store.metadata_limit_bytes:
             return 0, 0
-        return max(0, space.free_bytes - space.size // SPARE_SHARE), space.largest_free
+        return max(0, space.free_bytes - space.size_bytes // SPARE_SHARE), space.largest_free_bytes
 
     def on_fetch(self, body: wire.Fetch, now: int) -> Response:
         """A primary asks for objects that it lacks. Raises ProtocolError."""
         wanted, bound = set(body.hashes), self._config.limits.message_bytes_max
         if body.start and len(wanted) != 1:
             raise ProtocolError(f"a part of {len(wanted)} values")
-        found = [i for k, i in self._store.index[body.bucket].items() if key_hash(k) in wanted]
+        keys = [o.key for o in self._store.objects(body.bucket, now) if key_hash(o.key) in wanted]
         entries: list[wire.Entry] = []
         values: list[bytes] = []
-        for item in found:
-            if body.values and item.size > bound and len(wanted) > 1:
-                continue
-            entries.append(entry_of(item.key, item, now))
-            if body.values:
-                values.append(bytes(self._store.value(item)[body.start : body.start + bound]))
-                bound -= len(values[-1])
+        with holding(self._store, body.bucket, keys, now) as found:
+            for item in filter(None, found):
+                if body.values and item.size > bound and len(wanted) > 1:
+                    continue
+                entries.append(entry_of(item.key, item, now))
+                if body.values:
+                    values.append(bytes(self._store.value(item)[body.start : body.start + bound]))
+                    bound -= len(values[-1])
         return Kind.FETCHED, wire.Fetched(entries), [v for v in values if v]
 
 

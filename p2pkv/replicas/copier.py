@@ -87,14 +87,10 @@ class Copier:
 
     def _outgoing(self, copy: Copy) -> Outgoing:
         limits = self._config.limits
-        bucket = self._store.buckets.get(copy.bucket)
-        if bucket is None:
-            raise Failed("it is no longer here")
         return Outgoing(
             self._store,
-            bucket,
-            copy.to,
-            copy.session,
+            self._replicas.by_bucket[copy.bucket],
+            copy,
             max(1, self._config.move_bytes_per_s // self._config.moves_max),
             min(PIECE_BYTES, limits.message_bytes_max),
             min(PIECE_KEYS, limits.head_bytes_max // (limits.key_bytes_max + ENTRY_BYTES_MAX)),
@@ -116,8 +112,6 @@ class Copier:
                     assert isinstance(effect, Cut)
                     now = clock.monotonic()
                     result = self._replicas.copy_cut(copy.bucket, copy.session, now)
-                if self._store.buckets.get(copy.bucket) is not outgoing.bucket:
-                    raise Failed("it is no longer here")
         except StopIteration:
             self.copied_total += 1
             self.copied_bytes_total += outgoing.sent_bytes

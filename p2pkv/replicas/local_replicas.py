@@ -56,8 +56,6 @@ from p2pkv.types import BucketId, Member, NodeId
 log = logging.getLogger("p2pkv.replicas")
 
 BATCH_BYTES = 16 << 20
-TOGETHER = 32
-"""Committed values that a backup shows together, as nobody waits for them."""
 
 
 class Committed(NamedTuple):
@@ -75,9 +73,6 @@ class Objects(Protocol):
     def apply(self, committed: Sequence[Committed], now: int) -> None:
         """Carry out committed operations, each bucket's in their order, and answer who waits
         (``ticket``)."""
-
-    def show(self, committed: list[Any], now: int) -> None:
-        """Make visible, in their order, the values that native code has committed on a backup."""
 
     def discard(self, bucket: BucketId, entry: Entry) -> None:
         """Free what is staged; who waits is told, as for ``abandon``."""
@@ -193,9 +188,6 @@ class Replicas:
         self._member_of = member_of
         self._may_grant = may_grant
         self._out: list[Instruction] = []
-        self._hidden: list[Any] = []
-        """Values that are committed here, as a backup, and not shown yet: that comes before
-        everything in ``_out``."""
         self._unsent: set[int] = set()
         self._uncommitted: dict[Member, dict[int, int]] = {}
         """By member and bucket what it was told last to be committed."""
@@ -317,23 +309,6 @@ class Replicas:
         self._written.add(bucket)
         return self.by_bucket[bucket].submit(op, staged, ticket)
 
-    def submit_batch(
-        self,
-        buckets: Sequence[int],
-        ops: Sequence[Any],
-        staged: Sequence[Any],
-        tickets: Sequence[Any],
-    ) -> list[Entry]:
-        """As ``submit`` for each."""
-        assert self.writable.issuperset(buckets), "some of the buckets take no writes"
-        self._unsent.update(buckets)
-        self._written.update(buckets)
-        by_bucket = self.by_bucket
-        return [
-            by_bucket[bucket].submit(op, value, ticket)
-            for bucket, op, value, ticket in zip(buckets, ops, staged, tickets, strict=True)
-        ]
-
     @property
     def has_unsent(self) -> bool:
         return bool(self._unsent)
@@ -391,12 +366,11 @@ class Replicas:
 
     def take_prepare_acks(self, sender: Member, acks: Sequence[PrepareAck], now: int) -> None:
         self._hear(sender, now)
-        ours = not self._out
         for ack in acks:
             replica = self.by_bucket.get(ack.bucket)
             if replica is not None:
                 replica.take_prepare_ack(sender, ack, now)
-        self._settle(now, ours)
+        self._settle(now)
 
     def follows(self, sender: Member, prepare: Prepare) -> bool:
         """Whether operations of ``sender`` are taken here: it is the bucket's primary, and our log
@@ -421,36 +395,6 @@ class Replicas:
         if acks:  # it is who it says
             self._hear(sender, now)
         return acks
-
-    def note_prepared(
-        self,
-        sender: Member,
-        committed: Sequence[Any],
-        told: Sequence[tuple[Replica, int]],
-        now: int,
-    ) -> None:
-        """Native code has put operations of a primary into the logs.
-
-        ``committed``: what is staged of others, which it took out. They are shown when many have
-        come together, or before whatever happens next. ``told``: where more than that is committed,
-        and up to where.
-        """
-        self._hear(sender, now)
-        if self._out:  # of before
-            self._settle(now)
-        self._hidden += committed
-        for replica, commit in told:
-            replica.take_commit(sender, replica.synced, commit)
-        if self._out:
-            self._settle(now)
-        elif len(self._hidden) >= TOGETHER:
-            self.show_hidden(now)
-
-    def show_hidden(self, now: int) -> None:
-        """To be done before anything that may concern the same buckets."""
-        hidden, self._hidden = self._hidden, []
-        if hidden:
-            self._objects.show(hidden, now)
 
     def settle(self, now: int) -> None:
         """Carry out what ``take_prepares`` has left."""
@@ -523,7 +467,6 @@ class Replicas:
     def tick(self, now: int, etcd_answers: bool = True, verdicts: Verdicts = ALL_WELL) -> None:
         """To be called often: a few times in a beacon interval."""
         self._verdicts = verdicts
-        self.show_hidden(now)
         if self.dead:
             self._forget_hints(now)
         self._note_unheard(now)
@@ -699,14 +642,8 @@ class Replicas:
 
     # -- carrying out
 
-    def _settle(self, now: int, ours: bool = False) -> None:
-        """Carry out what the replicas want, in their order.
-
-        ``ours``: it concerns buckets that we are primary of, and no others. No value of them is
-        hidden, as it takes an instruction to become primary.
-        """
-        if self._out and not ours:
-            self.show_hidden(now)
+    def _settle(self, now: int) -> None:
+        """Carry out what the replicas want, in their order."""
         while self._out:
             out, self._out[:] = self._out[:], []
             for kind, group in groupby(out, type):

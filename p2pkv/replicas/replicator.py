@@ -231,7 +231,7 @@ class Replicator:
         self._under_way[to] = self._under_way.get(to, 0) + 1
         # Held until the answer is here: what is committed may be overwritten, and gone, before.
         held: list[Object] = [e.staged for e in entries if e.op.kind == _PUT]
-        self._store.acquire_batch(held)
+        self._store.hold_batch(held)
         reads_here, size = self._reads_here(to, now), 0
         if not reads_here and is_alone(entries, self._config.limits.message_bytes_max):
             self._staging.add((to, batch.prepares[0].bucket))
@@ -300,7 +300,6 @@ class Replicator:
             offsets = [item.offset if item.size >= LOCATE_MIN else 0 for item in held]
         if not large:
             return Request(batch.to, Kind.REPLICATE, wire.Replicate(batch.prepares), payload)
-        self._store.expose_batch(large)
         versions = [item.version for item in held]
         body = wire.Replicate(batch.prepares, self._source, offsets, versions)
         return Request(batch.to, Kind.REPLICATE, body, payload)

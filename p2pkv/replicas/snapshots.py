@@ -19,7 +19,9 @@ starts over, and takes no piece of an older one any more; within one, pieces com
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -27,12 +29,12 @@ import msgspec
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import SyncSession
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE, SyncSession
 from p2pkv.protocol.requests import Effect, Exchange, Operation, Pause, Reply, Request
-from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
-from p2pkv.store.objects import Bucket, Object, Pin
+from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
+from p2pkv.replication import Copy, Replica
+from p2pkv.store.objects import DECIDED, Object, Reason
 from p2pkv.types import BucketId, Member
 
 if TYPE_CHECKING:
@@ -45,8 +47,10 @@ PASSES_MAX = 8
 REST_BYTES = 4 << 20
 """So little is left that sending it while commits wait is not felt."""
 ACK_TIMEOUT_NS = 5 * SECOND_NS
+ENTRY_BYTES = 64
+"""What sending a key counts as, beside its value."""
 
-_WRITE_ONCE, _SOFT, _HARD = 1, 2, 4
+_COPIED = WRITE_ONCE | SOFT_PIN | HARD_PIN
 
 
 class Failed(Exception):
@@ -68,17 +72,14 @@ class Outgoing:
     def __init__(
         self,
         store: Store,
-        bucket: Bucket,
-        target: Member,
-        session: SyncSession,
+        replica: Replica,
+        copy: Copy,
         bytes_per_s: int,
         piece_bytes: int = PIECE_BYTES,
         piece_keys: int = PIECE_KEYS,
     ) -> None:
-        self.bucket = bucket
-        self.target = target
-        self.session = session
-        self.total = len(bucket.objects)
+        self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
+        self._replica = replica
         self.sent_keys = 0
         self.sent_bytes = 0
         self.dropped = 0
@@ -87,23 +88,53 @@ class Outgoing:
         self._rate = bytes_per_s
         self._piece_bytes = piece_bytes
         self._piece_keys = piece_keys
+        self._ahead = piece_keys
+        """Keys that are looked up for a piece: not many more than the last one had."""
         self._seq = 0
         self._dirty: dict[bytes, None] = {}
 
     def run(self, clock: Clock) -> Generator[Effect | Cut, Any, None]:
         """Copy it. Raises Failed when the learner has not got everything."""
-        bucket = self.bucket
-        bucket.dirty = self._dirty = dict.fromkeys(bucket.objects)
         try:
+            self._take_changes()
+            yield from self._scan(clock)
             yield from self._passes(clock)
             base = yield Cut()
             if base is None:
                 raise Failed("the copy is not wanted any more")
             self._base = base
+            self._take_changes()
             yield from self._send(clock, list(self._dirty), throttled=False, last=True)
         finally:
-            if bucket.dirty is self._dirty:
-                bucket.dirty = None
+            copying = self._replica.copying
+            if copying is None or copying.taken_back or copying.session == self.session:
+                self._store.take_changes(self.bucket, watch=False)
+
+    def _take_changes(self) -> None:
+        """The store tells each change once, so an attempt that was given up must not ask."""
+        copying = self._replica.copying
+        if copying is None or copying.session != self.session:
+            raise Failed("the copy is not wanted any more")
+        keys = self._store.take_changes(self.bucket, watch=True)
+        if keys is None:
+            raise Failed("more keys changed at once than can be kept track of")
+        self._dirty.update(dict.fromkeys(keys))
+
+    def _scan(self, clock: Clock) -> Operation[None]:
+        """Send what is there, page by page; the last page goes with what has changed."""
+        store, after = self._store, b""
+        summary = store.summary(self.bucket)
+        for _ in range(summary.objects // PIECE_KEYS if summary else 0):
+            store.sort(self.bucket, PIECE_KEYS)
+            yield Pause(0)
+        while True:
+            page = store.objects(self.bucket, clock(), after=after, limit=self._piece_keys)
+            keys = [item.key for item in page]
+            if len(keys) < self._piece_keys:
+                self._dirty.update(dict.fromkeys(keys))
+                return
+            yield from self._send(clock, keys, throttled=True)
+            after = keys[-1]
 
     def _passes(self, clock: Clock) -> Operation[None]:
         """Send until little is left, and wait as long as that takes by the rate: behind the cut
@@ -120,9 +151,13 @@ class Outgoing:
                 return
 
     def _left_bytes(self) -> int:
-        objects = self.bucket.objects
-        dirty = self._dirty
-        return sum(objects[k].size for k in dirty if k in objects) + 64 * len(dirty)
+        """Exact up to REST_BYTES."""
+        self._take_changes()
+        left = ENTRY_BYTES * len(self._dirty)
+        if left > REST_BYTES:
+            return left
+        found = self._store.find_batch([self.bucket] * len(self._dirty), list(self._dirty), 0)
+        return left + sum(item.size for item in found if item)
 
     def _send(
         self, clock: Clock, keys: Sequence[bytes], throttled: bool, last: bool = False
@@ -130,13 +165,11 @@ class Outgoing:
         """Send the objects of these keys as they are when their turn comes."""
         at = 0
         while at < len(keys):
-            item = self.bucket.objects.get(keys[at])
-            if item is not None and item.size > self._piece_bytes:
-                self._clean(keys[at])
-                yield from self._send_large(clock, item)
+            entries, payload = self._next_piece(keys, at, clock())
+            if not entries:
+                yield from self._send_large(clock, keys[at])
                 at += 1
                 continue
-            entries, payload = self._next_piece(keys, at, clock())
             at += len(entries)
             yield from self._piece(entries, payload, clock, throttled, last and at == len(keys))
             if last and at == len(keys):
@@ -145,41 +178,38 @@ class Outgoing:
             yield from self._piece([], b"", clock, False, True)
 
     def _next_piece(self, keys: Sequence[bytes], at: int, now: int) -> tuple[list[Entry], bytes]:
-        """As many objects from ``keys[at]`` on as one message takes; at least one."""
+        """As many objects from ``keys[at]`` on as one message takes."""
         entries: list[Entry] = []
         values: list[memoryview] = []
-        room = self._piece_bytes
-        for key in keys[at : at + self._piece_keys]:
-            item = self.bucket.objects.get(key)
-            size = 0 if item is None else item.size
-            if size > room:
-                break
-            room -= size
-            entries.append(entry_of(key, item, now))
-            if item is not None and entries[-1].size >= 0:
-                values.append(self._store.value(item))
-            self._clean(key)
-        return entries, b"".join(values)
+        room, keys = self._piece_bytes, keys[at : at + self._ahead]
+        with holding(self._store, self.bucket, keys, now) as items:
+            for key, item in zip(keys, items, strict=True):
+                if item is not None:
+                    if item.size > room:
+                        break
+                    room -= item.size
+                    values.append(self._store.value(item))
+                entries.append(entry_of(key, item, now))
+                self._dirty.pop(key, None)
+            self._ahead = min(4 * len(entries) + 4, self._piece_keys)
+            return entries, b"".join(values)
 
-    def _clean(self, key: bytes) -> None:
+    def _send_large(self, clock: Clock, key: bytes) -> Operation[None]:
+        """A value larger than a piece, in several. If it leaves meanwhile, that is sent."""
         self._dirty.pop(key, None)
-
-    def _send_large(self, clock: Clock, item: Object) -> Operation[None]:
-        """A value larger than a piece, in several; held by a token meanwhile."""
-        self._store.acquire(item)
-        try:
-            for start in range(0, item.size, self._piece_bytes):
-                length = min(self._piece_bytes, item.size - start)
-                view = self._store.value(item)[start : start + length]
-                there = item if item.state is State.COMMITTED else None
-                whole = entry_of(item.key, there, clock())
-                if whole.size < 0:  # it has left meanwhile
-                    yield from self._piece([whole], b"", clock, True, False)
+        with holding(self._store, self.bucket, [key], clock()) as [item]:
+            start = 0
+            while item and (there := self._store.find(self.bucket, key, now := clock())):
+                if there.ref != item.ref:
+                    break
+                part = bytes(self._store.value(item)[start : start + self._piece_bytes])
+                whole = entry_of(key, there, now)
+                entry = msgspec.structs.replace(whole, start=start, piece=len(part))
+                yield from self._piece([entry], part, clock, True, False)
+                start += len(part)
+                if start == item.size:
                     return
-                entry = msgspec.structs.replace(whole, start=start, piece=length)
-                yield from self._piece([entry], bytes(view), clock, True, False)
-        finally:
-            self._store.release(item)
+        yield from self._piece([Entry(key, -1)], b"", clock, True, False)
 
     def _piece(
         self,
@@ -192,11 +222,12 @@ class Outgoing:
         began = clock()
         session = self.session
         body = Snapshot(
-            self.bucket.id, session.epoch, session.nonce, self._seq, entries, last, self._base
+            self.bucket, session.epoch, session.nonce, self._seq, entries, last, self._base
         )
         request = Request(self.target, Kind.SNAPSHOT, body, [payload] if payload else [])
         answers = yield Exchange((request,), began + ACK_TIMEOUT_NS)
         self._check(answers[0], entries)
+        self._take_changes()
         self._seq += 1
         self.sent_keys += len(entries)
         self.sent_bytes += len(payload)
@@ -213,13 +244,25 @@ class Outgoing:
         if ack.status in (Status.MOVING, Status.NOT_PRIMARY) and self._seq == 0:
             raise NotYet(f"{self.target} does not know of it yet")
         if ack.status == Status.CORRUPT:
-            objects = self.bucket.objects
-            sent = [objects[e.key] for e in entries if e.key in objects]
-            dropped = self._store.check_batch(sent)
+            with holding(self._store, self.bucket, [e.key for e in entries], 0) as sent:
+                dropped = self._store.corrupt_among(filter(None, sent))
+                self._store.remove_batch(dropped, Reason.CORRUPT)
             raise Failed(f"a value arrived corrupt; {len(dropped)} were corrupt here")
         if ack.status or ack.nonce != self.session.nonce or ack.seq != self._seq:
             raise Failed(f"{self.target} answered status {ack.status} to piece {self._seq}")
         self.dropped += ack.dropped
+
+
+@contextmanager
+def holding(
+    store: Store, bucket: int, keys: Sequence[bytes], now: int
+) -> Iterator[list[Object | None]]:
+    """The object of each key, whose bytes stay where they are meanwhile."""
+    items = store.find_batch([bucket] * len(keys), keys, now, hold=True)
+    try:
+        yield items
+    finally:
+        store.release_batch(filter(None, items))
 
 
 def entry_of(key: bytes, item: Object | None, now: int) -> Entry:
@@ -227,12 +270,21 @@ def entry_of(key: bytes, item: Object | None, now: int) -> Entry:
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
     ttl = max(1, (item.expires_at - now) // MILLISECOND_NS) if item.expires_at else 0
-    flags = (
-        _WRITE_ONCE * item.options.write_once
-        | _SOFT * (item.pin is Pin.SOFT)
-        | _HARD * (item.pin is Pin.HARD)
-    )
-    return Entry(key, item.size, ttl, flags, item.checksum or 0, stamp=item.stamp)
+    return Entry(key, item.size, ttl, item.flags & _COPIED, item.checksum, stamp=item.stamp)
+
+
+def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> list[Object | None]:
+    """An object for each entry, as ``entry_of`` has put it down; None where there is no room."""
+    made: list[Object | Status] = []
+    for (flags, ttl_ms), group in groupby(entries, lambda entry: (entry.flags, entry.ttl_ms)):
+        keys, sizes = zip(*[(entry.key, entry.size) for entry in group], strict=True)
+        made += store.allocate_batch(
+            [bucket] * len(keys), keys, sizes, now, flags=flags & _COPIED | DECIDED, ttl_ms=ttl_ms
+        )
+    for entry, item in zip(entries, made, strict=True):
+        if isinstance(item, Object):
+            item.stamp, item.checksum = entry.stamp, entry.checksum
+    return [item if isinstance(item, Object) else None for item in made]
 
 
 class Incoming:
@@ -284,37 +336,21 @@ class Incoming:
         bucket = self.bucket
         gone = [e.key for e in entries]
         self._store.delete_batch([bucket] * len(gone), gone, now)
-        groups: dict[PutOptions, tuple[list[Entry], list[memoryview]]] = {}
-        for entry, value in zip(entries, values, strict=True):
-            if entry.size >= 0:
-                group = groups.setdefault(options_of(entry), ([], []))
-                group[0].append(entry)
-                group[1].append(value)
-        for options, (new, new_values) in groups.items():
-            statuses = self._store.put_batch(
-                [bucket] * len(new),
-                [e.key for e in new],
-                new_values,
-                options,
-                now,
-                checksums=[e.checksum or None for e in new],
-                stamps=[e.stamp for e in new],
-            )
-            self.dropped += sum(1 for s in statuses if s)
+        new = [(e, value) for e, value in zip(entries, values, strict=True) if e.size >= 0]
+        made = allocate(self._store, bucket, [entry for entry, _ in new], now)
+        for item, (_, value) in zip(made, new, strict=True):
+            if item is not None:
+                self._store.write(item.offset, value)
+        self._store.commit_batch(filter(None, made), now)
+        self.dropped += made.count(None)
 
     def _take_part(self, entry: Entry, value: memoryview, now: int) -> bool:
         """False: it was the last part, and the whole is not what its checksum says."""
         if entry.start == 0:
             self.give_up_large()
             self._store.delete_batch([self.bucket], [entry.key], now)
-            made = self._store.allocate_batch(
-                [self.bucket], [entry.key], [entry.size], options_of(entry), now
-            )[0]
-            if isinstance(made, Object):
-                made.stamp = entry.stamp
-                self._large, self._filled = made, 0
-            else:
-                self.dropped += 1
+            [self._large], self._filled = allocate(self._store, self.bucket, [entry], now), 0
+            self.dropped += self._large is None
         item = self._large
         if item is None or item.key != entry.key:
             return True
@@ -323,10 +359,10 @@ class Incoming:
         self._store.arena.write(item.offset + entry.start, value)
         self._filled += len(value)
         if self._filled == item.size:
-            if self.check and self._store.differing([item], [entry.checksum]):
+            if self.check and self._store.corrupt_among([item]):
                 self.give_up_large()
                 return False
-            self._store.commit_batch([item], now, [entry.checksum or None])
+            self._store.commit_batch([item], now)
             ttl = entry.ttl_ms * MILLISECOND_NS  # as it is now, at the end of the transfer
             self._store.expire_batch([self.bucket], [entry.key], ttl, now)
             self._large = None
@@ -342,13 +378,3 @@ def _is_whole(entries: Sequence[Entry], values: Sequence[memoryview]) -> bool:
     """Whether all values that have a checksum are what it says."""
     summed = [(e, v) for e, v in zip(entries, values, strict=True) if e.checksum and e.size >= 0]
     return checksums_of([v for _, v in summed]) == [e.checksum for e, _ in summed]
-
-
-def options_of(entry: Entry) -> PutOptions:
-    """As ``entry_of`` has put them down."""
-    return PutOptions(
-        write_once=bool(entry.flags & _WRITE_ONCE),
-        soft_pin=bool(entry.flags & _SOFT),
-        hard_pin=bool(entry.flags & _HARD),
-        ttl_ms=entry.ttl_ms,
-    )

@@ -27,6 +27,7 @@ from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Entry, Replica
 from p2pkv.store.objects import Object
+from p2pkv.store.store import Store
 from p2pkv.types import Member
 
 WAVE = 2
@@ -111,25 +112,18 @@ class _Value:
     def is_of(self, sender: Member, epoch: int, seq: int) -> bool:
         return (self.epoch, self.seq, self.sender) == (epoch, seq, sender)
 
-    @property
-    def gone(self) -> bool:
-        """Whether its memory was taken back, as when the bucket was dropped."""
-        return self.item is not None and self.item.state is not State.ALLOCATED
-
 
 class Oversized:
     """What is staged here, as a backup: one value of a bucket at a time."""
 
     def __init__(
         self,
+        store: Store,
         stage: Stage,
-        free: Callable[[Sequence[Object]], object],
-        write: Callable[[int, wire.Buffer], None],
         replica_of: Callable[[int], Replica | None],
     ) -> None:
         self._stage = stage
-        self._free = free
-        self._write = write
+        self._store = store
         self._replica_of = replica_of
         self._values: dict[int, _Value] = {}
         self.staged_bytes = 0
@@ -148,7 +142,7 @@ class Oversized:
         if sender is None or not self._expected(sender, body.bucket, body.epoch, body.seq):
             return wire.Staged(Status.CONFLICT)
         value = self._values.get(body.bucket)
-        if value is None or value.gone or not value.is_of(sender, body.epoch, body.seq):
+        if value is None or self._is_gone(value) or not value.is_of(sender, body.epoch, body.seq):
             if body.start:
                 return wire.Staged(Status.OK)  # begin again
             value = self._begin(body, sender, now)
@@ -160,7 +154,7 @@ class Oversized:
         if body.start <= value.filled:
             at = value.item.offset + body.start
             for frame in frames:
-                self._write(at, frame)
+                self._store.write(at, frame)
                 at += memoryview(frame).nbytes
             self.staged_bytes += length
             value.filled = max(value.filled, body.start + length)
@@ -176,7 +170,11 @@ class Oversized:
             raise ProtocolError("what was staged is prepared by itself, by its primary")
         prepare = prepares[0]
         value = self._values.get(prepare.bucket)
-        if value is None or value.gone or not value.is_of(sender, prepare.epoch, prepare.first):
+        if (
+            value is None
+            or self._is_gone(value)
+            or not value.is_of(sender, prepare.epoch, prepare.first)
+        ):
             raise ProtocolError(f"operation {prepare.first} was not staged here")
         size = prepare.ops[0].size
         if value.item is not None and not value.filled == value.item.size == size:
@@ -190,10 +188,14 @@ class Oversized:
             idle = now - value.touched_ns > IDLE_NS
             if (
                 idle
-                or value.gone
+                or self._is_gone(value)
                 or not self._expected(value.sender, bucket, value.epoch, value.seq)
             ):
                 self._forget(bucket)
+
+    def _is_gone(self, value: _Value) -> bool:
+        """Whether its memory was taken back, as when the bucket was dropped."""
+        return value.item is not None and self._store.state_of(value.item) is not State.ALLOCATED
 
     def _expected(self, sender: Member, bucket: int, epoch: int, seq: int) -> bool:
         replica = self._replica_of(bucket)
@@ -211,7 +213,7 @@ class Oversized:
     def _forget(self, bucket: int) -> None:
         value = self._values.pop(bucket, None)
         if value is not None and value.item is not None:
-            self._free([value.item])
+            self._store.abort_batch([value.item])
 
 
 def is_alone(entries: Sequence[Entry], message_bytes_max: int) -> bool:

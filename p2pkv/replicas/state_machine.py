@@ -14,13 +14,12 @@ room for a value says so in its acknowledgement, and is not counted as a copy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from typing import Any, Final
 
 import msgspec
 
-from p2pkv._native.prepares import Evicted
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import (
@@ -35,14 +34,13 @@ from p2pkv.protocol.replica_messages import (
     PrepareAck,
 )
 from p2pkv.protocol.responses import Deferred
-from p2pkv.protocol.wire import PLAIN, PutOptions, Status
+from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Committed, Objects, Replicas
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication import Entry, Replica
 from p2pkv.store.digests import MissingCopies, Notes, Slice, Turns, key_hash, stamp_of, take_note
-from p2pkv.store.objects import Object, Pin, Reason
+from p2pkv.store.objects import DECIDED, Loss, Object, Reason
 from p2pkv.store.pins import Pins
-from p2pkv.store.put_conditions import why_not_replaced
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
@@ -59,9 +57,8 @@ GIVEN_UP_MAX = 16384
 _PUT, _DELETE, _EVICT, _EXPIRE, _DELETE_RANGE, _PIN, _UNPIN, _COMPARE = OpKind
 _PUT_KIND = int(_PUT)
 _OK, _MISS = Status.OK, Status.MISS
-_NO_PIN, _SOFT, _ = Pin
+_COPIED = WRITE_ONCE | SOFT_PIN | HARD_PIN
 _ALLOCATED = State.ALLOCATED
-_PLAIN_PUTS = {(_PUT_KIND, 0, 0)}
 _GONE = frozenset({int(_DELETE), int(_EVICT), int(_DELETE_RANGE)})
 
 
@@ -159,7 +156,6 @@ class Journal:
         self.staged: dict[tuple[int, bytes], Entry] = {}
         """By bucket and key the last operation that is not committed."""
         self._evicted: list[tuple[int, bytes]] = []
-        self._as_told = False
         self.copies_dropped = 0
         """Copies for which there was no room, or that were evicted or corrupt here, as a backup."""
         self.dropped: dict[int, int] = {}
@@ -180,14 +176,10 @@ class Journal:
         self.no_room: dict[int, int] = {}
         """By bucket the last operation for which this node had no room, as a backup."""
         self.oversized = Oversized(
+            store,
             lambda bucket, op, now: self.stage([bucket], [op], now)[0],
-            store.abort_batch,
-            store.write,
             self.replicas.get,
         )
-        store.on_lost = self._note_lost
-        store.make_way = self._make_way
-        store.under_way = self._under_way
 
     # -- what is there, as the next operation will find it
 
@@ -260,9 +252,7 @@ class Journal:
         if shared.isdisjoint(buckets):
             outcome.set_all(at, self.store.commit_batch(items, now))
             return
-        if shared.issuperset(buckets) and self._put_usual(items, buckets, at, outcome):
-            self.hurry()
-            return
+        self.store.seal_batch(items)
         alone = [i for i, item in enumerate(items) if item.bucket not in shared]
         if alone:
             done = self.store.commit_batch([items[i] for i in alone], now)
@@ -272,56 +262,9 @@ class Journal:
                 self._put(item, outcome, i, now)
         self.hurry()
 
-    def _put_usual(
-        self, items: Sequence[Object], buckets: Sequence[int], at: Sequence[int], outcome: Outcome
-    ) -> bool:
-        """As ``_put`` for each of a batch, if nothing speaks against any of them, as is usual."""
-        if outcome.required > 1:
-            return False
-        for item in items:
-            if item.options.if_absent or item.state is not _ALLOCATED:
-                return False
-        places = [(item.bucket, item.key) for item in items]
-        if not self.may_propose(buckets, places):
-            return False
-        self.propose(buckets, places, list(map(_put_op, items)), items, at, outcome)
-        return True
-
-    def may_propose(self, buckets: Sequence[int], places: Sequence[tuple[int, bytes]]) -> bool:
-        """Whether nothing can speak against puts without conditions to these buckets and keys: they
-        take writes, there is nothing that is written once, and none of the keys is under way."""
-        replicas, index = self.replicas, self.store.index
-        if not replicas.writable.issuperset(buckets):
-            return False
-        if not self.staged.keys().isdisjoint(places) or len(set(places)) < len(places):
-            return False
-        for bucket, key in places:
-            there = index[bucket].get(key)
-            if there is not None and there.options.write_once:
-                return False
-            if len(replicas.by_bucket[bucket].log) >= IN_FLIGHT_MAX:
-                return False
-        return True
-
-    def propose(
-        self,
-        buckets: Sequence[int],
-        places: Sequence[tuple[int, bytes]],
-        ops: Sequence[Op],
-        items: Sequence[Object],
-        at: Sequence[int],
-        outcome: Outcome,
-    ) -> None:
-        """Put allocated objects, whose bytes are there, into the logs, if ``may_propose``."""
-        outcome.expect(len(items))
-        tickets = [[(outcome, i, 0)] for i in at]
-        entries = self.replicas.submit_batch(buckets, ops, items, tickets)
-        self.staged.update(zip(places, entries, strict=True))
-
     def _put(self, item: Object, outcome: Outcome, at: int, now: int) -> None:
-        options = item.options
-        replica = self.log_of(item.bucket, options.min_replicas)
-        if item.state is not _ALLOCATED:
+        replica = self.log_of(item.bucket, outcome.required)
+        if self.store.state_of(item) is not _ALLOCATED:
             outcome.set(at, Status.CONFLICT)
             return
         if not isinstance(replica, Replica):
@@ -329,7 +272,11 @@ class Journal:
             outcome.set(at, replica)
             return
         there = self._existing(item.bucket, item.key, now)
-        status = None if there is None else why_not_replaced(_is_write_once(there), options)
+        status = (
+            None
+            if there is None
+            else self.store.why_not_replaced(WRITE_ONCE * _is_write_once(there), item.flags)
+        )
         if status is not None:
             self.store.abort_batch([item])
             if isinstance(there, Entry):
@@ -421,7 +368,7 @@ class Journal:
         Answers how many, whether there are more, and whether the bucket may be written.
         """
         if bucket not in self.replicas.shared:
-            return *self.store.delete_range(bucket, prefix, limit, now), _OK
+            return *self.store.delete_range(bucket, prefix, now, limit=limit), _OK
         replica = self.log_of(bucket, 1)
         if not isinstance(replica, Replica):
             return 0, False, replica
@@ -436,9 +383,7 @@ class Journal:
     def _keys_with(self, replica: Replica, prefix: bytes, now: int) -> list[bytes]:
         """Keys in order, as the next operation will find them."""
         bucket = replica.bucket
-        opened = self.store.buckets[bucket]
-        start, end = opened.keys_with(prefix)
-        keys = set(opened.order[start:end])
+        keys = {item.key for item in self.store.objects(bucket, now, prefix=prefix)}
         keys.update(e.op.key for e in replica.log.values() if e.op.kind == _PUT)
         return sorted(
             k for k in keys if k.startswith(prefix) and self._existing(bucket, k, now) is not None
@@ -459,45 +404,26 @@ class Journal:
 
     # -- room
 
-    def _make_way(self, now: int) -> None:
+    def make_way(self, now: int) -> None:
         """Before a put is refused: what is committed may be evicted once it is carried out."""
-        self.replicas.show_hidden(now)
+        self.replicas.settle(now)
         self._empty_rooms()
-
-    def _under_way(self) -> list[Object]:
-        """Values in the logs, which leave them when all copies have them, and know that."""
-        logs = [replica.log for replica in self.replicas.by_bucket.values() if replica.log]
-        staged = [entry.staged for log in logs for entry in log.values()]
-        return [o for o in staged if isinstance(o, Object) and o.state is _ALLOCATED]
 
     # -- evictions, and what is corrupt
 
-    def give_up_as_told(self, evicted: Sequence[tuple[int, bytes, int]]) -> None:
-        """Their primary has given these up: by bucket and key, with the stamp of that, which may
-        not be committed yet. What was put later stays."""
-        index = self.store.index
-        there = [(b, k) for b, k, stamp in evicted if (o := index[b].get(k)) and o.stamp < stamp]
-        if there:
-            self._evict_as_told([bucket for bucket, _ in there], [key for _, key in there])
-
     def _evict_as_told(self, buckets: Sequence[int], keys: Sequence[bytes]) -> None:
         """Give up what the primary has given up: no copy is missing by that."""
-        self._as_told = True
-        try:
-            self.store.evict_batch(buckets, keys)
-        finally:
-            self._as_told = False
+        found = self.store.find_batch(buckets, keys, 0)
+        self.store.remove_batch(filter(None, found), Reason.EVICTED)
 
-    def _note_lost(self, items: Iterable[Object], reason: Reason) -> None:
-        if self._as_told:
-            return
+    def _note_losses(self) -> None:
         replicas = self.replicas
-        for item in items:
+        for item in self.store.take_losses():
             if item.bucket not in replicas.shared:
                 if item.bucket not in replicas.served:
                     self._note_dropped(item.bucket)
                     self._note_given_up(item.bucket, item.key, item.stamp)
-            elif reason is Reason.CORRUPT:
+            elif item.reason is Reason.CORRUPT:
                 self._note_corrupt(item)
             else:
                 self._evicted.append((item.bucket, item.key))
@@ -511,24 +437,23 @@ class Journal:
             del self.given_up[next(iter(self.given_up))]
         self.given_up[bucket, key_hash(key)] = stamp
 
-    def _note_corrupt(self, item: Object) -> None:
+    def _note_corrupt(self, item: Loss) -> None:
         """The others have it still, and should have kept it; see ``anti_entropy``."""
         if len(self.corrupt) >= CORRUPT_MAX:
             del self.corrupt[next(iter(self.corrupt))]
-        self.corrupt[item.bucket, key_hash(item.key)] = item.stamp, item.checksum or 0
+        self.corrupt[item.bucket, key_hash(item.key)] = item.stamp, item.checksum
         self.turns.doubt(item.bucket)
 
     def tell_evictions(self) -> None:
         """What the primary gave up, the copies need not keep. Nobody waits for it."""
-        if not self._evicted:
-            return
+        self._note_losses()
         evicted, self._evicted = self._evicted, []
         for bucket, key in evicted:
             if bucket not in self.replicas.shared:
                 continue
             if not self.replicas.by_bucket[bucket].writable:
                 self._evicted.append((bucket, key))
-            elif key not in self.store.index[bucket] and not self._comes(bucket, key):
+            elif not self.store.find(bucket, key, 0) and not self._comes(bucket, key):
                 self.submit(bucket, Op(_EVICT, key), None, None, 0, _OK)
 
     def _comes(self, bucket: int, key: bytes) -> bool:
@@ -550,13 +475,13 @@ class Journal:
         self.wake()
 
     def _take_note(self, bucket: int, entry: Entry) -> None:
-        opened = self.store.buckets.get(bucket)
-        if opened is not None:
+        if bucket in self.store.buckets:
+            self._note_losses()
             ahead = [k for b, k in self._evicted if b == bucket]
             ahead += [k for (b, k), e in self.staged.items() if b == bucket and e.seq > entry.seq]
             position = stamp_of(entry.origin, entry.seq)
             part = Slice.decode(entry.op.extra)
-            self.notes.add(bucket, take_note(opened, position, part, ahead))
+            self.notes.add(bucket, take_note(self.store, bucket, position, part, ahead))
 
     def settled(self, bucket: int, key: bytes) -> Replica | None:
         """The bucket's replica, if nothing is under way of this key and the bucket is writable."""
@@ -567,7 +492,10 @@ class Journal:
 
     def resend(self, item: Object, now: int) -> bool:
         """Write a committed object again as it is, for those who lack it. False: not now."""
-        if self.settled(item.bucket, item.key) is None or item.state is not State.COMMITTED:
+        if (
+            self.settled(item.bucket, item.key) is None
+            or self.store.state_of(item) is not State.COMMITTED
+        ):
             return False
         ttl_ns = item.expires_at - now
         op = _put_op(item)
@@ -575,8 +503,10 @@ class Journal:
             if ttl_ns <= 0:
                 return False
             op = msgspec.structs.replace(op, ttl_ms=-(-ttl_ns // MILLISECOND_NS))
-        self.store.acquire(item)
-        entry = self.submit(item.bucket, op, item, None, 0, _OK)
+        [held] = self.store.hold_batch([item])
+        if held is None:
+            return False
+        entry = self.submit(item.bucket, op, held, None, 0, _OK)
         self._resent[item.bucket, entry.seq] = item
         return True
 
@@ -584,15 +514,16 @@ class Journal:
         """Put back what this node lacks: an allocated object, with its bytes. False: not now, and
         it is taken back."""
         replica = self.settled(item.bucket, item.key)
-        if replica is None or item.key in self.store.index[item.bucket]:
+        if replica is None or self.store.find(item.bucket, item.key, 0):
             self.store.abort_batch([item])
             return False
+        self.store.seal_batch([item])
         self.submit(item.bucket, _put_op(item), item, None, 0, _OK)
         return True
 
     def give_up(self, bucket: int, key: bytes) -> bool:
         """Let the copies give up what is not here. False: not now."""
-        if self.settled(bucket, key) is None or key in self.store.index[bucket]:
+        if self.settled(bucket, key) is None or self.store.find(bucket, key, 0):
             return False
         self.submit(bucket, Op(int(_EVICT), key), None, None, 0, _OK)
         return True
@@ -600,7 +531,7 @@ class Journal:
     def _take_resent(self, bucket: int, entry: Entry) -> Object | None:
         item = self._resent.pop((bucket, entry.seq), None)
         if item is not None:
-            self.store.release(item)
+            self.store.release_batch([item])
         return item
 
     # -- Objects: what the replicas want done
@@ -629,15 +560,6 @@ class Journal:
             if copies or self._short:
                 self._tell(bucket, entries, copies)
 
-    def show(self, committed: list[Object | Evicted], now: int) -> None:
-        """Carry out what is committed. What the primary gave up has gone already, as a rule."""
-        items = [done for done in committed if isinstance(done, Object)]
-        if items:
-            self.store.commit_batch(items, now, decided=True)
-        if len(items) < len(committed):
-            evicted = [done for done in committed if not isinstance(done, Object)]
-            self.give_up_as_told(evicted)
-
     def _tell(self, bucket: BucketId, entries: Sequence[Entry], copies: int) -> None:
         """Answer who waits for operations that are carried out."""
         # What was under way when a copy was lost is committed in the end by who is left.
@@ -662,21 +584,20 @@ class Journal:
 
     def _commit(self, items: list[Object], now: int) -> None:
         if items:
-            self.store.commit_batch(items, now, decided=True)
+            self.store.commit_batch(items, now)
 
     def _apply_other(self, bucket: BucketId, entry: Entry, now: int) -> None:
         op, store = entry.op, self.store
         if op.kind == _DELETE:
             store.delete_batch([bucket], [op.key], now)
         elif op.kind == _EVICT:
-            if op.key in store.index[bucket]:  # seldom: it went when that was told
-                self._evict_as_told([bucket], [op.key])
+            self._evict_as_told([bucket], [op.key])
             if op.flags & NO_ROOM:
                 self._note_given_up(bucket, op.key, stamp_of(entry.origin, entry.seq))
         elif op.kind == _EXPIRE:
             self._apply_expiry(bucket, op, now)
         elif op.kind == _DELETE_RANGE:
-            store.delete_until(bucket, op.key, op.extra, now)
+            store.delete_range(bucket, op.key, now, last=op.extra)
         elif op.kind == _COMPARE:
             self._take_note(bucket, entry)
         elif entry.staged is not _DONE:
@@ -693,7 +614,7 @@ class Journal:
         was staged in vain."""
         self.oversized.reap(now)
         copies = len(self.store.buckets) > len(self.replicas.served)
-        self.store.reap(now - LAPSED_KEPT_NS if copies else now)
+        self.store.reap(now, LAPSED_KEPT_NS if copies else 0)
 
     def _apply_pin(self, bucket: BucketId, op: Op, now: int) -> None:
         item = self.store.find(bucket, op.key, now)
@@ -703,7 +624,7 @@ class Journal:
             self._pins.pin(op.extra, item, now + op.ttl_ms * MILLISECOND_NS)
         else:
             self._pins.unpin(op.extra, op.key)
-            self.store.set_pin(item, Pin.NONE)
+            self.store.repin(item, remove=SOFT_PIN | HARD_PIN)
 
     def _unstage(self, bucket: int, entry: Entry) -> None:
         staged = self.staged
@@ -735,7 +656,10 @@ class Journal:
             self.store.drop_bucket(bucket)
 
     def hide(self, bucket: BucketId) -> None:
-        self.store.hide_bucket(bucket)
+        self.store.close_gate(bucket)
+        self._note_losses()
+        led = self.replicas.by_bucket[bucket].tenure > 0
+        self.store.set_alone(bucket, led and bucket not in self.replicas.shared)
 
     # -- staging what a primary sends
 
@@ -745,9 +669,6 @@ class Journal:
         What the primary has given up makes room first, though that is not committed yet: a backup
         may give up anything, and would give up something else instead.
         """
-        kinds = {(op.kind, op.flags, op.ttl_ms) for op in ops}
-        if kinds == _PLAIN_PUTS:
-            return self._allocate(buckets, ops, PLAIN, now)
         gone = [i for i, op in enumerate(ops) if op.kind == _EVICT]
         held = [i for i in gone if buckets[i] in self.store.buckets] if gone else []
         if held:
@@ -756,17 +677,20 @@ class Journal:
         puts = [i for i, op in enumerate(ops) if op.kind == _PUT]
         for (flags, ttl_ms), group in groupby(puts, key=lambda i: (ops[i].flags, ops[i].ttl_ms)):
             at = list(group)
-            options = _options(flags, ttl_ms)
-            made = self._allocate([buckets[i] for i in at], [ops[i] for i in at], options, now)
+            made = self._allocate(
+                [buckets[i] for i in at], [ops[i] for i in at], flags, ttl_ms, now
+            )
             for i, item in zip(at, made, strict=True):
                 staged[i] = item
         return staged
 
     def _allocate(
-        self, buckets: Sequence[int], ops: Sequence[Op], options: PutOptions, now: int
+        self, buckets: Sequence[int], ops: Sequence[Op], flags: int, ttl_ms: int, now: int
     ) -> list[Object | None]:
         keys, sizes = [op.key for op in ops], [op.size for op in ops]
-        made = self.store.allocate_batch(buckets, keys, sizes, options, now, decided=True)
+        made = self.store.allocate_batch(
+            buckets, keys, sizes, now, flags=flags & _COPIED | DECIDED, ttl_ms=ttl_ms
+        )
         staged = [item if isinstance(item, Object) else None for item in made]
         for op, item in zip(ops, staged, strict=True):
             if op.checksum and item is not None:
@@ -813,22 +737,9 @@ _DONE: Any = object()
 
 def _is_write_once(there: Object | Entry) -> bool:
     if isinstance(there, Object):
-        return there.options.write_once
+        return there.write_once
     return bool(there.op.flags & WRITE_ONCE)
 
 
 def _put_op(item: Object) -> Op:
-    options, pin = item.options, item.pin
-    flags = WRITE_ONCE if options.write_once else 0
-    if pin is not _NO_PIN:
-        flags |= SOFT_PIN if pin is _SOFT else HARD_PIN
-    return Op(_PUT_KIND, item.key, item.size, options.ttl_ms, flags, item.checksum or 0)
-
-
-def _options(flags: int, ttl_ms: int) -> PutOptions:
-    return PutOptions(
-        write_once=bool(flags & WRITE_ONCE),
-        soft_pin=bool(flags & SOFT_PIN),
-        hard_pin=bool(flags & HARD_PIN),
-        ttl_ms=ttl_ms,
-    )
+    return Op(_PUT_KIND, item.key, item.size, item.ttl_ms, item.flags & _COPIED, item.checksum)

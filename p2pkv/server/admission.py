@@ -50,10 +50,14 @@ class Admission:
             if longest > limits.key_bytes_max:
                 raise self._over(f"a key of {longest} bytes", "key_bytes_max")
         buckets = ring.buckets_of(keys, self.bucket_count)
+        return buckets, self.refusals(buckets, now)
+
+    def refusals(self, buckets: Sequence[int], now: int) -> bytes:
+        """A status for each bucket that may not be served; empty: all may."""
         if self.all_readable(now) and self.primary.issuperset(buckets):
-            return buckets, b""
+            return b""
         statuses = bytes([self.bucket_status(b, now) for b in buckets])
-        return buckets, statuses if any(statuses) else b""
+        return statuses if any(statuses) else b""
 
     def all_readable(self, now: int) -> bool:
         """Whether whatever this node is primary of may be read, fence and grants considered."""

@@ -15,7 +15,7 @@ from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
 from p2pkv.server.sessions import ALLOCS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
-from p2pkv.store.objects import Object
+from p2pkv.store.objects import Object, flags_of
 from p2pkv.store.store import Store
 
 
@@ -66,15 +66,21 @@ class Allocating:
             raise ProtocolError("an allocation for a remote writer must be shared")
         if body.remote and self._sharing.quarantine.full:
             return self._admission.refuse(Fault.NOT_READY, "too much memory is in quarantine")
-        if self._store.extents.awaits(sum(body.sizes)):
+        if self._store.awaits(sum(body.sizes)):
             return self._admission.refuse(Fault.NOT_READY, "memory for it is being taken")
+        self._journal.make_way(now)
+        flags, ttl_ms = flags_of(body.options), body.options.ttl_ms
         ids, offsets = [0] * len(body.keys), [0] * len(body.keys)
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             sizes = [body.sizes[i] for i in items]
-            results = self._store.allocate_batch(buckets, keys, sizes, body.options, now)
+            results = self._store.allocate_batch(
+                buckets, keys, sizes, now, flags=flags, ttl_ms=ttl_ms
+            )
             made = [(i, o) for i, o in zip(items, results, strict=True) if isinstance(o, Object)]
-            new = self._sessions.allocate(session, [o for _, o in made], now)
+            new = self._sessions.allocate(
+                session, [o for _, o in made], now, body.options.min_replicas
+            )
             for (i, item), id in zip(made, new, strict=True):
                 ids[i], offsets[i] = id, item.offset
             if body.shared and session.shared is not None:
@@ -131,7 +137,7 @@ class Allocating:
             else:
                 ready.append(i)
                 items.append(allocation.item)
-                outcome.required = max(outcome.required, allocation.item.options.min_replicas)
+                outcome.required = max(outcome.required, allocation.min_replicas)
         note_sums(items, [body.checksums[i] for i in ready] if body.checksums else ())
         in_place = body.filled and self._sharing.quarantine.remote.isdisjoint(body.ids)
         corrupt = self._arrivals.corrupt_among(items, Checksums.ALL if in_place else Checksums.SENT)

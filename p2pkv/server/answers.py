@@ -31,3 +31,17 @@ def told(outcome: Outcome) -> Response:
         bytes(statuses) if any(statuses) else b"", bytes(copies) if several else b""
     )
     return Kind.STATUSES, body, ()
+
+
+def with_room(answer: Response | Deferred, room: tuple[int, int]) -> Response | Deferred:
+    """The answer to a write, which also tells its client what to fill next."""
+
+    def extended(response: Response) -> Response:
+        kind, body, _ = response
+        return kind, wire.Statuses(body.statuses, body.copies, room), ()
+
+    if not isinstance(answer, Deferred):
+        return extended(answer)
+    later = Deferred()
+    answer.then(lambda response: later.complete(extended(response)))
+    return later

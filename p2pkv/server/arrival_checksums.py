@@ -2,6 +2,7 @@
 
 A damaged put is sent once more, a damaged snapshot begins again, and a damaged replicated value
 leaves this copy without the key. Comparing runs on the event loop: some 40 ms for each GiB.
+The values of PUT and FILLED are compared in native code, by the thread that receives them.
 """
 
 from __future__ import annotations
@@ -9,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Status
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
@@ -26,15 +25,6 @@ class Arrivals:
         """Values that did not arrive as they were sent."""
         self._store = store
 
-    def corrupt_of(self, values: Sequence[Parts], sums: Sequence[int]) -> set[int]:
-        """Positions of values that are not as sent; a sum of 0 is none."""
-        if not (sums and self.policy):
-            return set()
-        real = checksums_of(values)
-        corrupt = {i for i, (a, b) in enumerate(zip(sums, real, strict=True)) if a and a != b}
-        self.corrupt_total += len(corrupt)
-        return corrupt
-
     def corrupt_among(
         self, made: Sequence[Object | Status | None], least: Checksums
     ) -> set[Object | Status | None]:
@@ -44,8 +34,7 @@ class Arrivals:
         """
         if self.policy < least:
             return set()
-        summed = [item for item in made if isinstance(item, Object) and item.checksum]
-        corrupt = self._store.differing(summed, [item.checksum for item in summed])
+        corrupt = self._store.corrupt_among([item for item in made if isinstance(item, Object)])
         self._store.abort_batch(corrupt)
         self.corrupt_total += len(corrupt)
         return set(corrupt)

@@ -1,15 +1,16 @@
 """What a node does with a request. Knows no transport: decoded request in, body and views out.
 
 ZeroMQ, in-process callers and the data connections share it. Everything runs to its end in one call
-on the node's event loop, so no handler ever sees another's half-done work.
+on the node's event loop, so no handler ever sees another's half-done work. Native threads go on
+meanwhile, so a handler holds what it reads.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
-
-import msgspec
 
 from p2pkv.clock import seconds
 from p2pkv.config import Limits, NodeConfig, default
@@ -18,23 +19,24 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
+from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.allocations import Allocating
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals
-from p2pkv.server.native_prepares import UsualPrepares
-from p2pkv.server.native_puts import UsualPuts
+from p2pkv.server.core import Core
+from p2pkv.server.events import Sealed
 from p2pkv.server.peer_requests import Arriving, Receiving
 from p2pkv.server.quarantine import Quarantine
+from p2pkv.server.ranges import Ranges
 from p2pkv.server.reads import Reading
-from p2pkv.server.reservations import Rooms
-from p2pkv.server.sessions import Session, Sessions
+from p2pkv.server.sessions import FORGOTTEN, Session, Sessions, Shared
 from p2pkv.server.shared_extents import Sharing
-from p2pkv.server.writes import Filling, Writing
+from p2pkv.server.writes import Writing
+from p2pkv.store.objects import Object
+from p2pkv.ucx_transfer import Busy
 
-BUCKETS_IN_TURN = 256
-"""So many buckets one SCAN or DELETE_RANGE goes through before others have their turn. The answer
-says how far it came, and its client goes on from there."""
+log = logging.getLogger("p2pkv.node")
 
 
 class Handlers:
@@ -62,23 +64,24 @@ class Handlers:
         one_sided: bool = True,
     ) -> None:
         store = journal.store
-        self._journal = journal
+        self._sessions = sessions
+        self.core = Core(store, sessions, limits, bucket_count, arriving)
         self.requests: dict[int, int] = {}
-        """How many came, by kind."""
+        """How many came here, by kind."""
         self.admission = Admission(journal.replicas, limits, bucket_count, may_serve)
         self.arrivals = Arrivals(store, arriving)
         self.sharing = Sharing(
             self.admission, store, sessions, Quarantine(store, quarantine_ns), view_quota_bytes
         )
-        self.reading = Reading(self.admission, self.sharing, store, sessions)
-        self.writing = Writing(self.admission, self.arrivals, journal, sessions)
+        self.reading = Reading(self.admission, self.sharing, self.core, sessions)
+        self.writing = Writing(self.admission, self.core, journal, sessions)
         self.allocating = Allocating(
             self.admission, self.sharing, self.arrivals, journal, sessions, one_sided
         )
         self.receiving = Receiving(self.admission, self.arrivals, journal)
         self._kinds: dict[int, Handler] = {Kind.PING: lambda *_: (Kind.PONG, wire.Empty(), ())}
-        self.rooms = Rooms(self.admission, self.arrivals, self.writing, journal)
-        for part in (self.reading, self.writing, self.allocating, self.receiving, self.rooms):
+        ranges = Ranges(self.admission, journal)
+        for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
         self.answer_also(extra)
 
@@ -87,58 +90,83 @@ class Handlers:
         for kind, handler in extra.items():
             self._kinds[kind] = handler
 
-    def usual_puts(self, revision: Callable[[], int]) -> UsualPuts:
-        """What takes puts of data connections without any handler, where it can."""
-        return UsualPuts(self._journal, self.rooms, self.admission, revision)
-
-    def usual_prepares(self, revision: Callable[[], int]) -> UsualPrepares:
-        """The same for operations of primaries."""
-        return UsualPrepares(
-            self._journal, self.receiving.neighbours, self.admission.limits, revision
-        )
+    def respond(
+        self, id: bytes, head: wire.Head, frames: Frames, now: int, shared: Shared | None = None
+    ) -> Response | Deferred:
+        """Answer a request of the session ``id``, also if that fails. ``shared`` is that of the
+        data connection by which it came."""
+        session = self._sessions.get(id)
+        if session is None:
+            return self._no_session()
+        session.shared = shared
+        try:
+            return self.handle(session, head.kind, head.request, head.body, frames, now)
+        except Exception as e:
+            return self._failed(head.kind, e)
+        finally:
+            session.shared = None
 
     def handle(
         self, session: Session, kind: int, request: int, body: Any, frames: Frames, now: int
     ) -> Response | Deferred:
         """Answer one request. A repeated write gets the answer of its first time."""
-        session.last_seen = now
+        session.keep_alive(now)
         handler = self._kinds.get(kind)
         if handler is None:
             return self.refuse(Fault.BAD_REQUEST, f"{Kind(kind).name} is not a request")
         self.count(kind)
-        mutating = kind in wire.MUTATING
-        if mutating:
-            known = session.answers.get(request)
-            if known is not None:
-                return known
-            if 0 < request <= session.forgotten:
-                return self.refuse(Fault.FORGOTTEN, "the answer of this write is no longer kept")
         try:
-            if kind in (Kind.SCAN, Kind.DELETE_RANGE):
-                body = _in_turn(body)
-            answer = handler(session, body, frames, now)
+            if kind not in wire.MUTATING:
+                return handler(session, body, frames, now)
+            write = partial(handler, session, body, frames, now)
+            return self._claim(session, request) or _run_claimed(session, request, write)
         except ProtocolError as e:
             return self.refuse(Fault.BAD_REQUEST, str(e))
-        if mutating:
-            session.remember(request, answer)
-        return answer
 
-    def begin(
-        self, session: Session, kind: int, request: int, body: Any, size: int, now: int
-    ) -> Filling | Arriving | None:
+    def take_sealed(self, put: Sealed, now: int) -> Response | Deferred:
+        """Commit the values that a thread has received, or take them back."""
+        self.count(put.kind)
+        session = self._sessions.get(put.session)
+        instead = self._claim(session, put.request) if session else None
+        if session and not instead:
+            write = partial(self.writing.commit_sealed, put, now)
+            try:
+                return answers.with_room(_run_claimed(session, put.request, write), put.room)
+            except Exception as e:
+                instead = self._failed(put.kind, e)
+        self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])
+        return instead or self._no_session()
+
+    def begin(self, id: bytes, head: wire.Head, size: int, now: int) -> Arriving | None:
         """A request whose ``size`` payload bytes have yet to come: where they go in the arena.
 
-        None: they are to be received elsewhere, and given to ``handle``.
+        None: they are to be received elsewhere, and given to ``respond``.
         """
-        session.last_seen = now
-        begun: Filling | Arriving | None = None
-        if kind == Kind.PUT:
-            begun = self.writing.begin(session, request, body, size, now)
-        elif kind == Kind.REPLICATE:
-            begun = self.receiving.begin(session, body, size, now)
+        session = self._sessions.get(id)
+        if session is None:
+            return None
+        session.keep_alive(now)
+        if head.kind != Kind.REPLICATE:
+            return None
+        begun = self.receiving.begin(session, head.body, size, now)
         if begun is not None:
-            self.count(kind)
+            self.count(head.kind)
         return begun
+
+    def _claim(self, session: Session, request: int) -> Response | Deferred | None:
+        known = session.claim(request)
+        self.admission.refused += known is FORGOTTEN
+        return known
+
+    def _no_session(self) -> Response:
+        return self.refuse(Fault.NO_SESSION, "no session; say HELLO first")
+
+    def _failed(self, kind: int, error: Exception) -> Response:
+        if isinstance(error, Busy):
+            return self.refuse(Fault.NOT_READY, str(error))
+        name = Kind(kind).name
+        log.error("a request of kind %s failed", name, exc_info=error)
+        return self.refuse(Fault.INTERNAL, f"{name} failed in the node; its log says why")
 
     def count(self, kind: int) -> None:
         """One more request of this kind."""
@@ -149,11 +177,13 @@ class Handlers:
         return self.admission.refuse(fault, message)
 
 
-def _in_turn(body: Any) -> Any:
-    """What is done at once of a request that goes through buckets. Raises ProtocolError."""
-    buckets = body.buckets
-    if len(set(buckets)) < len(buckets):
-        raise ProtocolError(f"{len(buckets)} buckets, some of them more than once")
-    if len(buckets) <= BUCKETS_IN_TURN:
-        return body
-    return msgspec.structs.replace(body, buckets=buckets[:BUCKETS_IN_TURN])
+def _run_claimed(
+    session: Session, request: int, write: Callable[[], Response | Deferred]
+) -> Response | Deferred:
+    try:
+        answer = write()
+    except BaseException:
+        session.disclaim(request)
+        raise
+    session.remember(request, answer)
+    return answer

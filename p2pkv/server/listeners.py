@@ -2,40 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+import logging
+from collections.abc import Callable, Mapping
 
 from p2pkv import clock, config_sources
-from p2pkv._native.index import Writer
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ConfigError
 from p2pkv.host.forks import leave_ports
 from p2pkv.placement.records import NodeRecord
 from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
-from p2pkv.server.read_server import ReadServer
-from p2pkv.store.arena import Arena
-from p2pkv.transport.accepting import shortage
+from p2pkv.server.handlers import Handlers
 from p2pkv.transport.datagrams import Gossip
 from p2pkv.transport.zeromq import endpoint_of, new_context
 from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import BootId, Member
+
+log = logging.getLogger("p2pkv.node")
 
 Heard = tuple[Mapping[bytes, Callable[[bytes], None]], Callable[[Member], object]]
 """Who is given each kind of message, and who is told of peers whose connection broke."""
 
 
 class Listeners:
-    """Control and data connections, read connections, and two sockets for what nodes tell each
+    """Control and data connections, and two sockets for what nodes tell each
     other: ``gossip`` (who is alive) and ``talks`` (of replicas).
 
     Listens at once, on ``config.bind``. Raises ConfigError where it cannot. ``token`` tells the
     messages of this cluster's nodes from others'.
     """
 
-    def __init__(
-        self, config: NodeConfig, token: bytes, gossip: Heard, talks: Heard, reads: bool
-    ) -> None:
+    def __init__(self, config: NodeConfig, token: bytes, gossip: Heard, talks: Heard) -> None:
         self.context = new_context()
         stall_ns = clock.seconds(config.read_deadline_s)
         self.server = ServerSocket(
@@ -43,49 +40,36 @@ class Listeners:
         )
         self.gossip = Gossip(self.context, config.limits, token, *gossip)
         self.talks = Gossip(self.context, config.limits, token, *talks)
-        self.data = DataServer(config.limits, stall_ns, 2 * config.sessions_max)
-        self.reads: ReadServer | None = None
-        self._refused = 0
+        self.data = DataServer(config.read_threads, stall_ns, 2 * config.sessions_max)
         self._config = config
         self.ports: set[int] = set()
         leave_ports(self)
         try:
-            self._bind(reads)
+            self._bind()
         except BaseException:
             self.close()
             raise
 
-    def _bind(self, reads: bool) -> None:
-        config = self._config
-        if reads and config.read_threads:
-            with self._port("read_port") as port:
-                self.reads = ReadServer(config.bind, config.read_threads, port)
+    def _bind(self) -> None:
+        if self._config.read_port:
+            unused = config_sources.told(self._config, "read_port")
+            log.warning("%s is not used: reads come by data_port", unused)
         self.control_endpoint = self._listen(self.server.bind, "control_port")
         self.gossip_endpoint = self._listen(self.gossip.bind, "gossip_port")
         self.talks_endpoint = self._listen(self.talks.bind, "replication_port")
         self.data_endpoint = self._listen(self.data.bind, "data_port")
 
     def _listen(self, bind: Callable[[str, int], int], field: str) -> str:
-        with self._port(field) as port:
-            return self._endpoint(bind(self._config.bind, port))
-
-    @contextmanager
-    def _port(self, field: str) -> Iterator[int]:
-        """The port that a field asks for; an error names the settings that led to it."""
+        """On the port that a field asks for; an error names the settings that led to it."""
         try:
-            yield getattr(self._config, field)
+            return self._endpoint(bind(self._config.bind, getattr(self._config, field)))
         except ConfigError as e:
-            port, bind = (config_sources.told(self._config, name) for name in (field, "bind"))
-            raise ConfigError(f"{e}: correct {port} or {bind}", field) from None
+            port, address = (config_sources.told(self._config, name) for name in (field, "bind"))
+            raise ConfigError(f"{e}: correct {port} or {address}", field) from None
 
     def _endpoint(self, port: int) -> str:
         self.ports.add(port)
         return endpoint_of(self._config.advertised, port)
-
-    @property
-    def reads_place(self) -> tuple[str, bytes] | None:
-        """Endpoint and token of the read connections."""
-        return None if self.reads is None else (self._endpoint(self.reads.port), self.reads.token)
 
     def record(self) -> NodeRecord:
         """What etcd is told of this node; the boot is for the authority to give."""
@@ -102,33 +86,16 @@ class Listeners:
             capacity_bytes=config.memory_limit_bytes,
         )
 
-    def start(self, frontend: Frontend, arena: Arena, published: Writer | None) -> None:
+    def start(self, frontend: Frontend, handlers: Handlers) -> None:
         """Serve what comes in from now on."""
         self.server.knows = frontend.knows
         self.server.start(frontend.on_message)
-        self.data.start(frontend)
-        if self.reads is not None and published is not None:
-            self.reads.start(
-                published.address,
-                (arena.address, arena.size),
-                payload_max=self._config.limits.message_bytes_max,
-                stall_ns=clock.seconds(self._config.read_deadline_s),
-                connections_max=2 * self._config.sessions_max,
-            )
+        self.data.start(handlers)
         self.gossip.start()
         self.talks.start()
 
-    def keep_house(self, now: int) -> None:
-        """To be called now and then."""
-        self.data.drop_stalled(now)
-        if self.reads is not None and (refused := self.reads.figures().refused) > self._refused:
-            self._refused = refused
-            shortage.tell("too many open files")
-
     def close(self) -> None:
         """What was said last on ``gossip`` and ``talks`` has a moment to leave."""
-        if self.reads is not None:
-            self.reads.close()
         self.data.close()
         self.server.close()
         self.gossip.close()

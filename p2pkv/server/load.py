@@ -41,7 +41,7 @@ class Load:
             serial=self._last.serial + 1,
             put_bytes_per_s=put_bytes * SECOND_NS // elapsed_ns,
             reads_per_s=reads * SECOND_NS // elapsed_ns,
-            queue_depth=self._data.busy,
+            queue_depth=self._data.survey().busy,
             memory_permille=min(1000, 1000 * stats.used_bytes // stats.size_bytes),
             revision=revision,
             paths_broken=self._driver.paths_broken,

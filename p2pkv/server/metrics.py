@@ -7,6 +7,7 @@ A plain count, which has no unit, is also listed in ``tests/test_node_thread.py`
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -18,12 +19,14 @@ from p2pkv.membership.messages import Status
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.resets import Resets
 from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.replicas.state_machine import Journal
+from p2pkv.server.events import READS, Tally
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.listeners import Listeners
@@ -31,7 +34,7 @@ from p2pkv.server.one_sided import Fabric
 from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Sessions
-from p2pkv.store.objects import Reason
+from p2pkv.store.objects import Reason, StoreStats
 from p2pkv.store.store import Store
 from p2pkv.transport.paths import Ability
 
@@ -67,17 +70,18 @@ class Metrics:
 
     def collect(self, now: int) -> wire.NodeStats:
         """All labels and figures. A figure that several topics have is their sum."""
+        store, tallies = self.store.stats(), self.listeners.data.tallies()
         topics = (
             self._membership(now),
             self._buckets(),
             self._copies(),
             self._connections(),
             self._ucx(),
-            self._memory(),
-            self._requests(),
-            self._shared_index(),
-            self._read_threads(),
-            self._by_kind(),
+            self._memory(store),
+            self._requests(store),
+            self._shared_index(store),
+            self._read_threads(tallies),
+            self._by_kind(store, tallies),
         )
         figures: Figures = {}
         for topic in topics:
@@ -178,30 +182,30 @@ class Metrics:
             "ucx_quarantine_unproven_bytes": self.handlers.sharing.quarantine.unproven_bytes,
         }
 
-    def _memory(self) -> Figures:
-        store, extents = self.store.stats(), self.store.extents
+    def _memory(self, store: StoreStats) -> Figures:
+        missing_bytes = (self.store.arena.size & -GRANULE) - store.size_bytes
         return {
             "pins": len(self.sessions.pins),
             "objects": store.objects,
             "allocations": store.allocated,
             "value_bytes": store.value_bytes,
-            "memory_limit_bytes": store.size_bytes + extents.missing_bytes,
-            "memory_missing_bytes": extents.missing_bytes,
+            "memory_limit_bytes": store.size_bytes + missing_bytes,
+            "memory_missing_bytes": missing_bytes,
             "memory_reserved_bytes": self.store.arena.reserve.taken,
             "memory_used_bytes": store.used_bytes,
             "memory_free_bytes": store.free_bytes,
             "memory_largest_free_bytes": store.largest_free_bytes,
             "memory_retiring_bytes": store.retiring_bytes,
-            "memory_rooms_bytes": store.rooms_bytes,
+            "memory_rooms_bytes": store.reserved_bytes,
             "memory_fragmentation_ratio": store.fragmentation,
             "hard_pinned_bytes": store.hard_pinned_bytes,
             "hard_pin_quota_bytes": store.hard_pin_quota_bytes,
             "metadata_bytes": store.metadata_bytes,
-            "metadata_limit_bytes": store.metadata_limit_bytes,
+            "metadata_limit_bytes": self.store.metadata_limit_bytes,
         }
 
-    def _requests(self) -> Figures:
-        counters = self.store.counters
+    def _requests(self, store: StoreStats) -> Figures:
+        counters = store.counters
         return {
             "hits_total": counters.hits,
             "misses_total": counters.misses,
@@ -211,6 +215,7 @@ class Metrics:
             "refused_quota_total": counters.refused_quota,
             "refused_size_total": counters.refused_size,
             "corrupt_arrivals_total": self.handlers.arrivals.corrupt_total
+            + self.handlers.core.corrupt_total
             + self.learning.corrupt_arrivals,
             "scrubs_total": self.scrub.runs,
             "scrub_checked_bytes": self.scrub.checked_bytes,
@@ -219,14 +224,14 @@ class Metrics:
             "answers_dropped_total": self.listeners.server.dropped,
         }
 
-    def _shared_index(self) -> Figures:
-        if self.store.published is None:
+    def _shared_index(self, store: StoreStats) -> Figures:
+        if not self.config.published_index:
             return {}
-        index = self.store.published.figures()
+        index = store.readers
         return {
-            "index_slots": index.slots,
-            "index_objects": index.published,
-            "index_refused_objects": index.refused,
+            "index_slots": store.index_entries,
+            "index_objects": store.objects,
+            "index_refused_objects": 0,
             "index_hits_total": index.hits + index.present,
             "index_misses_total": index.misses + index.absent,
             "hits_total": index.hits,
@@ -234,25 +239,25 @@ class Metrics:
             "index_torn_total": index.torn,
         }
 
-    def _read_threads(self) -> Figures:
-        if self.listeners.reads is None:
-            return {}
-        reads = self.listeners.reads.figures()
+    def _read_threads(self, tallies: list[Tally]) -> Figures:
+        """Reads that were answered without Python, or left to it."""
+        reads = [tally for tally in tallies if tally.kind in READS]
         return {
-            "read_connections": reads.connections,
-            "read_connections_dropped_total": reads.dropped,
-            "read_requests_total": reads.requests,
-            "read_values_total": reads.values,
-            "read_value_bytes_total": reads.bytes,
-            "read_flags_total": reads.flags,
-            "read_misses_total": reads.misses + reads.absent,
-            "read_asks_total": reads.asks,
-            "hits_total": reads.values,
-            "misses_total": reads.misses,
+            "read_connections": self.listeners.data.survey().reading,
+            "read_connections_dropped_total": self.listeners.data.readers_dropped,
+            "read_requests_total": sum(t.requests for t in reads),
+            "read_values_total": sum(t.keys - t.misses for t in reads if t.kind == Kind.GET),
+            "read_value_bytes_total": sum(t.value_bytes for t in reads),
+            "read_flags_total": sum(t.keys - t.misses for t in reads if t.kind != Kind.GET),
+            "read_misses_total": sum(t.misses for t in reads),
+            "read_asks_total": sum(t.passed for t in reads),
         }
 
-    def _by_kind(self) -> Figures:
-        lost, requests = self.store.counters.lost, self.handlers.requests
+    def _by_kind(self, store: StoreStats, tallies: list[Tally]) -> Figures:
+        lost, requests = store.counters.lost, Counter(self.handlers.requests)
+        for tally in tallies:
+            if tally.requests:
+                requests[tally.kind] += tally.requests
         return {
             **{f"objects_{reason.name.lower()}_total": lost[reason] for reason in Reason},
             **{f"requests_{Kind(kind).name.lower()}_total": n for kind, n in requests.items()},

@@ -9,11 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
-
 from p2pkv import _native
-from p2pkv._native.prepares import Neighbour
-from p2pkv.protocol.buffers import address_of
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object
 from p2pkv.transport.shared_memory import SharedArena
@@ -34,7 +30,7 @@ class Neighbours:
 
     def __init__(self, arena: Arena) -> None:
         self._own = arena
-        self._mapped: dict[Member, tuple[Source, SharedArena, Neighbour | None]] = {}
+        self._mapped: dict[Member, tuple[Source, SharedArena]] = {}
         self.pulled_bytes = 0
 
     def pull(
@@ -66,11 +62,6 @@ class Neighbours:
         keys = [item.key for item in items]
         return all(map(arena.unchanged, keys, offsets, sizes, versions))
 
-    def known(self, sender: Member) -> Neighbour | None:
-        """A node's memory for native code, if values were taken from there before."""
-        mapped = self._mapped.get(sender)
-        return None if mapped is None else mapped[2]
-
     def _arena(self, sender: Member, source: Source | None) -> SharedArena | None:
         known = self._mapped.get(sender)
         if known is not None and known[0] == source:
@@ -80,8 +71,5 @@ class Neighbours:
             return None
         while len(self._mapped) >= NEIGHBOURS_MAX:
             del self._mapped[next(iter(self._mapped))]
-        neighbour = Neighbour(
-            msgspec.msgpack.encode(source), address_of(arena.view), len(arena.view)
-        )
-        self._mapped[sender] = (source, arena, neighbour if arena.region is not None else None)
+        self._mapped[sender] = source, arena
         return arena

@@ -114,6 +114,7 @@ class Receiving:
         corrupt = self._arrivals.corrupt_among(staged, Checksums.SENT)
         if corrupt:
             staged = [None if item in corrupt else item for item in staged]
+        self._store.seal_batch(filter(None, staged))
         rest = iter(staged)
         values = [list(islice(rest, len(prepare.ops))) for prepare in prepares]
         if None in staged:
@@ -150,7 +151,7 @@ class Arriving:
         self._body = body
         self._staged = receiving.stage(session, body, now)
         self._items = [item for item in self._staged if item is not None]
-        receiving._store.acquire_batch(self._items)
+        receiving._store.hold_batch(self._items)
         arena = receiving._store.arena.view
         ops = [op for prepare in body.prepares for op in prepare.ops]
         puts = [

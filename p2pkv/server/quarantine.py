@@ -45,7 +45,7 @@ class Quarantine:
 
     @property
     def full(self) -> bool:
-        return self.held_bytes > self._store.extents.allocator.size // SHARE_MAX
+        return self.held_bytes > self._store.stats().size_bytes // SHARE_MAX
 
     def add(self, items: Sequence[Object], proven: bool) -> None:
         """Take over the tokens of these. ``proven``: no write to them can begin any more."""

@@ -30,7 +30,7 @@ FOR_KEYS = wire.MUTATING | {Kind.GET, Kind.EXISTS, Kind.MATCH, Kind.ALLOC, Kind.
 
 
 class ReachReports:
-    """``requests`` counts this node's requests by kind, as they come."""
+    """``requests`` counts by kind the requests that come to Python's handlers."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class ReachReports:
         self._cluster_view = cluster_view
         self._driver = driver
         self._record = listeners.record()
-        self._reads = listeners.reads
+        self._data = listeners.data
         self._requests = requests
         self._reported_ns: int | None = None
         self._of_others: set[Member] = set()
@@ -81,7 +81,7 @@ class ReachReports:
     @property
     def _used(self) -> bool:
         asked = any(self._requests.get(kind) for kind in FOR_KEYS)
-        return asked or (self._reads is not None and self._reads.figures().requests > 0)
+        return asked or any(tally.kind in FOR_KEYS for tally in self._data.tallies())
 
     async def _pass_on(self) -> None:
         """Once: clients repeat their reports."""

@@ -2,7 +2,7 @@
 
 An object that has no checksum is given one, to be compared with the next time.
 
-Objects are summed on a thread, without the GIL, some MiB at a time, and held by tokens meanwhile;
+Objects are summed on a thread, without the GIL, some MiB at a time, and held meanwhile;
 the rest happens on the event loop, between requests.
 """
 
@@ -13,15 +13,16 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
+from msgspec.structs import replace
+
 from p2pkv import clock
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session
-from p2pkv.store.objects import Object
+from p2pkv.store.objects import Object, Reason
 from p2pkv.store.store import Store
 
 SLICE_BYTES = 4 << 20
@@ -45,7 +46,7 @@ class Scrub:
         self.running = False
 
     def _clear(self) -> None:
-        self.objects = sum(len(bucket) for bucket in self._store.buckets.values())
+        self.objects = self._store.stats().objects
         self.checked = self.checked_bytes = self.without = self.corrupt = 0
 
     @property
@@ -96,35 +97,33 @@ class Scrub:
             await asyncio.sleep(max(0, due - clock.monotonic()) / 1e9)
 
     def _objects(self) -> Iterator[Object]:
-        """All that are there when their turn comes. A bucket's keys are listed as it is reached."""
-        store = self._store
-        for bucket in list(store.buckets):
-            for key in list(store.index[bucket]):
-                item = store.index[bucket].get(key)
-                if item is not None:
-                    yield item
+        """All that are there when their turn comes."""
+        for bucket in list(self._store.buckets):
+            after = b""
+            while page := self._store.objects(bucket, 0, after=after, limit=SLICE_OBJECTS):
+                yield from page
+                after = page[-1].key
 
-    async def _check(self, items: list[Object], thread: ThreadPoolExecutor) -> None:
+    async def _check(self, listed: list[Object], thread: ThreadPoolExecutor) -> None:
         store = self._store
-        store.acquire_batch(items)
+        items = list(filter(None, store.hold_batch(listed)))
         try:
             sums = await _on(thread, lambda: checksums_of([store.value(item) for item in items]))
         finally:
             store.release_batch(items)
         self.checked_bytes += sum(item.size for item in items)
         found = list(zip(items, sums, strict=True))
-        self.corrupt += store.drop_corrupt([i for i, s in found if i.checksum and s != i.checksum])
-        new = [(i, s) for i, s in found if not i.checksum]
-        store.give_checksums([i for i, _ in new], [s for _, s in new])
+        corrupt = [item for item, real in found if item.checksum and real != item.checksum]
+        self.corrupt += store.remove_batch(corrupt, Reason.CORRUPT)
+        store.seal_batch(replace(item, checksum=real) for item, real in found if not item.checksum)
 
 
 def _slice(objects: Iterator[Object]) -> list[Object]:
     items: list[Object] = []
     size = 0
     for item in islice(objects, SLICE_OBJECTS):
-        if item.state is State.COMMITTED:
-            items.append(item)
-            size += item.size
+        items.append(item)
+        size += item.size
         if size >= SLICE_BYTES:
             break
     return items

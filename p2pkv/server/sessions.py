@@ -1,6 +1,7 @@
 """What a node remembers of those who talk to it: allocations, tokens, answers, pins.
 
-All of it is bounded, and goes when the session falls silent. No network, no clock.
+All of it is bounded, and goes when the session falls silent. No network, no clock. What native
+threads must know too is kept in ``_native/server/sessions.h``, and only there.
 """
 
 from __future__ import annotations
@@ -9,16 +10,19 @@ import secrets
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import IntEnum
+from functools import partial
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Any, Final
 
+from msgspec.msgpack import decode, encode
+
+from p2pkv._native.library import builtin
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.responses import Deferred, Response
-from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status
-from p2pkv.store.extents import Room
+from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status, decode_body
 from p2pkv.store.objects import Object
-from p2pkv.store.payload import FRAMES
 from p2pkv.store.pins import Pins
 from p2pkv.store.store import Store
 from p2pkv.types import Member
@@ -37,25 +41,54 @@ TOKEN_BYTES = 16
 
 CANCELLED: Response = (Kind.ERROR, Error(Fault.FORGOTTEN, "this write was cancelled"), ())
 """The answer of a write that is not to be run any more."""
+FORGOTTEN: Response = (
+    Kind.ERROR,
+    Error(Fault.FORGOTTEN, "the answer of this write is no longer kept"),
+    (),
+)
+
+Shared = dict[int, Object]
+"""By id, the held objects that the client of one data connection may touch in the arena."""
+
+_open: Final = builtin("p2pkv_py_sessions_open")
+_close: Final = builtin("p2pkv_py_sessions_close")
+_begin: Final = builtin("p2pkv_py_session_begin")
+_end: Final = builtin("p2pkv_py_session_end")
+_heard: Final = builtin("p2pkv_py_session_heard")
+_claim: Final = builtin("p2pkv_py_session_claim")
+_remember: Final = builtin("p2pkv_py_session_remember")
 
 
-class Taken(NamedTuple):
-    """A put that native code has taken."""
+class Fate(IntEnum):
+    """What is known of a write."""
 
-    length: int
-    """Of its message, in bytes."""
-    request: int
-    answer: bytes | Deferred
-    """What of it is still to be sent; or it comes when others have what was put."""
+    NEW = 0
+    UNDER_WAY = 1
+    ANSWERED = 2
+    CANCELLED = 3
+    FORGOTTEN = 4
+
+
+class _Table:
+    """A ``struct p2pkv_sessions``, which the store's lock guards."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self.address: int = _open()
+        self._close = _close
+
+    def __del__(self) -> None:
+        self._close(self.address)
 
 
 class Allocation:
     """An extent that is being filled by its session."""
 
-    __slots__ = ("deadline", "item", "pieces")
+    __slots__ = ("deadline", "item", "min_replicas", "pieces")
 
-    def __init__(self, item: Object, deadline: int) -> None:
+    def __init__(self, item: Object, deadline: int, min_replicas: int = 0) -> None:
         self.item = item
+        self.min_replicas = min_replicas
         self.pieces: list[tuple[int, int]] = []
         """What is written, as (start, end), in order; what touches is one piece."""
         self.deadline = deadline
@@ -94,86 +127,74 @@ class Token:
         return self.items[0]
 
 
-class Shared(dict[int, Object]):
-    """What the client of one data connection may touch in the arena: objects by id, and room."""
-
-    __slots__ = ("passes", "ready", "room")
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.room: Room | None = None
-        self.ready: Room | None = None
-        """The room that it is to have next, of which it does not know yet."""
-        self.passes = 0
-        """So many puts more go without room, as there was none."""
-
-    def __bool__(self) -> bool:
-        return len(self) > 0 or self.room is not None
-
-
 class Session:
-    """One peer's conversation."""
+    """One peer's conversation. Once it has ended, it remembers nothing."""
 
-    __slots__ = (
-        "allocations",
-        "answers",
-        "answers_max",
-        "cancelled",
-        "forgotten",
-        "held",
-        "id",
-        "last_seen",
-        "member",
-        "packing",
-        "shared",
-        "token",
-        "tokens",
-    )
-
-    def __init__(self, id: bytes, member: Member | None, answers_max: int, now: int) -> None:
+    def __init__(self, table: _Table, id: bytes, used: int, answers_max: int) -> None:
         self.id = id
-        self.member = member
-        self.last_seen = now
+        self.member: Member | None = None
         self.token = secrets.token_bytes(TOKEN_BYTES)
         """Admits the session's data connection."""
-        self.packing = FRAMES
-        """How the way suits that its present request came."""
         self.shared: Shared | None = None
-        """What the client fills itself, on the connection of its present request."""
+        """Of the data connection by which its present request came, if it came by one."""
         self.allocations: dict[int, Allocation] = {}
         self.tokens: dict[int, Token] = {}
         self.held = 0
         """Objects that the tokens hold."""
-        self.answers: OrderedDict[int, Response | Deferred] = OrderedDict()
-        self.answers_max = answers_max
-        self.cancelled = 0
-        """So many of them are of cancelled writes, and take no other's place."""
-        self.forgotten = 0
-        """Writes up to this number may have been answered, but the answer is no longer known."""
+        self._under_way: dict[int, Deferred] = {}
+        self._table = table
+        self._place = _begin(table.store.address, table.address, id, self.token, used, answers_max)
+
+    def _call(self, native: Callable[..., Any], *arguments: object) -> Any:
+        store = self._table.store.address
+        if self._place is None or not store:
+            return 0
+        return native(store, self._table.address, self._place, *arguments)
 
     @property
     def owner(self) -> bytes:
         return self.id[:OWNER_BYTES]
 
+    @property
+    def last_seen(self) -> int:
+        return int(self._call(_heard, 0))
+
+    def keep_alive(self, now: int) -> None:
+        self._call(_heard, now)
+
+    def claim(self, request: int) -> Response | Deferred | None:
+        """The answer of a write that is not to be run. None: it is new, and the caller's alone to
+        run; ``remember`` or ``disclaim`` it then."""
+        known = self._call(_claim, request, Fate.UNDER_WAY)
+        if not known:
+            return None
+        fate, kind, body = decode(known)
+        if fate == Fate.ANSWERED:
+            return kind, decode_body(kind, body), ()
+        return CANCELLED if fate == Fate.CANCELLED else self._under_way.get(request, FORGOTTEN)
+
+    def disclaim(self, request: int) -> None:
+        """It was refused as a whole, and may come again."""
+        self._call(_remember, request, Fate.NEW, 0, b"")
+
     def remember(self, request: int, answer: Response | Deferred) -> None:
         """Keep a write's answer for a repeated request."""
-        self.answers[request] = answer
-        while len(self.answers) - self.cancelled > self.answers_max:
-            self._forget_oldest()
+        if isinstance(answer, Deferred):
+            self._under_way[request] = answer
+            answer.then(partial(self.remember, request))
+        else:
+            self._under_way.pop(request, None)
+            self._call(_remember, request, Fate.ANSWERED, answer[0], encode(answer[1]))
 
     def cancel(self, requests: Iterable[int]) -> None:
         """Run none of these writes that has not been begun, on whatever connection it comes."""
         for request in requests:
-            if request not in self.answers:
-                self.answers[request] = CANCELLED
-                self.cancelled += 1
-        while self.cancelled > CANCELS_MAX:
-            self._forget_oldest()
+            self._call(_claim, request, Fate.CANCELLED)
 
-    def _forget_oldest(self) -> None:
-        old, answer = self.answers.popitem(last=False)
-        self.cancelled -= answer is CANCELLED
-        self.forgotten = max(self.forgotten, old)
+    def close(self) -> None:
+        """Native threads know it no more."""
+        self._call(_end)
+        self._place = None
 
 
 class Sessions:
@@ -191,6 +212,8 @@ class Sessions:
         on_end: Callable[[Session], None] = lambda _: None,
     ) -> None:
         self._store = store
+        self._table = _Table(store)
+        self.address = self._table.address
         self._ttl = ttl_ns
         self._alloc_ns = alloc_ns
         self._read_ns = read_ns
@@ -226,11 +249,10 @@ class Sessions:
                 self.reap(now)
                 if len(self._by_id) >= self._max:
                     return None
-            session = self._by_id[id] = Session(id, member, self._answers_max, now)
-            session.forgotten = used
+            session = self._by_id[id] = Session(self._table, id, used, self._answers_max)
             session.cancel(self._unborn.pop(id, ((), 0))[0])
         session.member = member
-        session.last_seen = now
+        session.keep_alive(now)
         return session
 
     def cancel(self, id: bytes, requests: Sequence[int], now: int) -> None:
@@ -252,6 +274,7 @@ class Sessions:
     def end(self, session: Session) -> None:
         """Take back everything that the session holds."""
         self._by_id.pop(session.id, None)
+        session.close()
         self._store.abort_batch([a.item for a in session.allocations.values()])
         session.allocations.clear()
         self.release(session, list(session.tokens))
@@ -265,18 +288,22 @@ class Sessions:
 
     # -- allocations
 
-    def allocate(self, session: Session, items: Sequence[Object], now: int) -> list[int]:
+    def allocate(
+        self, session: Session, items: Sequence[Object], now: int, min_replicas: int = 0
+    ) -> list[int]:
         """Ids under which the session fills and commits the objects."""
         ids: list[int] = []
         for item in items:
             self._next_id += 1
-            session.allocations[self._next_id] = Allocation(item, now + self._alloc_ns)
+            session.allocations[self._next_id] = Allocation(
+                item, now + self._alloc_ns, min_replicas
+            )
             ids.append(self._next_id)
         return ids
 
     def touch_allocation(self, session: Session, id: int, now: int) -> Allocation | None:
         allocation = session.allocations.get(id)
-        if allocation is None or allocation.item.state is not State.ALLOCATED:
+        if allocation is None or self._store.state_of(allocation.item) is not State.ALLOCATED:
             return None
         allocation.deadline = now + self._alloc_ns
         return allocation
@@ -288,10 +315,10 @@ class Sessions:
         return [self.hold(session, (item,), now) for item in items]
 
     def hold(self, session: Session, items: Sequence[Object], now: int) -> int:
-        """One token for all of them. Raises ProtocolError if the session holds too much."""
+        """One token for objects held already. Raises ProtocolError if the session has too many."""
         if len(session.tokens) >= TOKENS_MAX or session.held + len(items) > HELD_MAX:
             raise ProtocolError(f"{TOKENS_MAX} tokens, or {HELD_MAX} objects, in one session")
-        self._store.acquire_batch(items)
+        self._store.hold_batch(items)
         session.held += len(items)
         self._next_id += 1
         session.tokens[self._next_id] = Token(items, now + self._read_ns)

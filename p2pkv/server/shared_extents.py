@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.admission import Admission
@@ -40,7 +39,7 @@ class Sharing:
 
     def share(self, shared: Shared, items: dict[int, Object]) -> None:
         """Hold the extents for as long as the client may write to them."""
-        self._store.acquire_batch(list(items.values()))
+        self._store.hold_batch(list(items.values()))
         shared.update(items)
 
     def unshare(self, shared: Shared, ids: Iterable[int]) -> None:
@@ -62,10 +61,6 @@ class Sharing:
 
         ``proven``: by the client's side.
         """
-        for room in (shared.room, shared.ready):
-            if room is not None:
-                self._store.close_room(room)
-        shared.room = shared.ready = None
         self._store.abort_batch(list(shared.values()))
         self.unshare_late(shared, list(shared), proven)
         self.unshare(shared, list(shared))
@@ -79,14 +74,12 @@ class Sharing:
         assert shared is not None
         count = len(body.keys)
         tokens, sizes, offsets = [0] * count, [0] * count, [0] * count
-        quota = self._view_quota_bytes or self._store.extents.allocator.size // 4
-        room = quota - sum(
-            [o.extent_bytes for o in shared.values() if o.state is not State.ALLOCATED]
-        )
+        quota = self._view_quota_bytes or self._store.stats().size_bytes // 4
+        room = quota - sum([o.extent_bytes for o in shared.values() if _is_view(o)])
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             nonlocal room
-            found = self._store.get_batch(buckets, keys, now)
+            found = self._store.find_batch(buckets, keys, now, use=True, hold=True)
             statuses = bytearray()
             viewed: list[tuple[int, Object]] = []
             for i, item in zip(items, found, strict=True):
@@ -97,7 +90,8 @@ class Sharing:
                 statuses.append(
                     Status.MISS if item is None else Status.OK if fits else Status.QUOTA
                 )
-            self._store.acquire_batch([item for _, item in viewed])
+            self._store.hold_batch([item for _, item in viewed])
+            self._store.release_batch(filter(None, found))
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):
                 shared[id] = item
                 tokens[i], sizes[i], offsets[i] = id, item.size, item.offset
@@ -109,7 +103,12 @@ class Sharing:
     def release_views(self, shared: Shared, ids: Iterable[int]) -> bool:
         """Whether there were views among these."""
         items = [(id, shared.get(id)) for id in ids]
-        views = [id for id, o in items if o is not None and o.state is not State.ALLOCATED]
+        views = [id for id, o in items if o is not None and _is_view(o)]
         if views:
             self.unshare(shared, views)
         return bool(views)
+
+
+def _is_view(item: Object) -> bool:
+    """Whether it was committed when it was shared: only that has a stamp."""
+    return item.stamp != 0

@@ -22,6 +22,7 @@ from typing import Final
 from p2pkv.errors import ConfigError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.processes import start_time
+from p2pkv.protocol.arena_layout import PROOF_BYTES, TAKEN
 from p2pkv.protocol.buffers import address_of
 from p2pkv.store.pages import Reserve, allocate
 
@@ -32,7 +33,6 @@ BULK_BYTES: Final = 256 << 10
 """From this size on a write lets other threads run: below, handing over the GIL costs more."""
 
 _NAME = re.compile(r"p2pkv-[A-Za-z0-9._-]*-(\d+)-(\d+)-\d+")
-PROOF_BYTES = 16
 _HINT = re.compile(r"[A-Za-z0-9._-]{0,64}")
 WAY_OUT: Final = (
     "lower memory_limit_bytes, free some, or enlarge it (`mount -o remount,size=SIZE`; containers: "
@@ -54,14 +54,14 @@ class Arena:
         huge_pages: bool = False,
     ) -> None:
         self._mapping = mapping
-        self._fd = fd
+        self.fd = fd
         self._prefault = prefault
         self.path = path
         self.proof = os.urandom(PROOF_BYTES)
         """Stands in the file behind the memory: who reads it there has the same file before him."""
         self.size = len(mapping)
         self.index_place = (_index_offset(self.size), index_bytes)
-        """Offset and bytes of the part of the file where the published index is to be."""
+        """Offset and bytes of the part of the file where the index is."""
         os.pwrite(fd, self.proof, self.size)
         self.view = memoryview(mapping)
         self.address = address_of(self.view)
@@ -83,7 +83,7 @@ class Arena:
     ) -> Arena:
         """Makes the file (mode 0600) and maps it; removes those of dead processes first.
 
-        ``index_bytes`` more are for the published index; see ``map_index``.
+        ``index_bytes`` more are set aside for the index; see ``map_index``.
 
         The index and a beginning of the memory are taken at once, the rest ahead of use by
         ``reserve``, or at once with ``prefault``. Raises ConfigError if the file system or a memory
@@ -122,7 +122,7 @@ class Arena:
         """Take what has to be there from the start. Raises OSError if it cannot be had."""
         offset, size = self.index_place
         if size:
-            allocate(self._fd, offset, size)
+            allocate(self.fd, offset, size)
         if self._prefault:
             self.reserve.take_all()
         else:
@@ -147,13 +147,20 @@ class Arena:
         elif size:
             self.view[offset : offset + size] = view.cast("B")
 
-    def map_index(self) -> mmap.mmap | None:
-        """The memory of the published index, all zero at first. None: there is none."""
-        offset, size = self.index_place
-        if not size:
-            return None
-        flags = mmap.MAP_SHARED | (mmap.MAP_POPULATE if self._prefault else 0)
-        return mmap.mmap(self._fd, size, flags, offset=offset)
+    def tell_taken(self, taken: int) -> None:
+        """Note behind the proof how many bytes have pages: a client registers no more for a GPU."""
+        os.pwrite(self.fd, TAKEN.pack(taken), self.size + PROOF_BYTES)
+
+    def map_index(self, size: int) -> mmap.mmap:
+        """So many bytes behind the arena, all zero and without pages.
+
+        The pages that were set aside for the index are given back, for it to take at once.
+        """
+        offset, _ = self.index_place
+        os.ftruncate(self.fd, offset)
+        os.ftruncate(self.fd, offset + size)
+        self.index_place = offset, size
+        return mmap.mmap(self.fd, size, offset=offset)
 
     def close(self) -> None:
         """Removes the file. The memory itself goes with the last view of it that is still held."""
@@ -162,7 +169,7 @@ class Arena:
         self.closed = True
         self.reserve.close()
         self.path.unlink(missing_ok=True)
-        os.close(self._fd)
+        os.close(self.fd)
         with suppress(BufferError):
             self.view.release()
             self._mapping.close()
@@ -196,7 +203,7 @@ def huge_pages_enabled(switch: str | Path = THP_SWITCH) -> bool:
 def _index_offset(size: int) -> int:
     """Behind memory and proof, where a mapping may begin."""
     unit = mmap.ALLOCATIONGRANULARITY
-    return -(-(size + PROOF_BYTES) // unit) * unit
+    return -(-(size + PROOF_BYTES + TAKEN.size) // unit) * unit
 
 
 def _huge_pages_given() -> bool:

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.store.objects import Bucket
+from p2pkv.store.store import Store
 from p2pkv.types import Member
 
 SEQ_BITS = 40
@@ -83,27 +83,17 @@ class Note(NamedTuple):
 
 
 def take_note(
-    bucket: Bucket, position: int, part: Slice | None, unsettled: Iterable[bytes]
+    store: Store, bucket: int, position: int, part: Slice | None, unsettled: Iterable[bytes]
 ) -> Note:
-    """The state of a bucket's objects, those that expire left out."""
-    stamps = None if part is None else _stamps(bucket, part)
-    return Note(
-        position,
-        len(bucket.objects),
-        bucket.digest & _MASK,
-        stamps,
-        {key_hash(key) for key in unsettled},
-    )
-
-
-def _stamps(bucket: Bucket, part: Slice) -> dict[int, int]:
-    shift = 64 - part.bits
-    hashed = ((key_hash(key), item) for key, item in bucket.objects.items())
-    return {
-        hash_: item.stamp
-        for hash_, item in hashed
-        if hash_ >> shift == part.number and not item.expires_at
-    }
+    """The state of an open bucket's objects, those that expire left out."""
+    summary, stamps = store.summary(bucket), None
+    assert summary is not None
+    if part is not None:
+        lasting = ((key_hash(o.key), o.stamp) for o in store.objects(bucket, 0) if not o.expires_at)
+        stamps = {
+            hash_: stamp for hash_, stamp in lasting if hash_ >> 64 - part.bits == part.number
+        }
+    return Note(position, summary.objects, summary.digest, stamps, set(map(key_hash, unsettled)))
 
 
 class Notes:

@@ -1,40 +1,35 @@
-"""What the store keeps: objects, buckets, the header in front of each value, figures."""
+"""What the store tells of itself: objects, reservations, figures. Pure.
+
+They are copies of one moment, with their fields in the order of ``_native/store/python.c``.
+"""
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
 from enum import IntEnum
-from struct import Struct
+from typing import Final
 
 import msgspec
-from xxhash import xxh3_64_intdigest
 
-from p2pkv.protocol.arena_layout import (
-    CHECKSUM_AT,
-    GRANULE,
-    HAS_CHECKSUM_AT,
-    HEADER,
-    HEADER_BYTES,
-    MAGIC,
-    State,
-)
+from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.wire import PutOptions
-from p2pkv.types import BucketId
 
-METADATA_BYTES = 640
-"""What an object costs beside its key and value: its record, and its entries in the index, the
-allocator and the eviction queue. Measured: 550 (CPython 3.11, half a million objects)."""
+METADATA_BYTES: Final = 128
+"""What an object is charged beside its key and its extent."""
+
+CLIENT_PIN, IF_ABSENT, DECIDED = 8, 16, 32
+"""Flags beside those that are replicated; ``_native/store/store.h`` explains them."""
 
 
-class Pin(IntEnum):
-    """How an object stands towards eviction."""
+def flags_of(options: PutOptions) -> int:
+    """The options of a put as flags of its objects."""
+    pin = HARD_PIN if options.hard_pin else SOFT_PIN * options.soft_pin
+    return pin | WRITE_ONCE * options.write_once | IF_ABSENT * options.if_absent
 
-    NONE = 0
-    SOFT = 1
-    """Goes only when nothing unpinned is left."""
-    HARD = 2
-    """Never goes; within a quota."""
+
+def extent_bytes(size: int) -> int:
+    """Bytes of the arena that a value of ``size`` bytes takes, header included."""
+    return (size + HEADER_BYTES + GRANULE - 1) & -GRANULE
 
 
 class Reason(IntEnum):
@@ -50,136 +45,92 @@ class Reason(IntEnum):
     """Its bytes were no longer those of its checksum."""
 
 
-class Object(msgspec.Struct, eq=False, gc=False):
-    """One value. It refers to no container, so the garbage collector need not walk millions."""
+class Object(msgspec.Struct, array_like=True, eq=False, gc=False):
+    """One value. ``offset`` and ``version`` stay true while it is allocated or held."""
 
     key: bytes
     bucket: int
+    ref: int
+    """Its name in the store, which no other object gets."""
     offset: int
-    """Of the value in the arena, in bytes; a multiple of 64."""
     size: int
-    """Bytes of the value."""
-    extent_bytes: int
-    """Bytes of the arena that it takes: ``extent_bytes(size)``."""
-    options: PutOptions
-    pin: Pin = Pin.NONE
-    stamp: int = 0
-    """Names the write that made it, the same on all copies (``digests``); 0: that is not known
-    before it is visible."""
-    state: State = State.ALLOCATED
-    version: int = 0
-    """Rises with each commit on this node; 0 before."""
-    expires_at: int = 0
-    """Monotonic nanoseconds; 0: never."""
-    readers: int = 0
-    """Transfer tokens that cover it."""
-    pins: int = 0
-    """Pins of sessions; as long as there is one it counts as hard-pinned."""
-    checksum: int | None = None
-    """XXH3 (64 bits) of the value, if the writer gave one. None or 0: none."""
-    slot: int = -2
-    """Where it stands in the published index; negative: nowhere (see ``_native.index``)."""
+    version: int
+    """What the header before the value says as long as it lies there."""
+    flags: int
+    ttl_ms: int
+    """Until the commit; 0: for ever."""
+    expires_at: int
+    """From the commit on, in monotonic nanoseconds; 0: never."""
+    stamp: int
+    """Names the write, the same on all copies. Set it before the commit if a log has decided."""
+    checksum: int
+    """XXH3 of the value; 0: none. Set it before it is sealed or committed."""
 
     @property
-    def metadata_bytes(self) -> int:
-        return METADATA_BYTES + len(self.key)
+    def extent_bytes(self) -> int:
+        return extent_bytes(self.size)
 
     @property
-    def hard_pinned(self) -> bool:
-        return self.pins > 0 or self.pin is Pin.HARD
+    def write_once(self) -> bool:
+        return bool(self.flags & WRITE_ONCE)
 
 
-def extent_bytes(size: int) -> int:
-    """Bytes of the arena that a value of ``size`` bytes takes, header included."""
-    return (size + HEADER_BYTES + GRANULE - 1) & -GRANULE
+class Reservation(msgspec.Struct, array_like=True, gc=False):
+    """Memory that a client fills from its start with values that are not named yet."""
+
+    ref: int = 0
+    start: int = 0
+    size: int = 0
+    """Bytes that are left; 0: it is used up, or there was none."""
 
 
-def extents_bytes(sizes: Sequence[int]) -> list[int]:
-    """``extent_bytes`` of each."""
-    if sizes and sizes.count(sizes[0]) == len(sizes):  # as is usual
-        return [extent_bytes(sizes[0])] * len(sizes)
-    return [(size + HEADER_BYTES + GRANULE - 1) & -GRANULE for size in sizes]
+class Summary(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The committed objects of a bucket."""
+
+    objects: int
+    value_bytes: int
+    digest: int
+    """The sum of ``digests.mark`` of those that do not expire, in 64 bits."""
 
 
-class Bucket:
-    """The committed objects of one bucket."""
+class Loss(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An object that nobody wanted to go."""
 
-    __slots__ = ("digest", "dirty", "id", "objects", "sorted_keys", "value_bytes")
-
-    def __init__(self, bucket: BucketId) -> None:
-        self.id = bucket
-        self.objects: dict[bytes, Object] = {}
-        self.value_bytes = 0
-        self.digest = 0
-        """The sum of ``digests.mark`` of all objects that do not expire."""
-        self.dirty: dict[bytes, None] | None = None
-        """While not None: the keys whose object changed, in order of the first change."""
-        self.sorted_keys: list[bytes] | None = None
-        """To be set to None when a key comes or goes."""
-
-    def __len__(self) -> int:
-        return len(self.objects)
-
-    @property
-    def order(self) -> list[bytes]:
-        """All keys in order; sorted when first asked for after a change."""
-        if self.sorted_keys is None:
-            self.sorted_keys = sorted(self.objects)
-        return self.sorted_keys
-
-    def keys_with(self, prefix: bytes, after: bytes = b"") -> tuple[int, int]:
-        """The range in ``order`` of the keys that start with ``prefix`` and follow ``after``."""
-        order = self.order
-        start = bisect_left(order, prefix)
-        if after:
-            start = max(start, bisect_right(order, after))
-        end = len(order)
-        if prefix:
-            end = bisect_right(order, prefix, key=lambda key: key[: len(prefix)])
-        return start, max(start, end)
+    bucket: int
+    key: bytes
+    stamp: int
+    checksum: int
+    reason: Reason
 
 
-_CHECKSUM, _HAS_CHECKSUM = Struct("<Q"), Struct("<I")
+class Counters(msgspec.Struct, frozen=True):
+    """What happened since the start."""
 
-
-def write_header(view: memoryview, item: Object) -> None:
-    """Writes the header of a committed object."""
-    checksum = item.checksum
-    HEADER.pack_into(
-        view,
-        item.offset - HEADER_BYTES,
-        MAGIC,
-        xxh3_64_intdigest(item.key),
-        item.size,
-        item.version,
-        checksum or 0,
-        1,
-        bool(checksum),
-    )
-
-
-def write_checksum(view: memoryview, item: Object) -> None:
-    """Changes the checksum in the header of a committed object, and nothing else there."""
-    start = item.offset - HEADER_BYTES
-    _CHECKSUM.pack_into(view, start + CHECKSUM_AT, item.checksum or 0)
-    _HAS_CHECKSUM.pack_into(view, start + HAS_CHECKSUM_AT, bool(item.checksum))
-
-
-class Counters(msgspec.Struct):
-    """What happened since the start: numbers of objects, which only rise."""
-
-    hits: int = 0
-    misses: int = 0
-    puts: int = 0
-    put_bytes: int = 0
-    aborts: int = 0
-    refused_memory: int = 0
-    refused_quota: int = 0
-    refused_size: int = 0
-    lost: list[int] = msgspec.field(default_factory=lambda: [0] * len(Reason))
+    hits: int
+    misses: int
+    puts: int
+    put_bytes: int
+    aborts: int
+    moved_bytes: int
+    """Of values that were moved to join free memory."""
+    refused_memory: int
+    refused_quota: int
+    refused_size: int
+    lost: list[int]
     """Committed objects that left, by Reason."""
-    lost_bytes: list[int] = msgspec.field(default_factory=lambda: [0] * len(Reason))
-    """Value bytes of those."""
+    lost_bytes: list[int]
+
+
+class ReaderCounts(msgspec.Struct, frozen=True):
+    """What clients on this host found in the index, without asking the node."""
+
+    hits: int
+    misses: int
+    present: int
+    """Keys that were seen to be there, and not read."""
+    absent: int
+    torn: int
+    """Values that changed while they were copied."""
 
 
 class StoreStats(msgspec.Struct, frozen=True):
@@ -190,22 +141,42 @@ class StoreStats(msgspec.Struct, frozen=True):
     allocated: int
     """Objects that are not committed yet."""
     value_bytes: int
-    size_bytes: int
-    used_bytes: int
     evictable_bytes: int
-    free_bytes: int
-    largest_free_bytes: int
-    fragmentation: float
-    free_extents: int
+    hole_bytes: int
+    holes: int
     retiring: int
+    """Objects that have left and are still held."""
     retiring_bytes: int
-    rooms_bytes: int
-    """Given to clients ahead of their puts."""
+    reserved_bytes: int
     hard_pinned: int
     hard_pinned_bytes: int
-    hard_pin_quota_bytes: int
     metadata_bytes: int
-    metadata_limit_bytes: int
     timed: int
     """Objects that will expire."""
+    size_bytes: int
+    """Less than the arena while the host gives no more memory."""
+    backed_bytes: int
+    """Of those, what has its pages already."""
+    hard_pin_quota_bytes: int
+    large_hole_bytes: int
+    index_entries: int
     counters: Counters
+    readers: ReaderCounts
+
+    @property
+    def used_bytes(self) -> int:
+        return self.backed_bytes - self.hole_bytes
+
+    @property
+    def free_bytes(self) -> int:
+        return self.size_bytes - self.used_bytes
+
+    @property
+    def largest_free_bytes(self) -> int:
+        """About what a single value could get without anything being moved."""
+        return self.large_hole_bytes + self.size_bytes - self.backed_bytes
+
+    @property
+    def fragmentation(self) -> float:
+        """Share of the free bytes outside the largest free extent."""
+        return 1 - self.largest_free_bytes / self.free_bytes if self.free_bytes else 0.0

@@ -9,6 +9,7 @@ small is joined.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 from p2pkv.protocol.buffers import Run
@@ -55,7 +56,7 @@ class Payload:
         self._small_bytes = 0
 
     def add_all(self, items: Sequence[Object]) -> None:
-        """Append the values of committed objects, in order."""
+        """Append the values of objects, in order. The caller holds them until ``finish``."""
         starts, position = self.starts, self._position
         gap_max, run_max = self._packing.gap_max, self._run_max
         begin = end = -1
@@ -91,10 +92,8 @@ class Payload:
                 self._small_bytes += end - begin
             return
         self._flush()
-        store = self._store
-        store.acquire_batch(items)
-        later = store.release_later
-        self.frames.append(Run(self._view[begin:end], lambda: later.extend(items)))
+        self._store.hold_batch(items)
+        self.frames.append(Run(self._view[begin:end], partial(self._store.release_batch, items)))
 
     def _flush(self) -> None:
         if self._small:
@@ -113,4 +112,4 @@ class Payload:
 
 
 LOCATE_MIN = 8 << 10
-"""Smaller values are sent along even to those who have mapped the arena."""
+"""Smaller values are sent along even to a peer that has mapped the arena."""

@@ -1,72 +1,65 @@
-"""Pins that clients hold for a time."""
+"""Which clients pin an object, and until when. The store only knows that somebody does."""
 
 from __future__ import annotations
 
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.wire import Status
-from p2pkv.store.expiry import ExpiryHeap
-from p2pkv.store.objects import Object
-from p2pkv.store.store import Store
+from p2pkv.store.objects import CLIENT_PIN, Object
+from p2pkv.store.store import ALL, Store
 
 PINS_SLACK = 1024
 
 
-class _HeldPin:
-    """A client's pin on an object."""
-
-    __slots__ = ("expires_at", "item", "place")
-
-    def __init__(self, place: tuple[bytes, bytes], item: Object) -> None:
-        self.place = place
-        self.item = item
-        self.expires_at = 0
-
-
 class Pins:
-    """Pins by client and key, each until its time."""
+    """Pins by key and client. They belong to an object, and do not pass to its successor."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._pins: dict[tuple[bytes, bytes], _HeldPin] = {}
-        self._expiry: ExpiryHeap[_HeldPin] = ExpiryHeap()
+        self._pins: dict[bytes, tuple[Object, dict[bytes, int]]] = {}
+        self._first_end = ALL
         self._sweep_at = PINS_SLACK
 
     def __len__(self) -> int:
-        return len(self._pins)
+        return sum(len(owners) for _, owners in self._pins.values())
 
     def pin(self, owner: bytes, item: Object, until: int) -> Status:
-        """Pin an object, or prolong the pin of this owner."""
-        place = (owner, item.key)
-        held = self._pins.get(place)
-        if held is None or held.item is not item:
-            status = self._store.pin(item)
-            if status is not Status.OK:
-                return status
-            self.unpin(*place)
-            held = self._pins[place] = _HeldPin(place, item)
+        """Pin an object, or prolong the pin of this owner. OK, MISS or QUOTA."""
+        status = self._store.repin(item, add=CLIENT_PIN)
+        if status is Status.OK:
+            pinned = self._pins.get(item.key)
+            owners = pinned[1] if pinned and pinned[0].ref == item.ref else {}
+            owners[owner] = max(until, owners.get(owner, 0))
+            self._pins[item.key] = item, owners
+            self._first_end = min(self._first_end, until)
             self._sweep()
-        if until > held.expires_at:
-            self._expiry.set(held, until)
-        return Status.OK
+        return status
 
     def unpin(self, owner: bytes, key: bytes) -> None:
-        held = self._pins.pop((owner, key), None)
-        if held is not None:
-            self._expiry.set(held, 0)
-            self._store.unpin(held.item)
+        if key in self._pins:
+            item, owners = self._pins[key]
+            owners.pop(owner, None)
+            if not owners:
+                del self._pins[key]
+                self._store.repin(item, remove=CLIENT_PIN)
 
     def _sweep(self) -> None:
         """Drop pins whose object has left, so that they are never many more than the objects."""
         if len(self._pins) > self._sweep_at:
-            left = [p for p, held in self._pins.items() if held.item.state is not State.COMMITTED]
-            for place in left:
-                self.unpin(*place)
+            state_of = self._store.state_of
+            self._pins = {k: p for k, p in self._pins.items() if state_of(p[0]) is State.COMMITTED}
             self._sweep_at = 2 * len(self._pins) + PINS_SLACK
 
     def reap(self, now: int) -> None:
-        for held in self._expiry.due(now, len(self._expiry)):
-            self.unpin(*held.place)
+        """End the pins whose time is over."""
+        if now < self._first_end:
+            return
+        self._first_end = ALL
+        for key, (_, owners) in list(self._pins.items()):
+            for owner, until in list(owners.items()):
+                if until <= now:
+                    self.unpin(owner, key)
+                else:
+                    self._first_end = min(self._first_end, until)
 
     def clear(self) -> None:
-        for place in list(self._pins):
-            self.unpin(*place)
+        self.reap(ALL)

@@ -34,7 +34,7 @@ from p2pkv.clock import namespace
 from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_memory
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import HEADER_BYTES, read_header
+from p2pkv.protocol.arena_layout import HEADER_BYTES, PROOF_BYTES, TAKEN, read_header
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request
@@ -243,7 +243,11 @@ def _user(uid: int) -> str:
 
 
 def _taken(fd: int, size: int) -> int:
-    """A node takes the pages of its memory from the start on, and all that are behind it."""
+    """A node takes the pages of its memory from the start on."""
+    told = os.pread(fd, TAKEN.size, size + PROOF_BYTES)
+    if any(told):
+        return int(TAKEN.unpack(told)[0])
+    # Nodes of version 0.1 do not tell, but have all pages that are behind their memory.
     status, page = os.fstat(fd), mmap.PAGESIZE
     behind = -(-status.st_size // page) - size // page
     return status.st_blocks * BLOCK_BYTES - behind * page

@@ -8,27 +8,20 @@ import socket
 import threading
 import time
 from array import array
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Self
 
-import pytest
 from nodeside import LIMITS, PLAIN, Host, S
 from rawpeer import Answer, RawPeer
 
-from p2pkv import _native
-from p2pkv._native.index import Writer, bytes_for
-from p2pkv._native.puts import Landing
 from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
-from p2pkv.protocol.responses import Response
-from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.protocol.wire import Kind
 from p2pkv.server.data_connections import DataServer
-from p2pkv.server.sessions import Session, Shared, Taken
+from p2pkv.server.sessions import Session
 from p2pkv.store.arena import Arena
-from p2pkv.store.payload import FRAMES, STREAM
 from p2pkv.transport.stream import PREFACE, SIZES, message
 from p2pkv.types import BootId, Member, NodeId
 
@@ -71,123 +64,46 @@ def new_seed() -> random.Random:
     return random.Random(seed)
 
 
-ARENAS = ["python", "native"]
-"""Who takes usual puts of a DataNode in it: native code needs a published index."""
-
-
-@contextmanager
-def an_arena(kind: str) -> Iterator[Arena]:
-    if kind == "native" and not _native.available:
-        pytest.skip("the native extension is not built")
-    index_bytes = bytes_for(4096, Host.BUCKETS) if kind == "native" else 0
-    with Arena.create(32 << 20, "data", index_bytes=index_bytes) as arena:
-        yield arena
-
-
 class DataNode:
     """A node's data plane without the rest: handlers over a real store, behind a DataServer."""
 
-    def __init__(self, arena: Arena, limits: Limits = LIMITS, stall_ns: int = 30 * S) -> None:
-        memory = arena.map_index()
-        self.published = None if memory is None else Writer(memory, Host.BUCKETS)
-        """With it usual puts are native code's."""
-        self.host = Host(arena, limits, published=self.published)
-        if self.published is not None:
-            self.published.open_gates(array("Q", [(1 << 63) - 1] * Host.BUCKETS))
+    def __init__(
+        self,
+        arena: Arena,
+        limits: Limits = LIMITS,
+        stall_ns: int = 30 * S,
+        threads: int = 1,
+        **host: Any,
+    ) -> None:
+        self.host = Host(arena, limits, **host)
+        self.host.handlers.core.tell_revision(7)
         self.store = self.host.store
-        self.puts = self.host.handlers.usual_puts(self.revision)
-        self.prepares = self.host.handlers.usual_prepares(self.revision)
+        self.set_gates()
         self.session = self.host.open_session(b"data", b"1", monotonic())
         """Of the clients; the host's own serves what a test does behind their backs."""
-        self.server = DataServer(limits, stall_ns, connections_max=8192)
+        self.server = DataServer(threads, stall_ns, connections_max=100)
         self.port = self.server.bind("127.0.0.1")
         self.endpoint = f"tcp://127.0.0.1:{self.port}"
-        self.begun: list[int] = []
-        """Sizes of the payloads that were announced."""
 
     async def __aenter__(self) -> Self:
-        self.server.start(self)
+        self.server.start(self.host.handlers)
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self.server.close()
-        if self.published is not None:
-            self.published.close()
+        self.store.validate()
+
+    def set_gates(self, until: int = 1 << 62) -> None:
+        self.store.set_gates(array("Q", [until] * Host.BUCKETS))
+
+    def natively(self, kind: Kind) -> int:
+        """How many such requests were answered without Python."""
+        return sum(tally.requests for tally in self.server.tallies() if tally.kind == kind)
 
     def welcome(self, session: Session) -> wire.Welcome:
         arena = self.store.arena
         place = (str(arena.path), arena.size, arena.proof)
         return wire.Welcome(PEER, 30_000, {}, (self.endpoint,), session.token, place)
-
-    def admit(self, session_id: bytes, token: bytes) -> bool:
-        session = self.host.sessions.get(session_id)
-        return session is not None and session.token == token
-
-    def begin(self, session_id: bytes, head: wire.Head, payload_bytes: int) -> Any:
-        self.begun.append(payload_bytes)
-        session = self.host.sessions.get(session_id)
-        if session is None or head.kind not in (Kind.PUT, Kind.REPLICATE):
-            return None
-        return self.host.handlers.begin(
-            session, head.kind, head.request, head.body, payload_bytes, monotonic()
-        )
-
-    def respond(
-        self,
-        session_id: bytes,
-        head: wire.Head,
-        frames: Sequence[wire.Buffer],
-        shared: Shared,
-    ) -> Response:
-        session = self.host.sessions.get(session_id)
-        if session is None:
-            return self.host.handlers.refuse(Fault.NO_SESSION, "no session")
-        session.packing, session.shared = STREAM, shared
-        try:
-            return self.host.handlers.handle(
-                session, head.kind, head.request, head.body, frames, monotonic()
-            )
-        finally:
-            session.packing, session.shared = FRAMES, None
-
-    def land(
-        self, session_id: bytes, shared: Shared, kind: int, message: int, have: int
-    ) -> Landing | None:
-        session = self.host.sessions.get(session_id)
-        if session is None:
-            return None
-        if kind == Kind.REPLICATE:
-            landing = self.prepares.land(session, shared, message, have, monotonic())
-        else:
-            landing = self.puts.land(shared, message, have, monotonic())
-        if landing is not None:
-            self.begun.append(landing.left)
-        return landing
-
-    def take(
-        self,
-        session_id: bytes,
-        shared: Shared,
-        kind: int,
-        message: int,
-        have: int,
-        fd: int,
-        follow: bool,
-    ) -> Taken | None:
-        session = self.host.sessions.get(session_id)
-        if session is None:
-            return None
-        usual = self.prepares if kind == Kind.REPLICATE else self.puts
-        taken = usual.take(session, shared, message, have, fd, monotonic(), follow)
-        if taken is not None:
-            self.host.handlers.count(kind)
-        return taken
-
-    def unshare(self, shared: Shared, proven: bool) -> None:
-        self.host.handlers.sharing.unshare_all(shared, proven)
-
-    def revision(self) -> int:
-        return 7
 
 
 class Wire:

@@ -12,7 +12,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
 from p2pkv.protocol.replica_messages import Grant, NewEpochAck, PrepareAck, SyncSession, Talk
 from p2pkv.protocol.responses import Response
-from p2pkv.protocol.wire import Kind, PutOptions, Status
+from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings
@@ -25,6 +25,8 @@ from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 KIB, MIB = 1 << 10, 1 << 20
 MS, S = 1_000_000, 1_000_000_000
 PLAIN = PutOptions()
+LOCATE_MIN = 8 * KIB
+"""Smaller values are sent even to who can reach the arena."""
 
 A, B, C = (Member(NodeId(name), BootId(1)) for name in "abc")
 LIMITS = Limits(
@@ -39,7 +41,8 @@ LIMITS = Limits(
 
 
 def make_store(arena: Arena, buckets: Iterable[int] = (), **limits: Any) -> Store:
-    store = Store(arena, **{"metadata_limit_bytes": 16 * MIB, "key_bytes_max": 64, **limits})
+    defaults = {"bucket_count": 16, "metadata_limit_bytes": 16 * MIB, "key_bytes_max": 64}
+    store = Store(arena, **(defaults | limits))
     for bucket in buckets:
         store.open_bucket(bucket)
     return store
@@ -104,7 +107,13 @@ class Host:
 
     BUCKETS = 4
 
-    def __init__(self, arena: Arena, limits: Limits = LIMITS, **store: Any) -> None:
+    def __init__(
+        self,
+        arena: Arena,
+        limits: Limits = LIMITS,
+        arriving: Checksums = Checksums.NONE,
+        **store: Any,
+    ) -> None:
         self.store = make_store(arena, **store)
         self.sessions = Sessions(
             self.store,
@@ -121,6 +130,7 @@ class Host:
             self.journal, self.sessions, limits, self.BUCKETS,
             lambda now: not self.fenced,
             {Kind.STATS: lambda *_: (Kind.NODE_STATS, wire.NodeStats(A, {}, {"x": 1.0}), ())},
+            arriving,
         )  # fmt: skip
         self.session = self.open_session(b"c", b"1")
         self.requests = 0

@@ -51,9 +51,6 @@ class Objects:
     def abandon(self, bucket: BucketId, entry: Entry) -> None:
         self.unknown.append(entry.ticket)
 
-    def show(self, committed: list[Any], now: int) -> None:
-        raise AssertionError("no native code commits here")
-
     def hide(self, bucket: BucketId) -> None:
         self.hidden += 1
 

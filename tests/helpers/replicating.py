@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any, Self, cast
 
 import msgspec
-from nodeside import LIMITS, MIB, MS, PLAIN, A, B, C, S, answered, flat, make_store
+from nodeside import LIMITS, MIB, MS, A, B, C, S, answered, flat, make_store
 
 from p2pkv import ring
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import OpKind
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, OpKind
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
@@ -26,7 +26,8 @@ from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object, Pin
+from p2pkv.store.objects import DECIDED, Object
+from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Epoch, Member, Revision
 
 BUCKETS = 4
@@ -35,8 +36,9 @@ LEASE_NS = 500 * MS
 SLOW_NS = 2 * S
 PIECE_BYTES, PIECE_KEYS = 1024, 4
 PIECE_OF_LARGE = LIMITS.message_bytes_max // PIECES_PER_MESSAGE
+PINS = SOFT_PIN | HARD_PIN
 
-Content = dict[bytes, tuple[bytes, int, Pin, bool, int | None]]
+Content = dict[bytes, tuple[bytes, int, int, bool, int]]
 """Value, time of expiry, own pin, write-once, checksum."""
 
 
@@ -128,13 +130,28 @@ class Node:
         """What it holds of a bucket, without what is expired."""
         store, now = self.store, self.cluster.now
         return {
-            key: (bytes(store.value(o)), o.expires_at, o.pin, o.options.write_once, o.checksum)
-            for key, o in store.buckets[BucketId(bucket)].objects.items()
-            if not 0 < o.expires_at <= now
+            o.key: (bytes(store.value(o)), o.expires_at, o.flags & PINS, o.write_once, o.checksum)
+            for o in store.objects(bucket, now)
         }
 
     def keys(self, bucket: int = 0) -> set[bytes]:
         return set(self.content(bucket))
+
+    def evict(self, *keys: bytes) -> None:
+        """Memory runs out while all but these keys are being read."""
+        store, now = self.store, self.cluster.now
+        others = [o for b in store.buckets for o in store.objects(b, 0) if o.key not in keys]
+        store.hold_batch(others)
+        hogs: list[Object] = []
+        size = store.arena.size
+        while size:
+            [hog] = store.allocate_batch([min(store.buckets)], [b"hog"], [size], now)
+            if isinstance(hog, Object):
+                hogs.append(hog)
+            else:
+                size //= 2
+        store.abort_batch(hogs)
+        store.release_batch(others)
 
 
 class Writing:
@@ -317,8 +334,8 @@ class Cluster:
                     node.replicas.copy_failed(copy.bucket, copy.session, self.now)
 
     def outgoing(self, node: Node, copy: Copy, rate: int = 1 << 40) -> Outgoing:
-        bucket = node.store.buckets[BucketId(copy.bucket)]
-        return Outgoing(node.store, bucket, copy.to, copy.session, rate, PIECE_BYTES, PIECE_KEYS)
+        replica = node.replicas.by_bucket[copy.bucket]
+        return Outgoing(node.store, replica, copy, rate, PIECE_BYTES, PIECE_KEYS)
 
     def _drive(self, node: Node, copy: Copy) -> None:
         self.carry_out(node, copy, self.outgoing(node, copy))
@@ -433,6 +450,17 @@ class Cluster:
         self.validate()
 
 
+def plant(
+    store: Store, bucket: int, key: bytes, value: bytes, stamp: int = 0, ttl_ms: int = 0
+) -> None:
+    """Put a value past the log."""
+    [item] = store.allocate_batch([bucket], [key], [len(value)], 1, flags=DECIDED, ttl_ms=ttl_ms)
+    assert isinstance(item, Object)
+    store.write(item.offset, value)
+    item.stamp = stamp
+    store.commit_batch([item], 1)
+
+
 def keys_in(bucket: int, number: int, name: str = "k") -> list[bytes]:
     """``number`` keys that belong to the bucket."""
     keys: list[bytes] = []
@@ -455,6 +483,3 @@ def same(copied: Content, was: Content, tolerance_ns: int = MS) -> None:
         assert rest == old_rest, key
         assert (expires > 0) == (old_expires > 0), key
         assert abs(expires - old_expires) <= tolerance_ns, key
-
-
-__all__ = ["PLAIN", "Cluster", "Node", "Object", "Writing", "keys_in", "same"]

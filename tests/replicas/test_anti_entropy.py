@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 from nodeside import KIB, LIMITS, MIB, A, B, C
-from replicating import Cluster, Node, keys_in
+from replicating import Cluster, Node, keys_in, plant
 
 from p2pkv.config import NodeConfig
 from p2pkv.protocol import wire
@@ -20,7 +20,7 @@ from p2pkv.replicas import state_machine
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.server import replica_requests
 from p2pkv.store.digests import key_hash
-from p2pkv.store.objects import Object
+from p2pkv.store.objects import Object, Reason
 from p2pkv.types import BucketId, Member
 
 KEYS = keys_in(0, 40)
@@ -112,7 +112,20 @@ def lose(node: Node, *keys: bytes) -> None:
 
 
 def item_of(node: Node, key: bytes) -> Object:
-    return node.store.buckets[BUCKET].objects[key]
+    item = node.store.find(BUCKET, key, 0)
+    assert item is not None
+    return item
+
+
+def give_checksum(node: Node, key: bytes) -> None:
+    item = item_of(node, key)
+    item.checksum = wire_sum(VALUE)
+    node.store.seal_batch([item])
+
+
+def find_corrupt(node: Node, *keys: bytes) -> None:
+    node.store.remove_batch([item_of(node, key) for key in keys], Reason.CORRUPT)
+    node.journal.tell_evictions()
 
 
 def damage(node: Node, key: bytes) -> None:
@@ -124,8 +137,8 @@ def same(cluster: Cluster, *members: Member) -> bool:
     found = []
     for member in members or cluster.members:
         node = cluster[member]
-        objects = node.store.buckets[BUCKET].objects
-        found.append({k: (bytes(node.store.value(o)), o.stamp) for k, o in objects.items()})
+        objects = node.store.objects(BUCKET, 0)
+        found.append({o.key: (bytes(node.store.value(o)), o.stamp) for o in objects})
     return all(one == found[0] for one in found)
 
 
@@ -149,14 +162,14 @@ def test_a_copy_that_lost_objects_is_found_counted_and_mended(cluster: Compared)
 
 def test_a_copy_of_another_write_is_replaced(cluster: Compared) -> None:
     b = cluster[B]
-    b.store.put_batch([0], [K], [b"an old one"], wire.PutOptions(), 1, stamps=[7])
+    plant(b.store, 0, K, b"an old one", stamp=7)
     side = cluster.compare(rounds=2)
     assert (side.differing_total, side.stale_total, side.missing) == (1, 1, 0)
     assert same(cluster)
 
 
 def test_what_only_a_copy_has_is_given_up(cluster: Compared) -> None:
-    cluster[C].store.put_batch([0], [b"{k}extra"], [b"1"], wire.PutOptions(), 1)
+    plant(cluster[C].store, 0, b"{k}extra", b"1")
     side = cluster.compare(rounds=2)
     assert (side.differing_total, side.extra_total) == (1, 1)
     assert same(cluster)
@@ -164,12 +177,10 @@ def test_what_only_a_copy_has_is_given_up(cluster: Compared) -> None:
 
 def test_what_was_corrupt_at_the_primary_comes_back_from_a_copy(cluster: Compared) -> None:
     a = cluster[A]
-    store = a.store
     for node in cluster.nodes.values():
-        item = item_of(node, K)
-        node.store.give_checksums([item], [wire_sum(VALUE)])
+        give_checksum(node, K)
     damage(a, K)
-    assert store.check_batch([item_of(a, K)])
+    find_corrupt(a, K)
     assert K not in a.content()
     side = cluster.compare(rounds=2)
     assert (side.restored_total, side.extra_total) == (1, 0)
@@ -179,9 +190,9 @@ def test_what_was_corrupt_at_the_primary_comes_back_from_a_copy(cluster: Compare
 
 def test_what_is_corrupt_everywhere_is_not_put_back(cluster: Compared) -> None:
     for node in cluster.nodes.values():
-        node.store.give_checksums([item_of(node, K)], [wire_sum(VALUE)])
+        give_checksum(node, K)
         damage(node, K)
-    cluster[A].store.check_batch([item_of(cluster[A], K)])
+    find_corrupt(cluster[A], K)
     side = cluster.compare(rounds=2)
     assert side.restored_total == 0
     assert all(K not in node.content() for node in cluster.nodes.values())
@@ -189,7 +200,7 @@ def test_what_is_corrupt_everywhere_is_not_put_back(cluster: Compared) -> None:
 
 def test_what_was_corrupt_and_was_written_anew_is_not_overwritten(cluster: Compared) -> None:
     a = cluster[A]
-    a.store.drop_corrupt([item_of(a, K)])
+    find_corrupt(a, K)
     a.put(K, value=b"newer")
     cluster.settle()
     side = cluster.compare()
@@ -211,7 +222,7 @@ def roomy() -> Iterator[Compared]:
 def hog(node: Node, size: int) -> Object:
     """Take memory that cannot be evicted."""
     node.store.open_bucket(BucketId(3))
-    [item] = node.store.allocate_batch([3], [b"hog"], [size], wire.PutOptions(), 1)
+    [item] = node.store.allocate_batch([3], [b"hog"], [size], 1)
     assert isinstance(item, Object)
     return item
 
@@ -252,7 +263,7 @@ def test_what_there_is_no_room_for_is_not_got_back(roomy: Compared) -> None:
 
 def test_a_new_primary_gets_nothing_back_of_another_write(cluster: Compared) -> None:
     b = cluster[B]
-    b.store.drop_corrupt([item_of(b, K)])
+    find_corrupt(b, K)
     (place,) = b.journal.given_up
     b.journal.given_up[place] += 1
     take_over(cluster)
@@ -265,7 +276,7 @@ def test_what_changes_while_it_is_got_back_is_left_alone(roomy: Compared) -> Non
     b, c = roomy[B], roomy[C]
     roomy[A].put(K, value=bytes(LARGE))
     roomy.settle()
-    b.store.drop_corrupt([item_of(b, K)])
+    find_corrupt(b, K)
     take_over(roomy)
     exchange, peers = roomy.peers[B].exchange, roomy.peers[B]
 
@@ -277,7 +288,7 @@ def test_what_changes_while_it_is_got_back_is_left_alone(roomy: Compared) -> Non
     peers.exchange = changing  # type: ignore[method-assign]
     side = roomy.compare(B)
     assert side.restored_total == 0
-    assert not b.store.allocated
+    assert not b.store.stats().allocated
 
 
 def test_part_of_several_values_is_refused(cluster: Compared) -> None:
@@ -294,13 +305,13 @@ def test_no_more_is_remembered_of_what_was_given_up_than_so_much(
 ) -> None:
     monkeypatch.setattr(state_machine, "GIVEN_UP_MAX", 2)
     b = cluster[B]
-    b.store.drop_corrupt([item_of(b, key) for key in (K, L, M)])
+    find_corrupt(b, K, L, M)
     assert list(b.journal.given_up) == [(0, key_hash(L)), (0, key_hash(M))]
 
 
 def test_what_was_corrupt_at_a_copy_is_told_and_mended(cluster: Compared) -> None:
     b = cluster[B]
-    b.store.drop_corrupt([item_of(b, K)])
+    find_corrupt(b, K)
     cluster.tell_dropped()
     assert cluster.sides[A].missing == 1
     side = cluster.compare(rounds=2)
@@ -320,7 +331,7 @@ def test_copies_differ_by_no_write_that_is_under_way(cluster: Compared) -> None:
 
 def test_what_the_primary_evicted_and_has_not_told_is_no_difference(cluster: Compared) -> None:
     a = cluster[A]
-    a.store.evict_batch([0, 0], [K, L])
+    a.evict(K, L)
     side = cluster.compare(rounds=2)
     assert (side.extra_total, side.resent_total, side.missing) == (0, 0, 0)
     assert same(cluster)
@@ -356,12 +367,15 @@ def test_an_object_keeps_its_time_to_live_when_it_is_written_again(cluster: Comp
     assert abs(item_of(cluster[B], K).expires_at - before) < 1_000_000_000
 
 
-def test_an_object_that_is_written_again_and_evicted_meanwhile_is_gone_everywhere(
+def test_an_object_that_is_written_again_is_evicted_only_afterwards(
     cluster: Compared,
 ) -> None:
     a = cluster[A]
     assert a.journal.resend(item_of(a, K), cluster.now)
-    a.store.evict_batch([0], [K])
+    a.evict(K)
+    assert K in a.content()
+    cluster.replicate()
+    a.evict(K)
     cluster.settle()
     assert same(cluster)
     assert all(K not in node.content() for node in cluster.nodes.values())

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from nodeside import MIB, A, B
 from rawpeer import Answer, RawPeer
-from replicating import BEACON_NS, BUCKETS, Cluster, keys_in, same
+from replicating import BEACON_NS, BUCKETS, Cluster, keys_in, plant, same
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, Limits, NodeConfig
@@ -207,7 +207,7 @@ async def test_values_larger_than_a_message_go_in_pieces_that_fit(
     monkeypatch.setattr(snapshots, "REST_BYTES", 1000)
     [key] = keys_in(3, 1, "large")
     value = bytes(range(256)) * 12_000
-    setting.source.store.put_batch([3], [key], [value], wire.PutOptions(), setting.cluster.now)
+    plant(setting.source.store, 3, key, value)
     sizes: list[int] = []
 
     def watch(body: wire.Snapshot) -> None:

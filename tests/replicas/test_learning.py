@@ -56,7 +56,7 @@ class Learner:
 
     @property
     def keys(self) -> set[bytes]:
-        return set(self.node.store.buckets[K].objects)
+        return self.node.keys(K)
 
 
 @pytest.fixture
@@ -188,11 +188,10 @@ def test_a_value_that_does_not_arrive_as_it_was_sent_is_refused_and_counted(
 def test_a_value_of_a_void_copy_stays_for_who_reads_it(learner: Learner) -> None:
     learner.takes(Entry(b"k", 1), last=True)
     store = learner.node.store
-    item = store.buckets[K].objects[b"k"]
-    store.acquire(item)
+    [item] = store.find_batch([K], [b"k"], 1, hold=True)
     learner.plan(A, C, epoch=2)
     assert K not in store.buckets
     assert isinstance(item, Object)
     assert bytes(store.value(item)) == b"v"
-    store.release(item)
+    store.release_batch([item])
     assert store.stats().used_bytes == 0

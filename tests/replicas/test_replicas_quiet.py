@@ -22,9 +22,11 @@ STEP = 50 * MS
 class Pair:
     """The primary A and the backup B of one bucket; no operation is ever done."""
 
-    def __init__(self, arena: Arena) -> None:
+    def __init__(self, *arenas: Arena) -> None:
         self.now = S
-        self.nodes = {me: self._replicas(me, arena) for me in (A, B)}
+        self.nodes = {
+            me: self._replicas(me, arena) for me, arena in zip((A, B), arenas, strict=True)
+        }
         self.revision = 0
         self._decide(msgspec.structs.replace(owned(A).record, assigned=(A.node, B.node)))
 
@@ -72,8 +74,8 @@ class Pair:
 
 @pytest.fixture
 def pair() -> Iterator[Pair]:
-    with Arena.create(1 * MIB, "quiet") as arena:
-        pair = Pair(arena)
+    with Arena.create(1 * MIB, "quiet") as a, Arena.create(MIB, "quiet") as b:
+        pair = Pair(a, b)
         pair.join()
         assert pair.nodes[A].status(BUCKET, pair.now) == Status.OK
         assert not pair.nodes[A].proposals

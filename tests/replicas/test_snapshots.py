@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 from nodeside import KIB, MIB, MS, PLAIN, A, B, S, make_store
-from replicating import BEACON_NS, PIECE_BYTES, Cluster, Content, keys_in, same
+from replicating import BEACON_NS, PIECE_BYTES, Cluster, Content, keys_in, plant, same
 
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
@@ -82,6 +81,13 @@ class Peers:
     def deliver(self, body: Snapshot, frames: list[bytes]) -> wire.SnapshotAck | Lost:
         return self.cluster.deliver(self.source, B, body, frames)
 
+    def is_watched(self) -> bool:
+        """Whether A's store notes which keys change."""
+        store = self.source.store
+        plant(store, BUCKET, b"probe", b"")
+        store.delete_batch([BUCKET], [b"probe"], 1)
+        return bool(store.take_changes(BUCKET, watch=False))
+
     def copied(self) -> None:
         """The learner is in sync, and what it has is what the primary has."""
         self.cluster.settle()
@@ -141,7 +147,7 @@ def test_an_empty_bucket_is_copied_with_one_message(peers: Peers) -> None:
     outgoing = peers.drive(note)
     peers.copied()
     assert [body.last for body in sent] == [True]
-    assert (outgoing.total, outgoing.sent_keys, outgoing.sent_bytes) == (0, 0, 0)
+    assert (outgoing.sent_keys, outgoing.sent_bytes) == (0, 0)
 
 
 def test_what_is_written_while_it_is_copied_arrives_too(peers: Peers) -> None:
@@ -347,7 +353,7 @@ def test_a_learner_that_does_not_answer_ends_the_attempt_and_the_primary_serves_
         assert reason == "b@1 does not answer: no answer"
         assert peers.source.get(KEYS[0]) == [b"v" * 300]
         assert peers.source.content() == was
-        assert peers.source.store.buckets[BUCKET].dirty is None
+        assert not peers.is_watched()
     else:
         pytest.fail("it never got through")
     assert lost_at > 6
@@ -399,19 +405,39 @@ def test_a_copy_that_is_not_wanted_any_more_ends_at_the_cut(peers: Peers) -> Non
     peers.cluster.write(BUCKET, assigned=(A.node,), primary=A, epoch=2)
     with pytest.raises(Failed, match="not wanted"):
         peers.drive(copy=copy)
-    assert peers.source.store.buckets[BUCKET].dirty is None
+    assert not peers.is_watched()
     assert peers.source.get(KEYS[0]) == [b"1"]
 
 
 def test_an_attempt_that_is_given_up_lets_go_of_everything(peers: Peers) -> None:
     peers.put(LARGE, b"a" * 5 * PIECE_BYTES)
-    item = peers.source.store.buckets[BUCKET].objects[LARGE]
     copying = peers.cluster.outgoing(peers.source, peers.wanted()).run(lambda: 1)
     assert isinstance(next(copying), Exchange)
-    assert item.readers == 1
+    peers.source.delete(LARGE)
+    assert peers.source.store.stats().retiring == 1
     copying.close()
-    assert item.readers == 0
-    assert peers.source.store.buckets[BUCKET].dirty is None
+    assert peers.source.store.stats().retiring == 0
+    assert not peers.is_watched()
+
+
+def test_an_attempt_that_was_given_up_takes_no_changes_from_the_next(peers: Peers) -> None:
+    peers.put(LARGE, b"a" * 5 * PIECE_BYTES)
+    first = peers.wanted()
+    old = peers.cluster.outgoing(peers.source, first).run(lambda: 1)
+    next(old)
+    peers.source.replicas.copy_failed(BUCKET, first.session, peers.cluster.now)
+
+    def wakes(body: Snapshot, frames: list[bytes]) -> Any:
+        if body.seq == 1:
+            peers.put(OTHER_KEY, b"1")
+            ack = wire.SnapshotAck(BUCKET, first.session.nonce, 0, Status.OK)
+            with pytest.raises(Failed, match="not wanted"):
+                old.send([Reply(Kind.SNAPSHOT_ACK, ack, ())])
+        return peers.deliver(body, frames)
+
+    peers.drive(wakes)
+    peers.copied()
+    assert peers.target.keys() == {LARGE, OTHER_KEY}
 
 
 def test_the_learner_starts_over_with_a_new_attempt(peers: Peers) -> None:
@@ -470,8 +496,7 @@ class Learner:
 
     @property
     def values(self) -> dict[bytes, bytes]:
-        objects = self.store.buckets[BUCKET].objects
-        return {key: bytes(self.store.value(item)) for key, item in objects.items()}
+        return {o.key: bytes(self.store.value(o)) for o in self.store.objects(BUCKET, 0)}
 
 
 @pytest.fixture
@@ -657,8 +682,6 @@ def test_in_any_schedule_both_have_the_same_in_the_end(seed: int) -> None:
         cluster.settle()
         # A time to live that comes as an operation counts from when it arrives.
         same(peers.target.content(), peers.source.content(), tolerance_ns=S)
-        objects = peers.target.store.buckets[BUCKET].objects.values()
-        assert all(o.state is State.COMMITTED for o in objects)
         assert peers.source.store.stats().allocated == 0
         assert peers.target.store.stats().allocated == 0
         was = peers.target.content()

@@ -56,7 +56,7 @@ def take(cluster: Cluster, body: wire.Stage, length: int = 0, sender: Member | N
 
 def staged_here(cluster: Cluster) -> int:
     """Objects at B that have memory and cannot be read."""
-    return len(cluster[B].store.allocated)
+    return cluster[B].store.stats().allocated
 
 
 # -- the whole way

@@ -11,10 +11,9 @@ from replicating import Cluster, Node, keys_in
 
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES
+from p2pkv.protocol.replica_messages import SOFT_PIN
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Role
-from p2pkv.store.objects import Pin
-from p2pkv.store.store import ROOM_SHARE
 
 K, L, M = keys_in(0, 3)
 [ALONE] = keys_in(1, 1)
@@ -175,8 +174,7 @@ def test_a_delete_of_what_was_evicted_here_reaches_the_copy_that_kept_it(
     a.put(K)
     cluster.replicate()
     cluster.tick()
-    a.store.evict_batch([0], [K])
-    a.journal._evicted.clear()  # the primary died before it could tell
+    a.store.delete_batch([0], [K], 1)  # the primary died before it could tell
     deleted = a.delete(K)
     cluster.replicate()
     cluster.tick()
@@ -311,7 +309,7 @@ def test_options_and_checksums_reach_the_copies(cluster: Cluster, a: Node, b: No
     cluster.replicate()
     cluster.tick()
     value, expires, *rest = b.content()[K]
-    assert (value, rest) == (b"1", [Pin.SOFT, True, 77])
+    assert (value, rest) == (b"1", [SOFT_PIN, True, 77])
     assert expires > cluster.now
 
 
@@ -319,7 +317,7 @@ def test_what_the_primary_evicts_the_copies_evict(cluster: Cluster, a: Node, b: 
     a.put(K, L)
     cluster.replicate()
     cluster.tick()
-    a.store.evict_batch([0], [K])
+    a.evict(K)
     assert a.keys() == {L}
     cluster.tick()
     cluster.tick()
@@ -348,7 +346,7 @@ def test_what_came_back_before_its_eviction_was_told_stays(
 ) -> None:
     a.put(K, value=b"1")
     cluster.replicate()
-    a.store.evict_batch([0], [K])
+    a.evict(K)
     a.put(K, value=b"2")
     cluster.tick()
     cluster.tick()
@@ -534,14 +532,13 @@ def test_a_put_that_only_what_is_under_way_keeps_from_its_room_is_to_be_asked_ag
 
 def test_before_a_put_is_refused_room_that_is_only_kept_is_given_back(a: Node) -> None:
     store = a.store
-    rooms = [store.open_room(store.arena.size // ROOM_SHARE, 1, puts=1) for _ in range(2)]
+    rooms = [store.reserve(KIB, MIB, 1) for _ in range(2)]
     a.put(ALONE, value=bytes(1000))
     emptied = []
 
     def empty_rooms() -> None:
         for room in rooms:
-            assert room is not None
-            store.close_room(room)
+            store.unreserve(room)
         emptied.append(len(rooms))
 
     a.empty_rooms = empty_rooms

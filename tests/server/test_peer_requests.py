@@ -11,7 +11,6 @@ import pytest
 from nodeside import MIB, A, B
 from replicating import Cluster, Node, keys_in
 
-from p2pkv import _native
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind
@@ -25,13 +24,6 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.fixture(params=[True, False], ids=["native", "python"])
-def native(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ways to copy."""
-    if not request.param:
-        monkeypatch.setattr(_native, "available", False)
-
-
 def put(node: Node, *keys: bytes, size: int) -> Any:
     """Each value has its own bytes."""
     values = [key.ljust(size, b".") for key in keys]
@@ -42,7 +34,6 @@ def put(node: Node, *keys: bytes, size: int) -> Any:
 def located(node: Node, batch: Batch) -> wire.Replicate:
     """The batch as it goes to a node on the same host."""
     items = [entry.staged for entry in batch.entries]
-    node.store.expose_batch(items)
     arena = node.store.arena
     source = str(arena.path), arena.size, arena.proof
     offsets, versions = [i.offset for i in items], [i.version for i in items]
@@ -66,7 +57,6 @@ def acknowledge(cluster: Cluster, response: Response | Deferred | None) -> None:
     cluster[A].replicas.take_prepare_acks(B, response[1].acks, cluster.now)
 
 
-@pytest.mark.usefixtures("native")
 def test_values_are_taken_from_the_senders_memory(cluster: Cluster) -> None:
     keys = keys_in(0, 3)
     writing = put(cluster[A], *keys, size=9000)
@@ -77,7 +67,6 @@ def test_values_are_taken_from_the_senders_memory(cluster: Cluster) -> None:
     assert set(cluster[B].content()) == set(keys)
 
 
-@pytest.mark.usefixtures("native")
 @pytest.mark.parametrize("wrong", ["version", "place", "proof"])
 def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: str) -> None:
     put(cluster[A], *keys_in(0, 2), size=9000)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from nodeside import KIB, LIMITS, MIB, PLAIN, Host, answered
+from p2pkv.store.audit import audit
 
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES
@@ -17,7 +18,6 @@ from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.server.sessions import Shared
 from p2pkv.store.arena import Arena
-from p2pkv.store.audit import audit
 from p2pkv.store.objects import Reason, extent_bytes, extents_bytes
 from p2pkv.store.store import ROOM_BYTES, ROOM_PUTS, ROOM_SHARE, ROOMS_SHARE
 

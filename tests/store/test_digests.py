@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from nodeside import MIB, PLAIN, A, B, C, make_store
+from nodeside import MIB, A, B, C, make_store
+from replicating import plant
 
-from p2pkv.protocol.wire import PutOptions
 from p2pkv.store.arena import Arena
 from p2pkv.store.digests import (
     NOTES_MAX,
@@ -29,9 +29,8 @@ from p2pkv.store.digests import (
     take_note,
     unpack,
 )
-from p2pkv.store.objects import Bucket, Object
+from p2pkv.store.objects import Reason
 from p2pkv.store.store import Store
-from p2pkv.types import BucketId
 
 KEYS = [b"k%d" % i for i in range(6)]
 NUMBERS = st.integers(0, (1 << 64) - 1)
@@ -45,16 +44,7 @@ def store() -> Iterator[Store]:
 
 
 def digest_of(store: Store) -> int:
-    return store.buckets[BucketId(1)].digest
-
-
-def bucket_of(stamps: dict[bytes, int]) -> Bucket:
-    """A bucket with these objects, of which only keys and stamps matter."""
-    bucket = Bucket(BucketId(1))
-    for key, stamp in stamps.items():
-        bucket.objects[key] = Object(key, 1, 64, 1, 128, PLAIN, stamp=stamp)
-        bucket.digest += mark(key, stamp)
-    return bucket
+    return take_note(store, 1, 0, None, ()).digest
 
 
 # -- stamps and digests
@@ -67,7 +57,7 @@ def test_a_stamp_names_one_operation_of_one_epoch() -> None:
 
 STEPS = st.lists(
     st.tuples(
-        st.sampled_from(["put", "ttl", "many", "delete", "evict", "expire", "last", "range",
+        st.sampled_from(["put", "ttl", "delete", "expire", "last", "range",
                          "restamp", "corrupt", "reap"]),
         st.sampled_from(KEYS),
         st.integers(1, 99),
@@ -87,28 +77,25 @@ def test_a_digest_is_that_of_what_is_there_after_any_sequence(
             item = store.find(1, key, now)
             match act:
                 case "put":
-                    store.put_batch([1], [key], [b"v" * 9000], PLAIN, now, stamps=[number])
-                case "many":
-                    store.put_batch([1] * 6, KEYS, [b"v"] * 6, PLAIN, now)
+                    plant(store, 1, key, b"v" * 9000, number)
                 case "ttl":
-                    store.put_batch([1], [key], [b"v"], PutOptions(ttl_ms=number), now)
+                    plant(store, 1, key, b"v", ttl_ms=number)
                 case "delete":
                     store.delete_batch([1], [key], now)
-                case "evict":
-                    store.evict_batch([1], [key])
                 case "expire":
                     store.expire_batch([1], [key], number, now)
                 case "last":
                     store.expire_batch([1], [key], 0, now)
                 case "range":
-                    store.delete_until(1, b"k", key, now)
+                    store.delete_range(1, b"k", now, last=key)
                 case "restamp" if item is not None:
                     store.restamp(item, number)
                 case "corrupt" if item is not None:
-                    store.drop_corrupt([item])
+                    store.remove_batch([item], Reason.CORRUPT)
                 case "reap":
                     store.reap(now + number)
-            store.validate()
+            marks = [mark(o.key, o.stamp) for o in store.objects(1, 0) if not o.expires_at]
+            assert digest_of(store) == sum(marks) % (1 << 64)
 
 
 def test_two_stores_with_the_same_writes_have_the_same_digest_in_whatever_order() -> None:
@@ -116,21 +103,21 @@ def test_two_stores_with_the_same_writes_have_the_same_digest_in_whatever_order(
         stores = make_store(first, [1]), make_store(second, [1])
         for store, keys in zip(stores, (KEYS, KEYS[::-1]), strict=True):
             for key in keys:
-                store.put_batch([1], [key], [b"v"], PLAIN, 1, stamps=[key_hash(key)])
+                plant(store, 1, key, b"v", key_hash(key))
         assert digest_of(stores[0]) == digest_of(stores[1]) > 0
         stores[0].delete_batch([1] * 6, KEYS, 2)
         assert digest_of(stores[0]) == 0
 
 
 def test_another_write_of_the_same_key_changes_the_digest(store: Store) -> None:
-    store.put_batch([1], [b"k"], [b"v"], PLAIN, 1)
+    plant(store, 1, b"k", b"v")
     before = digest_of(store)
-    store.put_batch([1], [b"k"], [b"v"], PLAIN, 1)
+    plant(store, 1, b"k", b"v")
     assert digest_of(store) != before
 
 
 def test_what_expires_is_in_no_digest(store: Store) -> None:
-    store.put_batch([1], [b"k"], [b"v"], PutOptions(ttl_ms=5), 1)
+    plant(store, 1, b"k", b"v", ttl_ms=5)
     assert digest_of(store) == 0
     store.expire_batch([1], [b"k"], 0, 1)
     assert digest_of(store) > 0
@@ -139,15 +126,16 @@ def test_what_expires_is_in_no_digest(store: Store) -> None:
 # -- slices and notes
 
 
-@given(st.integers(0, 1 << 20))
-def test_slices_take_in_every_key_once(objects: int) -> None:
+@pytest.mark.parametrize("objects", [0, 1, SLICE_OBJECTS, SLICE_OBJECTS + 1, 15_000, 1 << 20])
+def test_slices_take_in_every_key_once(store: Store, objects: int) -> None:
     parts = list(slices(objects))
     assert objects <= len(parts) * SLICE_OBJECTS
     assert len(parts) <= max(1, 2 * objects // SLICE_OBJECTS + 1)
-    bucket = bucket_of({b"%d" % i: i + 1 for i in range(50)})
-    if len(parts) < 9:
-        seen = [h for p in parts for h in take_note(bucket, 1, p, ()).stamps or ()]
-        assert sorted(seen) == sorted(map(key_hash, bucket.objects))
+    keys = [b"%d" % i for i in range(50)]
+    for key in keys:
+        plant(store, 1, key, b"")
+    seen = [h for p in parts for h in take_note(store, 1, 1, p, ()).stamps or ()]
+    assert sorted(seen) == sorted(map(key_hash, keys))
 
 
 @given(st.integers(0, 16), st.data())
@@ -199,10 +187,11 @@ def test_a_difference_is_what_it_takes_to_make_the_copy_the_same(
     assert all(theirs[h] != ours[h] for h in found.stale)
 
 
-def test_of_what_the_primary_is_ahead_of_its_log_nothing_is_concluded() -> None:
-    bucket = bucket_of({b"new": 1, b"newer": 2})
+def test_of_what_the_primary_is_ahead_of_its_log_nothing_is_concluded(store: Store) -> None:
+    plant(store, 1, b"new", b"", 1)
+    plant(store, 1, b"newer", b"", 2)
     copy = {key_hash(b"gone"): 3, key_hash(b"newer"): 1}
-    note = take_note(bucket, 9, Slice(0, 0), [b"new", b"newer", b"gone"])
+    note = take_note(store, 1, 9, Slice(0, 0), [b"new", b"newer", b"gone"])
     assert difference(note, copy) == Difference([], [], [])
 
 

@@ -14,16 +14,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import nodeside
 import pytest
+from storeside import named
 
-from p2pkv.protocol.wire import Kind, Open, Put, PutOptions, Status
-from p2pkv.server.sessions import Shared
+from p2pkv.protocol.wire import Status
 from p2pkv.store import pages as reserve
 from p2pkv.store.arena import Arena
-from p2pkv.store.audit import audit
 from p2pkv.store.pages import STEP_BYTES
-from p2pkv.store.store import Store
 
 MIB = 1 << 20
 AHEAD = 4 * STEP_BYTES
@@ -168,35 +165,30 @@ def test_a_close_ends_the_taking(host: Host) -> None:
 
 # --- a store whose host runs out of memory
 
-BUCKET, VALUE = 3, bytes(MIB - 64)
+HAVE, VALUE_BYTES = AHEAD // MIB, MIB - 64
 
 
-def put(store: Store, first: int, count: int) -> list[Status]:
-    keys = [b"%d" % i for i in range(first, first + count)]
-    return store.put_batch([BUCKET] * count, keys, [VALUE] * count, PutOptions(), 1)
-
-
-def test_a_store_goes_on_with_what_there_is_and_takes_what_comes_back(
-    arena: Arena, host: Host
-) -> None:
+@pytest.fixture
+def short(arena, host, make):
+    """A store that gets a quarter of what it was promised, and does not know it yet."""
     until(lambda: arena.reserve.taken == AHEAD)
-    store = Store(arena, metadata_limit_bytes=16 * MIB)
-    store.open_bucket(BUCKET)
     host.limit = AHEAD
-    have = AHEAD // MIB
-    assert not any(put(store, 0, have))
-    assert store.stats().objects == have
-    assert not any(put(store, have, have // 2)), "older ones are evicted for them"
-    assert store.stats().objects == have
-    assert store.stats().size_bytes == AHEAD
-    assert store.extents.missing_bytes == SIZE - AHEAD
-    assert store.exists_batch([BUCKET], [b"%d" % (have + have // 2 - 1)], 1) == [True]
-    audit(store)
+    return make(arena)
+
+
+def test_a_store_goes_on_with_what_there_is_and_takes_what_comes_back(short, host) -> None:
+    short.fill(named(range(2 * HAVE)), size=VALUE_BYTES)
+    assert (short.stats.objects, short.stats.size_bytes) == (HAVE, AHEAD)
+    assert short.stats.hard_pin_quota_bytes == AHEAD // 4
     host.limit = SIZE
-    until(lambda: store.reap(1) == 0 and not store.extents.missing_bytes)
-    assert not any(put(store, 1000, have))
-    assert store.stats().objects == 2 * have
-    audit(store)
+    until(lambda: short.store.reap(1) == 0 and short.stats.size_bytes == SIZE)
+    short.fill(named(range(HAVE), "more"), size=VALUE_BYTES)
+    assert short.stats.objects == 2 * HAVE
+
+
+def test_what_a_batch_finds_no_promised_memory_for_is_to_be_sent_again(short) -> None:
+    statuses = short.put(*named(range(HAVE + 2)), size=VALUE_BYTES)
+    assert statuses == [Status.OK] * HAVE + [Status.STALLED] * 2
 
 
 OWN_MEMORY = ("unshare", "--mount", "sh", "-c",
@@ -216,12 +208,11 @@ import contextlib, mmap, os, sys
 from pathlib import Path
 from p2pkv.store.arena import Arena
 from p2pkv.store.store import Store
-from p2pkv.protocol.wire import PutOptions
 
 MIB = 1 << 20
 with Arena.create(80 * MIB, "filled", prefault=False, index_bytes=MIB,
                   huge_pages=sys.argv[1] == "huge") as arena:
-    store = Store(arena, metadata_limit_bytes=16 * MIB)
+    store = Store(arena, bucket_count=1, metadata_limit_bytes=16 * MIB, index_bytes=MIB)
     store.open_bucket(0)
     with open("/dev/shm/other", "wb", buffering=0) as other, contextlib.suppress(OSError):
         while other.write(bytes(MIB)):
@@ -230,13 +221,15 @@ with Arena.create(80 * MIB, "filled", prefault=False, index_bytes=MIB,
         client = memoryview(mmap.mmap(file.fileno(), arena.size))
     stored = 0
     for i in range(200):
-        [item] = store.allocate_batch([0], [b"%d" % i], [MIB], PutOptions(), 1)
+        [item] = store.allocate_batch([0], [b"%d" % i], [MIB], 1)
         if not isinstance(item, int):
             client[item.offset : item.offset + MIB] = bytes([i]) * MIB  # ends who has no page there
             stored += not store.commit_batch([item], 1)[0]
-    arena.map_index()[:] = bytes(MIB)
     kept = [i for i in range(200) if store.find(0, b"%d" % i, 1)]
     assert all(store.value(store.find(0, b"%d" % i, 1))[0] == i for i in kept)
+    for i in range(20_000):  # more than the index has pages for
+        assert store.commit_batch(store.allocate_batch([0], [b"%40d" % i], [1], 1), 1) == [0]
+    store.validate()
     print(stored, len(kept), kept[-1])
 """
 
@@ -252,114 +245,19 @@ def test_a_full_file_system_ends_nobody(pages: str) -> None:
     assert 2 <= kept < 80
 
 
-def test_a_host_that_is_slow_to_give_memory_holds_a_put_up_once(
-    arena: Arena, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_host_that_is_slow_to_give_memory_holds_a_put_up_once(arena, make, monkeypatch) -> None:
     until(lambda: not arena.reserve._running)
     monkeypatch.setattr(reserve, "WAIT_MAX_S", 0.05)
-    store = Store(arena, metadata_limit_bytes=16 * MIB)
-    store.open_bucket(BUCKET)
+    kv = make(arena)
     goes_on, allocate = threading.Event(), os.posix_fallocate
 
     def slow(fd: int, offset: int, size: int) -> None:
-        goes_on.wait(2)
+        goes_on.wait(60)
         allocate(fd, offset, size)
 
     monkeypatch.setattr(os, "posix_fallocate", slow)
-    began = time.monotonic()
-    have = arena.reserve.taken // MIB
-    statuses = put(store, 0, have) + put(store, have, have)
-    took = time.monotonic() - began
-    assert not arena.reserve.awaits(SIZE), "nobody is to come again for it"
+    kv.fill(named(range(2 * HAVE)), size=VALUE_BYTES)
+    assert kv.stats.objects == HAVE, "older ones are evicted for them"
+    assert not kv.store.awaits(SIZE), "nobody is to come again for it"
     goes_on.set()
-    assert not any(statuses), "older ones are evicted for them"
-    assert took < 1
-    until(lambda: store.reap(1) == 0 and not store.extents.missing_bytes)
-
-
-def test_a_batch_that_first_finds_less_memory_evicts_its_own_beginning(
-    arena: Arena, host: Host
-) -> None:
-    until(lambda: arena.reserve.taken == AHEAD)
-    store = Store(arena, metadata_limit_bytes=16 * MIB)
-    store.open_bucket(BUCKET)
-    host.limit = AHEAD
-    have = AHEAD // MIB
-    assert not any(put(store, 0, 2 * have))
-    assert store.exists_batch([BUCKET], [b"%d" % (2 * have - 1)], 1) == [True]
-    audit(store)
-
-
-def test_hard_pins_take_their_share_of_the_memory_that_is_there(arena: Arena, host: Host) -> None:
-    until(lambda: arena.reserve.taken == AHEAD)
-    store = Store(arena, metadata_limit_bytes=16 * MIB, hard_pin_quota=0.25)
-    store.open_bucket(BUCKET)
-    host.limit = AHEAD
-    have = AHEAD // MIB
-    put(store, 0, have)
-    put(store, have, have)
-    items = list(store.buckets[BUCKET].objects.values())
-    statuses = [store.pin(item) for item in items]
-    assert statuses.count(Status.OK) == have // 4
-    assert not any(put(store, 1000, have // 2)), "there is room beside them"
-    assert store.stats().hard_pin_quota_bytes == AHEAD // 4
-    audit(store)
-
-
-@pytest.fixture
-def short(host: Host) -> Iterator[nodeside.Host]:
-    """A node that gets 8 MiB where it was promised 64, and does not know it yet."""
-    host.limit = 2 * STEP_BYTES
-    with Arena.create(SIZE, "short") as arena:
-        until(lambda: arena.reserve.short)
-        yield nodeside.Host(arena)
-
-
-def batch(node: nodeside.Host, bucket: int, count: int) -> Put:
-    return Put(node.keys_in(bucket, count), [len(VALUE)] * count, PutOptions())
-
-
-def test_a_put_that_arrives_is_not_refused_for_memory_that_was_promised(
-    short: nodeside.Host,
-) -> None:
-    put = batch(short, 0, 12)
-    size = sum(put.sizes)
-    assert short.handlers.begin(short.session, Kind.PUT, 1, put, size, 1) is None
-    assert short.statuses(Kind.PUT, put, [VALUE] * 12) == []
-    audit(short.store)
-
-
-def test_what_a_batch_with_copies_finds_no_memory_for_is_to_be_sent_again(
-    short: nodeside.Host,
-) -> None:
-    short.share(1)
-    short.now = nodeside.S
-    put = batch(short, 1, 12)
-    answers: list[Any] = []
-    waiting: Any = short.ask(Kind.PUT, put, [VALUE] * 12)
-    waiting.then(answers.append)
-    short.acknowledge(short.now)
-    [(_, body, _)] = answers
-    assert [*body.statuses] == [Status.OK] * 8 + [Status.STALLED] * 4
-    rest = Put(put.keys[8:], put.sizes[8:], put.options)
-    waiting = short.ask(Kind.PUT, rest, [VALUE] * 4)
-    waiting.then(answers.append)
-    short.acknowledge(short.now)
-    assert not any(answers[1][1].statuses)
-    audit(short.store)
-
-
-def test_what_clients_may_hold_is_a_share_of_the_memory_that_is_there(short: nodeside.Host) -> None:
-    store = short.store
-    put = batch(short, 0, 8)
-    assert short.statuses(Kind.PUT, put, [VALUE] * 8) == []
-    assert short.statuses(Kind.PUT, batch(short, 1, 1), [VALUE]) == [], "now it is known"
-    keys = put.keys[1:] if store.find(0, put.keys[0], 1) is None else put.keys[:7]
-    short.session.shared = Shared()
-    opened = nodeside.answered(short.ask(Kind.OPEN, Open(keys, view=True)), Kind.OPENED)
-    assert [*opened.statuses].count(Status.OK) == 2
-    quarantine = short.handlers.sharing.quarantine
-    items = [item for key in keys[:2] if (item := store.find(0, key, 1))]
-    store.acquire_batch(items)
-    quarantine.add(items, proven=True)
-    assert quarantine.full
+    until(lambda: kv.store.reap(1) == 0 and kv.stats.size_bytes == SIZE)

@@ -104,9 +104,6 @@ class SimObjects:
     def abandon(self, bucket: BucketId, entry: Entry) -> None:
         entry.ticket.done(False)
 
-    def show(self, committed: list[Any], now: int) -> None:
-        raise AssertionError("no native code commits here")
-
     def hide(self, bucket: BucketId) -> None:
         pass
 

@@ -1,0 +1,325 @@
+/* A connection's requests, from its preface on: which are answered here, and which by Python. */
+
+#include "connection.h"
+
+typedef struct p2pkv_connection Connection;
+
+enum {
+    UNSENT_MAX = 64 << 20, /* who leaves more bytes unread is not read from */
+    SIZES = offsetof(struct p2pkv_frame, version),
+    NODE = 'n' /* the first byte of the sessions of nodes */
+};
+
+struct preface {
+    uint8_t magic[8], version, session[P2PKV_SESSION_ID], token[P2PKV_SESSION_TOKEN];
+};
+
+static size_t buffered(const Connection *c) {
+    return c->in.end - c->in.start;
+}
+
+/* The connection's session, which has been heard from now; NULL if that has ended. */
+static struct p2pkv_session *heard(Connection *c, uint64_t now) {
+    struct p2pkv_session *session =
+        p2pkv_session_named(c->service->sessions, c->session, &c->session_hint);
+    if (session != NULL && now > session->last_seen)
+        session->last_seen = now;
+    return session;
+}
+
+/* -- admission */
+
+/* The one place that decides who may use a connection. */
+static bool admit(Connection *c, const struct preface *preface) {
+    p2pkv_lock(c->service->store);
+    const struct p2pkv_session *session =
+        p2pkv_session_named(c->service->sessions, preface->session, &c->session_hint);
+    uint8_t differs = session == NULL;
+    for (size_t i = 0; session != NULL && i < P2PKV_SESSION_TOKEN; i++) /* in constant time */
+        differs |= session->token[i] ^ preface->token[i];
+    p2pkv_unlock(c->service->store);
+    return !differs && preface->version == P2PKV_WIRE_VERSION &&
+           (!c->nodes_only || preface->session[0] == NODE);
+}
+
+static enum p2pkv_step take_preface(Connection *c) {
+    const struct preface *preface = (const void *)(c->in.bytes + c->in.start);
+    size_t have = buffered(c), magic = sizeof preface->magic;
+    if (memcmp(preface->magic, "P2KVDATA", have < magic ? have : magic) != 0)
+        return P2PKV_STEP_BROKEN;
+    if (have < sizeof *preface)
+        return P2PKV_STEP_WAITS;
+    if (!admit(c, preface))
+        return P2PKV_STEP_BROKEN;
+    memcpy(c->session, preface->session, sizeof c->session);
+    c->in.start += sizeof *preface;
+    c->state = P2PKV_AT_HEAD;
+    return P2PKV_STEP_WENT_ON;
+}
+
+/* -- what Python sees to */
+
+struct p2pkv_packer *p2pkv_add_event(Connection *c, enum p2pkv_event event, size_t fields) {
+    struct p2pkv_packer *out = &c->events.packed;
+    c->events.count++;
+    p2pkv_add_array(out, 2 + fields);
+    p2pkv_add_uint(out, event);
+    p2pkv_add_uint(out, c->id);
+    return out;
+}
+
+static struct p2pkv_packer *pause_for(Connection *c, enum p2pkv_event event, size_t fields) {
+    c->paused = true;
+    return p2pkv_add_event(c, event, fields);
+}
+
+static void pass_request(Connection *c, const uint8_t *message) {
+    struct p2pkv_packer *out = pause_for(c, P2PKV_EVENT_REQUEST, 3);
+    p2pkv_add_bytes(out, c->session, sizeof c->session);
+    p2pkv_add_bytes(out, message + SIZES, c->frame.head_bytes);
+    p2pkv_add_uint(out, c->frame.payload_bytes);
+    c->state = c->frame.payload_bytes ? P2PKV_AT_PAYLOAD : P2PKV_AT_HEAD;
+}
+
+/* Once for a request, which is then begun again. */
+static bool asks_for_pages(Connection *c, uint64_t bytes) {
+    if (c->asked_for_pages || !p2pkv_lacks_pages(c->service->store, bytes))
+        return false;
+    p2pkv_add_uint(pause_for(c, P2PKV_EVENT_PAGES, 1), bytes);
+    return c->asked_for_pages = true;
+}
+
+bool p2pkv_resume(Connection *c, const struct iovec *targets, size_t count) {
+    c->paused = false;
+    if (c->state != P2PKV_AT_PAYLOAD)
+        return true;
+    struct iovec *kept = p2pkv_input_expect(&c->in, count);
+    uint64_t bytes = 0;
+    for (size_t i = 0; kept != NULL && i < count; i++)
+        kept[i] = targets[i], bytes += targets[i].iov_len;
+    return bytes == c->frame.payload_bytes;
+}
+
+/* -- requests, under the store's lock. PASSED: nothing was done. */
+
+static enum p2pkv_step answer(Connection *c, uint8_t kind) {
+    struct iovec body = {c->body.bytes, c->body.length};
+    bool queued = !c->body.failed && p2pkv_queue(c, kind, c->frame.number, body, NULL, 0);
+    return queued ? P2PKV_STEP_ANSWERED : P2PKV_STEP_BROKEN;
+}
+
+static bool is_new(const Connection *c, const struct p2pkv_session *session) {
+    return session != NULL && p2pkv_recall(session, c->frame.number)->fate == P2PKV_WRITE_NEW;
+}
+
+/* What the client fills next, if this request is one that tells. */
+static struct p2pkv_reservation next_reservation(Connection *c, uint64_t now) {
+    if (c->request.kind != P2PKV_KIND_FILLED && c->request.kind != P2PKV_KIND_LEASE)
+        return (struct p2pkv_reservation){0};
+    p2pkv_renew(c->service->store, &c->reservation, c->request.wants, now);
+    return c->reservation;
+}
+
+static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
+    c->body.length = 0;
+    p2pkv_add_outcome(&c->body, &c->request, next_reservation(c, now));
+    return answer(c, P2PKV_KIND_STATUSES);
+}
+
+static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
+    /* A repeat is told of no reservation, which may be another's by then. */
+    p2pkv_add_outcome(&c->body, &c->request, (struct p2pkv_reservation){0});
+    enum p2pkv_fate fate = c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+    p2pkv_remember(session, c->frame.number, fate, P2PKV_KIND_STATUSES, c->body.bytes,
+                   c->body.length);
+    return answer_outcome(c, now);
+}
+
+static enum p2pkv_step run_read(Connection *c, uint64_t now) {
+    struct p2pkv_store *store = c->service->store;
+    if (c->request.hold || !p2pkv_gates_open(store, &c->request, now) ||
+        !p2pkv_look_up(store, &c->request, now))
+        return P2PKV_STEP_PASSED;
+    uint8_t kind = p2pkv_answer_read(c->service, &c->request, &c->body, now);
+    return p2pkv_queue_values(c, kind) ? P2PKV_STEP_ANSWERED : P2PKV_STEP_BROKEN;
+}
+
+static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, uint64_t now) {
+    struct p2pkv_store *store = c->service->store;
+    if (!p2pkv_may_commit(store, &c->request, now) || !p2pkv_look_up(store, &c->request, now))
+        return P2PKV_STEP_PASSED;
+    p2pkv_delete_values(store, &c->request);
+    return answer_write(c, session, now);
+}
+
+/* The bytes follow. Python takes a put that has no room at once: it can make way, or cut it up. */
+static enum p2pkv_step begin_put(Connection *c, uint64_t now) {
+    struct p2pkv_store *store = c->service->store;
+    struct p2pkv_request *put = &c->request;
+    if (!p2pkv_gates_open(store, put, now))
+        return P2PKV_STEP_PASSED;
+    if (asks_for_pages(c, put->extents))
+        return P2PKV_STEP_WAITS;
+    if (!p2pkv_allocate_values(store, put, NULL, true, now))
+        return P2PKV_STEP_PASSED;
+    c->state = P2PKV_AT_VALUES;
+    struct iovec *target = p2pkv_input_expect(&c->in, put->count);
+    if (target == NULL)
+        return P2PKV_STEP_BROKEN;
+    P2PKV_EACH(item, put) {
+        uint8_t *place = item->ref ? p2pkv_arena(store) + item->offset : NULL;
+        *target++ = (struct iovec){place, item->size};
+    }
+    return P2PKV_STEP_WENT_ON;
+}
+
+/* The bytes lie in the reservation. */
+static enum p2pkv_step begin_filled(Connection *c, uint64_t now) {
+    struct p2pkv_reservation *from = &c->reservation;
+    if (!from->ref || c->request.start != from->start || c->request.extents > from->bytes)
+        return P2PKV_STEP_PASSED;
+    if (asks_for_pages(c, c->request.wants))
+        return P2PKV_STEP_WAITS;
+    p2pkv_allocate_values(c->service->store, &c->request, from, false, now);
+    c->state = P2PKV_AT_VALUES;
+    return P2PKV_STEP_WENT_ON;
+}
+
+static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
+    struct p2pkv_session *session = heard(c, now);
+    uint8_t kind = c->request.kind;
+    if (!session || c->frame.payload_bytes != (kind == P2PKV_KIND_PUT ? c->request.bytes : 0))
+        return P2PKV_STEP_PASSED;
+    switch (kind) {
+    case P2PKV_KIND_PING:
+        p2pkv_add_array(&c->body, 0);
+        return answer(c, P2PKV_KIND_PONG);
+    case P2PKV_KIND_LEASE:
+        return asks_for_pages(c, c->request.wants) ? P2PKV_STEP_WAITS : answer_outcome(c, now);
+    case P2PKV_KIND_PUT:
+        return is_new(c, session) ? begin_put(c, now) : P2PKV_STEP_PASSED;
+    case P2PKV_KIND_FILLED:
+        return is_new(c, session) ? begin_filled(c, now) : P2PKV_STEP_PASSED;
+    case P2PKV_KIND_DELETE:
+        return is_new(c, session) ? run_delete(c, session, now) : P2PKV_STEP_PASSED;
+    default:
+        return run_read(c, now);
+    }
+}
+
+/* -- the end of a put, with all its bytes in the arena */
+
+static enum p2pkv_step pass_sealed(Connection *c, uint64_t now) {
+    struct p2pkv_packer *out = pause_for(c, P2PKV_EVENT_SEALED, 7);
+    p2pkv_add_bytes(out, c->session, sizeof c->session);
+    p2pkv_add_uint(out, c->request.kind);
+    p2pkv_add_uint(out, c->frame.number);
+    p2pkv_add_uint(out, c->request.min_replicas);
+    p2pkv_add_array(out, c->request.count);
+    P2PKV_EACH(item, &c->request) p2pkv_add_uint(out, item->key.bucket);
+    p2pkv_seal_values(c->service->store, &c->request, out);
+    struct p2pkv_reservation next = next_reservation(c, now);
+    p2pkv_add_uints(out, (uint64_t[]){next.start, next.bytes}, 2);
+    return P2PKV_STEP_PASSED;
+}
+
+/* Looks again: since it began, it may have been cancelled or repeated, or a gate closed. */
+static enum p2pkv_step finish_put(Connection *c, uint64_t now) {
+    struct p2pkv_session *session = heard(c, now);
+    if (!is_new(c, session) || !p2pkv_may_commit(c->service->store, &c->request, now))
+        return pass_sealed(c, now);
+    p2pkv_commit_values(c->service->store, &c->request, now);
+    return answer_write(c, session, now);
+}
+
+/* -- framing */
+
+static enum p2pkv_step locked(enum p2pkv_step (*run)(Connection *, uint64_t), Connection *c,
+                              uint64_t now) {
+    p2pkv_lock(c->service->store);
+    enum p2pkv_step step = run(c, now);
+    p2pkv_unlock(c->service->store);
+    return step;
+}
+
+static enum p2pkv_step take_request(Connection *c, const uint8_t *message, size_t length,
+                                    uint64_t now) {
+    enum p2pkv_step step = P2PKV_STEP_PASSED;
+    memcpy(&c->frame, message, sizeof c->frame);
+    c->began = now, c->body.length = 0;
+    if (c->frame.version == P2PKV_WIRE_VERSION &&
+        p2pkv_parse(c->service, c->frame.kind, message + sizeof c->frame, length - sizeof c->frame,
+                    &c->request))
+        step = locked(begin_request, c, now);
+    if (step == P2PKV_STEP_PASSED)
+        pass_request(c, message);
+    if (step != P2PKV_STEP_WAITS)
+        c->in.start += length, c->asked_for_pages = false;
+    return step;
+}
+
+static enum p2pkv_step take_head(Connection *c, uint64_t now) {
+    const uint8_t *message = c->in.bytes + c->in.start;
+    if (buffered(c) < SIZES)
+        return P2PKV_STEP_WAITS;
+    memcpy(&c->frame, message, SIZES);
+    size_t length = SIZES + (size_t)c->frame.head_bytes;
+    if (length < sizeof c->frame || c->frame.head_bytes > c->service->head_bytes_max ||
+        c->frame.payload_bytes > c->service->message_bytes_max)
+        return P2PKV_STEP_BROKEN;
+    return buffered(c) < length ? P2PKV_STEP_WAITS : take_request(c, message, length, now);
+}
+
+static enum p2pkv_step take_payload(Connection *c, uint64_t now) {
+    if (!p2pkv_input_fill(&c->in))
+        return P2PKV_STEP_WAITS;
+    bool for_python = c->state == P2PKV_AT_PAYLOAD;
+    c->state = P2PKV_AT_HEAD;
+    if (for_python) {
+        pause_for(c, P2PKV_EVENT_ARRIVED, 0);
+        return P2PKV_STEP_WAITS;
+    }
+    p2pkv_verify_values(c->service, &c->request);
+    return locked(finish_put, c, now);
+}
+
+enum p2pkv_step p2pkv_step(Connection *c, uint64_t now) {
+    if (!p2pkv_wants_input(c))
+        return P2PKV_STEP_WAITS;
+    if (c->state == P2PKV_AT_VALUES || c->state == P2PKV_AT_PAYLOAD)
+        return take_payload(c, now);
+    if (buffered(c) == 0)
+        return P2PKV_STEP_WAITS;
+    return c->state == P2PKV_AT_HEAD ? take_head(c, now) : take_preface(c);
+}
+
+/* -- life */
+
+bool p2pkv_wants_input(const Connection *c) {
+    return !c->paused && c->out.bytes <= UNSENT_MAX;
+}
+
+bool p2pkv_is_busy(const Connection *c) {
+    return c->state != P2PKV_AT_HEAD || buffered(c) > 0 || c->out.first != NULL;
+}
+
+bool p2pkv_is_client(const Connection *c) {
+    return c->state != P2PKV_AT_PREFACE && c->session[0] != NODE;
+}
+
+void p2pkv_shrink(Connection *c) {
+    free(c->in.bytes), free(c->in.targets), free(c->request.items), free(c->body.bytes);
+    c->in = (struct p2pkv_input){0};
+    c->request = (struct p2pkv_request){0};
+    c->body = (struct p2pkv_packer){0};
+}
+
+void p2pkv_connection_end(Connection *c) {
+    p2pkv_output_sent(c, UINT64_MAX);
+    p2pkv_lock(c->service->store);
+    if (c->state == P2PKV_AT_VALUES)
+        p2pkv_abort_values(c->service->store, &c->request);
+    p2pkv_unreserve(c->service->store, &c->reservation);
+    p2pkv_unlock(c->service->store);
+    p2pkv_shrink(c);
+}

@@ -1,0 +1,308 @@
+/*
+ * The server for sessions.py, core.py and data_connections.py. No rule stands here.
+ *
+ * Addresses come as integers, and results with a structure go as MessagePack. The GIL is given up
+ * only where sockets are driven.
+ */
+
+#include "native.h"
+#include "python_abi.h"
+#include "server.h"
+
+#define BINDING(name)                                                             \
+    P2PKV_EXPORT PyObject *p2pkv_py_##name(PyObject *self, PyObject *const *args, \
+                                           Py_ssize_t count)
+
+static uint64_t number(PyObject *object) {
+    return PyLong_AsUnsignedLongLong(object);
+}
+
+static void *address(PyObject *object) {
+    void *found = PyLong_AsVoidPtr(object);
+    if (found == NULL && !PyErr_Occurred())
+        PyErr_SetString(PyExc_ValueError, "the node is closed");
+    return found;
+}
+
+static struct iovec bytes(PyObject *object) {
+    return (struct iovec){PyBytes_AsString(object), (size_t)PyBytes_Size(object)};
+}
+
+/* Where the buffers of a list lie, which the caller keeps in place; to be freed. NULL if an
+ * exception is set, also an earlier one. */
+static struct iovec *pieces(PyObject *list, int flags, size_t *count) {
+    *count = (size_t)PyList_Size(list);
+    if (PyErr_Occurred())
+        return NULL;
+    struct iovec *all = malloc((*count + 1) * sizeof *all);
+    if (all == NULL)
+        return (void *)PyErr_NoMemory();
+    for (size_t i = 0; i < *count; i++) {
+        Py_buffer buffer;
+        if (PyObject_GetBuffer(PyList_GetItem(list, (Py_ssize_t)i), &buffer, flags) < 0) {
+            free(all);
+            return NULL;
+        }
+        all[i] = (struct iovec){buffer.buf, (size_t)buffer.len};
+        PyBuffer_Release(&buffer);
+    }
+    return all;
+}
+
+static PyObject *packed(struct p2pkv_packer *out) {
+    PyObject *result = NULL;
+    if (out->failed)
+        PyErr_NoMemory();
+    else if (!PyErr_Occurred())
+        result = PyBytes_FromStringAndSize((char *)out->bytes, (Py_ssize_t)out->length);
+    free(out->bytes);
+    return result;
+}
+
+/* -- sessions: (store, sessions, the session's place, ...) */
+
+BINDING(sessions_open) {
+    void *sessions = calloc(1, sizeof(struct p2pkv_sessions));
+    return sessions ? PyLong_FromVoidPtr(sessions) : PyErr_NoMemory();
+}
+
+BINDING(sessions_close) {
+    p2pkv_sessions_clear(address(args[0]));
+    free(address(args[0]));
+    Py_RETURN_NONE;
+}
+
+/* (store, sessions, id, token, forgotten, answers_max): its place */
+BINDING(session_begin) {
+    struct p2pkv_store *store = address(args[0]);
+    struct p2pkv_sessions *sessions = address(args[1]);
+    struct iovec id = bytes(args[2]), token = bytes(args[3]);
+    uint64_t forgotten = number(args[4]), most = number(args[5]);
+    if (PyErr_Occurred())
+        return NULL;
+    p2pkv_lock(store);
+    struct p2pkv_session *session =
+        p2pkv_session_begin(sessions, id.iov_base, id.iov_len, token.iov_base, forgotten, most);
+    p2pkv_unlock(store);
+    return session ? PyLong_FromSsize_t(session - sessions->all) : PyErr_NoMemory();
+}
+
+/* With the store's lock, or NULL. */
+static struct p2pkv_session *lock_session(PyObject *const *args) {
+    struct p2pkv_store *store = address(args[0]);
+    struct p2pkv_sessions *sessions = address(args[1]);
+    uint64_t place = number(args[2]);
+    if (PyErr_Occurred())
+        return NULL;
+    p2pkv_lock(store);
+    return &sessions->all[place];
+}
+
+BINDING(session_end) {
+    struct p2pkv_session *session = lock_session(args);
+    if (session == NULL)
+        return NULL;
+    p2pkv_session_end(session);
+    p2pkv_unlock(address(args[0]));
+    Py_RETURN_NONE;
+}
+
+/* (..., now): when it was heard last, which is no earlier from here on */
+BINDING(session_heard) {
+    uint64_t now = number(args[3]);
+    struct p2pkv_session *session = lock_session(args);
+    if (session == NULL)
+        return NULL;
+    now = session->last_seen = now > session->last_seen ? now : session->last_seen;
+    p2pkv_unlock(address(args[0]));
+    return PyLong_FromUnsignedLongLong(now);
+}
+
+/* (..., number, fate): gives a new write this fate. Else (fate, kind, body) of what is known. */
+BINDING(session_claim) {
+    uint64_t write = number(args[3]), fate = number(args[4]);
+    struct p2pkv_session *session = lock_session(args);
+    struct p2pkv_packer out = {0};
+    if (session == NULL)
+        return NULL;
+    const struct p2pkv_write *known = p2pkv_recall(session, write);
+    if (known->fate == P2PKV_WRITE_NEW) {
+        p2pkv_remember(session, write, fate, 0, NULL, 0);
+    } else {
+        p2pkv_add_array(&out, 3);
+        p2pkv_add_uint(&out, known->fate);
+        p2pkv_add_uint(&out, known->kind);
+        p2pkv_add_bytes(&out, known->body, known->length);
+    }
+    p2pkv_unlock(address(args[0]));
+    return packed(&out);
+}
+
+/* (..., number, fate, kind, body) */
+BINDING(session_remember) {
+    uint64_t write = number(args[3]), fate = number(args[4]), kind = number(args[5]);
+    struct iovec body = bytes(args[6]);
+    struct p2pkv_session *session = lock_session(args);
+    if (session == NULL)
+        return NULL;
+    p2pkv_remember(session, write, fate, (uint8_t)kind, body.iov_base, body.iov_len);
+    p2pkv_unlock(address(args[0]));
+    Py_RETURN_NONE;
+}
+
+/* -- requests that Python has admitted: (service, kind, body, refused, now, ...); empty: malformed */
+
+static bool take_request(PyObject *const *args, struct p2pkv_request *request) {
+    const struct p2pkv_service *service = address(args[0]);
+    uint8_t kind = (uint8_t)number(args[1]);
+    struct iovec body = bytes(args[2]), refused = bytes(args[3]);
+    if (PyErr_Occurred() || !p2pkv_parse(service, kind, body.iov_base, body.iov_len, request))
+        return false;
+    for (size_t i = 0; i < request->count && i < refused.iov_len; i++)
+        request->items[i].status = ((uint8_t *)refused.iov_base)[i];
+    return true;
+}
+
+/* (body, kind, for each key a held object or None) */
+BINDING(read) {
+    struct p2pkv_service *service = address(args[0]);
+    struct p2pkv_request request = {0};
+    struct p2pkv_packer out = {0};
+    uint64_t now = number(args[4]);
+    if (take_request(args, &request)) {
+        p2pkv_lock(service->store);
+        p2pkv_look_up(service->store, &request, now);
+        p2pkv_add_array(&out, 3);
+        p2pkv_add_uint(&out, p2pkv_answer_read(service, &request, &out, now));
+        p2pkv_add_array(&out, request.count);
+        P2PKV_EACH(item, &request) {
+            p2pkv_hold(service->store, item->ref);
+            p2pkv_add_object(&out, service->store, item->ref);
+        }
+        p2pkv_unlock(service->store);
+    }
+    free(request.items);
+    return packed(&out);
+}
+
+static void copy_values(uint8_t *arena, const struct p2pkv_request *put, struct iovec *frames,
+                        size_t count) {
+    struct iovec *frame = frames;
+    P2PKV_EACH(item, put) {
+        for (uint64_t done = 0; done < item->size && frame < frames + count;) {
+            size_t n = frame->iov_len < item->size - done ? frame->iov_len : item->size - done;
+            if (item->ref)
+                memcpy(arena + item->offset + done, frame->iov_base, n);
+            *frame = (struct iovec){(uint8_t *)frame->iov_base + n, frame->iov_len - n};
+            done += n, frame += frame->iov_len == 0;
+        }
+    }
+}
+
+/* (..., frames): for each key a sealed object or a status */
+BINDING(stage) {
+    struct p2pkv_service *service = address(args[0]);
+    struct p2pkv_request put = {0};
+    struct p2pkv_packer out = {0};
+    uint64_t now = number(args[4]);
+    size_t frame_count;
+    struct iovec *frames = pieces(args[5], PyBUF_SIMPLE, &frame_count);
+    if (frames != NULL && take_request(args, &put)) {
+        p2pkv_lock(service->store);
+        p2pkv_allocate_values(service->store, &put, NULL, false, now);
+        p2pkv_unlock(service->store);
+        copy_values(p2pkv_arena(service->store), &put, frames, frame_count);
+        p2pkv_verify_values(service, &put);
+        p2pkv_lock(service->store);
+        p2pkv_seal_values(service->store, &put, &out);
+        p2pkv_unlock(service->store);
+    }
+    free(frames), free(put.items);
+    return packed(&out);
+}
+
+/* -- the server; arguments as in server.h */
+
+/* (..., owner): the owner of the service is kept until `server_stop`, also if Python exits. */
+BINDING(server_start) {
+    struct p2pkv_service *service = address(args[0]);
+    uint64_t threads = number(args[1]), most = number(args[2]), stall_ns = number(args[3]);
+    if (PyErr_Occurred())
+        return NULL;
+    struct p2pkv_server *server = p2pkv_server_start(service, threads, most, stall_ns);
+    if (server == NULL)
+        return PyErr_SetFromErrno(PyExc_OSError);
+    Py_INCREF(args[4]);
+    return Py_BuildValue("Ni", PyLong_FromVoidPtr(server), p2pkv_server_fd(server));
+}
+
+#define METHOD(name)                                                    \
+    static PyObject *name(struct p2pkv_server *, PyObject *const *);    \
+    BINDING(name) {                                                     \
+        return address(args[0]) ? name(address(args[0]), args) : NULL;  \
+    }                                                                   \
+    static PyObject *name(struct p2pkv_server *server, PyObject *const *args)
+
+METHOD(server_stop) {
+    p2pkv_server_stop(server);
+    Py_DECREF(args[1]);
+    Py_RETURN_NONE;
+}
+
+METHOD(server_add) {
+    uint64_t id = p2pkv_server_add(server, (int)number(args[1]), number(args[2]), number(args[3]));
+    return PyLong_FromUnsignedLongLong(id);
+}
+
+METHOD(server_poll) {
+    PyThreadState *state = PyEval_SaveThread();
+    uint64_t served = p2pkv_server_poll(server);
+    PyEval_RestoreThread(state);
+    return PyLong_FromUnsignedLongLong(served);
+}
+
+METHOD(server_events) {
+    struct p2pkv_packer out = {0};
+    p2pkv_server_events(server, number(args[1]), &out);
+    return packed(&out);
+}
+
+METHOD(server_resume) {
+    size_t count;
+    uint64_t id = number(args[1]), shares = number(args[2]);
+    struct iovec *targets = pieces(args[3], PyBUF_WRITABLE, &count);
+    if (targets == NULL)
+        return NULL;
+    PyThreadState *state = PyEval_SaveThread();
+    p2pkv_server_resume(server, id, shares, targets, count);
+    PyEval_RestoreThread(state);
+    free(targets);
+    Py_RETURN_NONE;
+}
+
+METHOD(server_answer) {
+    size_t count;
+    uint64_t id = number(args[1]), kind = number(args[2]), request = number(args[3]);
+    struct iovec body = bytes(args[4]), *payload = pieces(args[5], PyBUF_SIMPLE, &count);
+    if (payload == NULL)
+        return NULL;
+    p2pkv_server_answer(server, id, (uint8_t)kind, request, body, payload, count);
+    free(payload);
+    Py_RETURN_NONE;
+}
+
+METHOD(server_drop) {
+    p2pkv_server_drop(server, number(args[1]));
+    Py_RETURN_NONE;
+}
+
+METHOD(server_sweep) {
+    struct p2pkv_survey survey = p2pkv_server_sweep(server, number(args[1]));
+    return Py_BuildValue("KKK", survey.busy, survey.reading, survey.remote_client);
+}
+
+METHOD(server_tallies) {
+    struct p2pkv_packer out = {0};
+    p2pkv_server_tallies(server, &out);
+    return packed(&out);
+}

@@ -1,0 +1,116 @@
+/* What GET, EXISTS and MATCH are answered, whichever way they came. */
+
+#include "request.h"
+
+enum { LOCATE_MIN = 8 << 10 }; /* smaller values are sent even to who can reach the arena */
+
+bool p2pkv_look_up(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now) {
+    bool none_expired = true;
+    P2PKV_EACH(item, request) {
+        p2pkv_ref ref = p2pkv_find(store, &item->key, now);
+        none_expired &= ref || !p2pkv_find(store, &item->key, 0);
+        /* No copy of what is written once can be old. */
+        if (ref && request->any_copy && p2pkv_object_of(store, ref).flags & P2PKV_WRITE_ONCE)
+            item->status = P2PKV_OK;
+        if (!item->status)
+            item->ref = ref, item->status = ref ? P2PKV_OK : P2PKV_MISS;
+    }
+    return none_expired;
+}
+
+/* -- GET */
+
+/* Whether a value that is there is located, sent, or neither. */
+static enum p2pkv_status place(const struct p2pkv_service *service, struct p2pkv_request *get,
+                               struct p2pkv_item *item) {
+    struct p2pkv_object object = p2pkv_object_of(service->store, item->ref);
+    if (item->start > object.size)
+        return P2PKV_RANGE;
+    if (item->size == P2PKV_TO_THE_END)
+        item->size = object.size - item->start;
+    if (item->size > object.size - item->start)
+        return P2PKV_RANGE;
+    item->offset = object.offset;
+    if ((item->located = get->locate && item->size >= LOCATE_MIN))
+        return P2PKV_OK;
+    if (item->size > service->message_bytes_max)
+        return P2PKV_LARGE;
+    if (get->bytes + item->size > service->message_bytes_max)
+        return P2PKV_DEFERRED;
+    get->bytes += item->size;
+    return P2PKV_OK;
+}
+
+static bool has_checksum_told(const struct p2pkv_request *get, const struct p2pkv_item *item) {
+    /* What is held crosses the network by itself. */
+    return !item->status && (!item->located || get->hold || get->checksums == P2PKV_SUMS_ALL);
+}
+
+static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
+                     const struct p2pkv_request *get) {
+    size_t count = get->tell_once && !get->ranges ? get->count : 0;
+    p2pkv_add_bytes_length(out, count);
+    for (const struct p2pkv_item *item = get->items; count--; item++) {
+        uint8_t once = !item->status && p2pkv_object_of(store, item->ref).flags & P2PKV_WRITE_ONCE;
+        p2pkv_add_packed(out, &once, 1);
+    }
+}
+
+/* A list with `value` for each item of which `has` holds, else 0; empty unless it is `wanted`. */
+#define COLUMN(wanted, has, value)                                          \
+    do {                                                                    \
+        p2pkv_add_array(out, (wanted) ? get->count : 0);                    \
+        if (wanted)                                                         \
+            P2PKV_EACH(item, get) p2pkv_add_uint(out, (has) ? (value) : 0); \
+    } while (0)
+
+/* A wire.Values. */
+static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *service,
+                       struct p2pkv_request *get) {
+    const struct p2pkv_store *store = service->store;
+    bool located = false;
+    P2PKV_EACH(item, get) {
+        if (item->ref)
+            item->status = place(service, get, item);
+        located |= item->located;
+    }
+    p2pkv_add_array(out, 9);
+    p2pkv_add_statuses(out, get);
+    COLUMN(true, !item->status, item->size);
+    p2pkv_add_array(out, 0); /* no starts: they lie back to back */
+    add_once(out, store, get);
+    COLUMN(located, item->located, item->offset);
+    COLUMN(located, item->located, p2pkv_object_of(store, item->ref).version);
+    COLUMN(get->ranges, item->ref, p2pkv_object_of(store, item->ref).size);
+    COLUMN(get->checksums && !get->ranges, has_checksum_told(get, item),
+           p2pkv_checksum_of(store, item->ref));
+    p2pkv_add_uint(out, 0); /* the token is Python's to give */
+}
+
+/* -- all three */
+
+static void add_matched(struct p2pkv_packer *out, const struct p2pkv_request *match) {
+    size_t count = 0;
+    while (count < match->count && !match->items[count].status)
+        count++;
+    uint8_t ended_by = count < match->count ? match->items[count].status : P2PKV_MISS;
+    p2pkv_add_uints(out, (uint64_t[]){count, ended_by}, 2);
+}
+
+uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_request *request,
+                          struct p2pkv_packer *body, uint64_t now) {
+    bool get = request->kind == P2PKV_KIND_GET, match = request->kind == P2PKV_KIND_MATCH;
+    if (get)
+        add_values(body, service, request);
+    else if (match)
+        add_matched(body, request);
+    else
+        p2pkv_add_outcome(body, request, (struct p2pkv_reservation){0});
+    P2PKV_EACH(item, request) {
+        if ((get || request->touch) && (item->ref || item->status == P2PKV_MISS))
+            p2pkv_use(service->store, item->ref, now);
+        if (!get || item->status)
+            item->ref = 0;
+    }
+    return get ? P2PKV_KIND_VALUES : match ? P2PKV_KIND_MATCHED : P2PKV_KIND_STATUSES;
+}

@@ -1,0 +1,183 @@
+/* Bodies of requests, as msgspec writes them. Python reads what is refused here, and says why. */
+
+#include "request.h"
+
+#define TTL_MS_MAX (1ull << 40)
+#define POSITION_MAX ((1ull << 62) - 1)
+#define VALUE_MAX (1ull << 46) /* so that no sum over a batch overflows */
+
+enum { KEY_PACKED_MIN = 3, PACKED_FALSE = 0xc2, PACKED_TRUE = 0xc3 };
+
+struct parser {
+    struct p2pkv_unpacker in;
+    size_t fields; /* that are left; those that are missing at the end have their defaults */
+    const struct p2pkv_service *service;
+    struct p2pkv_request *request;
+};
+
+static bool expect(struct parser *p, bool holds) {
+    p->in.failed |= !holds;
+    return !p->in.failed;
+}
+
+static bool has_field(struct parser *p) {
+    return p->fields > 0 && p->fields--;
+}
+
+static uint64_t bounded(struct parser *p, uint64_t most) {
+    uint64_t value = p2pkv_unpack_uint(&p->in);
+    return expect(p, value <= most) ? value : 0;
+}
+
+static uint64_t number(struct parser *p, uint64_t most) {
+    return has_field(p) ? bounded(p, most) : 0;
+}
+
+static bool flag(struct parser *p) {
+    uint64_t mark = has_field(p) ? p2pkv_unpack_big(&p->in, 1) : PACKED_FALSE;
+    return mark != PACKED_FALSE && expect(p, mark == PACKED_TRUE);
+}
+
+/* Whether a list follows with something for each key; else it is empty. */
+static bool column(struct parser *p) {
+    size_t count = has_field(p) ? p2pkv_unpack_array(&p->in) : 0;
+    return count > 0 && expect(p, count == p->request->count);
+}
+
+static bool make_room(struct p2pkv_request *request, size_t count) {
+    if (count >= request->room) {
+        free(request->items);
+        request->items = malloc((count + 1) * sizeof *request->items);
+        request->room = request->items ? count + 1 : 0;
+    }
+    return request->items != NULL;
+}
+
+static void keys(struct parser *p) {
+    size_t count = expect(p, has_field(p)) ? p2pkv_unpack_array(&p->in) : 0, length;
+    if (!expect(p, count <= p->service->batch_keys_max) ||
+        !expect(p, count <= (size_t)(p->in.end - p->in.at) / KEY_PACKED_MIN) ||
+        !expect(p, make_room(p->request, count)))
+        return;
+    p->request->count = count;
+    P2PKV_EACH(item, p->request) {
+        const uint8_t *bytes = p2pkv_unpack_bytes(&p->in, &length);
+        if (!expect(p, length > 0 && length <= p->service->key_bytes_max))
+            return;
+        *item = (struct p2pkv_item){.key = p2pkv_key_of(bytes, length, p->service->buckets)};
+        p2pkv_prefetch(p->service->store, &item->key);
+    }
+}
+
+static void ranges(struct parser *p) {
+    if ((p->request->ranges = column(p)))
+        P2PKV_EACH(item, p->request) item->start = bounded(p, POSITION_MAX);
+    if (!expect(p, column(p) == p->request->ranges))
+        return;
+    P2PKV_EACH(item, p->request) {
+        bool all = !p->request->ranges || p2pkv_unpack_same(&p->in, "\xff", 1); /* -1 */
+        item->size = all ? P2PKV_TO_THE_END : bounded(p, POSITION_MAX);
+    }
+}
+
+static void get(struct parser *p, struct p2pkv_request *request) {
+    keys(p);
+    request->tell_once = flag(p);
+    request->locate = flag(p);
+    ranges(p);
+    request->any_copy = flag(p);
+    request->checksums = (uint8_t)number(p, UINT8_MAX);
+    request->hold = flag(p);
+}
+
+static void options(struct parser *p, struct p2pkv_request *request) {
+    size_t behind = p->fields - 1;
+    p->fields = p2pkv_unpack_array(&p->in);
+    bool if_absent = flag(p), once = flag(p), soft = flag(p), hard = flag(p);
+    request->flags = if_absent * P2PKV_IF_ABSENT | once * P2PKV_WRITE_ONCE |
+                     (hard ? P2PKV_HARD_PIN : soft * P2PKV_SOFT_PIN);
+    request->ttl_ms = number(p, TTL_MS_MAX);
+    request->min_replicas = (uint32_t)number(p, UINT8_MAX);
+    expect(p, p->fields == 0);
+    p->fields = behind;
+}
+
+static void put(struct parser *p, struct p2pkv_request *request) {
+    bool filled = request->kind == P2PKV_KIND_FILLED;
+    expect(p, p->fields >= (filled ? 5 : 3));
+    keys(p);
+    if (!expect(p, column(p) || request->count == 0))
+        return;
+    P2PKV_EACH(item, request) {
+        item->size = bounded(p, VALUE_MAX);
+        expect(p, item->size <= p->service->value_bytes_max);
+        request->bytes += item->size;
+        request->extents += p2pkv_extent_bytes(item->size);
+    }
+    options(p, request);
+    if (filled) {
+        request->start = number(p, POSITION_MAX);
+        request->wants = number(p, POSITION_MAX);
+    }
+    if (column(p))
+        P2PKV_EACH(item, request) item->checksum = p2pkv_unpack_uint(&p->in);
+}
+
+bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_t *body,
+                 size_t length, struct p2pkv_request *request) {
+    struct parser parser = {{body, body + length, 0}, 0, service, request}, *p = &parser;
+    *request = (struct p2pkv_request){.items = request->items, .room = request->room, .kind = kind};
+    expect(p, make_room(request, 0));
+    p->fields = p2pkv_unpack_array(&p->in);
+    switch (kind) {
+    case P2PKV_KIND_PING:
+        break;
+    case P2PKV_KIND_GET:
+        get(p, request);
+        break;
+    case P2PKV_KIND_EXISTS:
+        keys(p);
+        request->touch = flag(p);
+        break;
+    case P2PKV_KIND_MATCH:
+    case P2PKV_KIND_DELETE:
+        keys(p);
+        break;
+    case P2PKV_KIND_PUT:
+    case P2PKV_KIND_FILLED:
+        put(p, request);
+        break;
+    case P2PKV_KIND_LEASE:
+        expect(p, p->fields == 1);
+        request->wants = number(p, POSITION_MAX);
+        break;
+    default:
+        return false;
+    }
+    return expect(p, p->fields == 0 && p->in.at == p->in.end);
+}
+
+/* -- what reads and writes have in common */
+
+bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_request *request,
+                      uint64_t now) {
+    bool open = true;
+    P2PKV_EACH(item, request) open &= p2pkv_may_serve(store, item->key.bucket, now);
+    return open;
+}
+
+void p2pkv_add_statuses(struct p2pkv_packer *out, const struct p2pkv_request *request) {
+    uint8_t any = 0;
+    P2PKV_EACH(item, request) any |= item->status;
+    p2pkv_add_bytes_length(out, any ? request->count : 0);
+    if (any)
+        P2PKV_EACH(item, request) p2pkv_add_packed(out, &item->status, 1);
+}
+
+void p2pkv_add_outcome(struct p2pkv_packer *out, const struct p2pkv_request *request,
+                       struct p2pkv_reservation reservation) {
+    p2pkv_add_array(out, 3);
+    p2pkv_add_statuses(out, request);
+    p2pkv_add_bytes_length(out, 0);
+    p2pkv_add_uints(out, (uint64_t[]){reservation.start, reservation.bytes}, 2);
+}

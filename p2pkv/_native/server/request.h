@@ -1,0 +1,110 @@
+#ifndef P2PKV_SERVER_REQUEST_H
+#define P2PKV_SERVER_REQUEST_H
+
+/* The requests of wire.py that the core knows, and what they do. No clock, socket or thread. */
+
+#include "store/store.h"
+
+#include "server/api.h"
+
+enum p2pkv_kind { /* wire.Kind */
+    P2PKV_KIND_PING = 4,
+    P2PKV_KIND_PONG = 5,
+    P2PKV_KIND_GET = 10,
+    P2PKV_KIND_PUT = 11,
+    P2PKV_KIND_EXISTS = 12,
+    P2PKV_KIND_MATCH = 13,
+    P2PKV_KIND_DELETE = 14,
+    P2PKV_KIND_LEASE = 28,
+    P2PKV_KIND_FILLED = 29,
+    P2PKV_KIND_VALUES = 50,
+    P2PKV_KIND_STATUSES = 51,
+    P2PKV_KIND_MATCHED = 52
+};
+
+enum { P2PKV_SUMS_NONE, P2PKV_SUMS_SENT, P2PKV_SUMS_ALL }; /* wire.Checksums */
+
+/* One key of a request, and what became of it. */
+struct p2pkv_item {
+    struct p2pkv_key key;
+    uint64_t start, size; /* of the value, or of the range that is read */
+    uint64_t checksum;
+    p2pkv_ref ref;
+    uint64_t offset; /* of the value in the arena */
+    uint8_t status;  /* if it is set beforehand, the key is refused */
+    bool located;    /* the reader gets the value's place, not its bytes */
+};
+
+#define P2PKV_TO_THE_END UINT64_MAX /* the size of a range */
+
+struct p2pkv_request {
+    struct p2pkv_item *items; /* kept for the next request; to be freed */
+    size_t count, room;
+    uint8_t kind;
+    uint64_t bytes; /* of the values that are put, or sent */
+
+    bool tell_once, locate, ranges, any_copy, hold, touch; /* of reads */
+    uint8_t checksums;
+
+    uint32_t flags, min_replicas; /* of puts */
+    uint64_t ttl_ms;
+    uint64_t extents;      /* bytes that the values take in the arena */
+    uint64_t start, wants; /* where the reservation begins, and how long the next is to be */
+};
+
+#define P2PKV_EACH(item, request)                                                      \
+    for (struct p2pkv_item *item = (request)->items, *end_ = item + (request)->count; \
+         item < end_; item++)
+
+/* False: another kind, malformed, or beyond a limit. Keys point into `body`. */
+bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_t *body,
+                 size_t length, struct p2pkv_request *request);
+
+/* A byte for each key, or none if all are OK. */
+void p2pkv_add_statuses(struct p2pkv_packer *out, const struct p2pkv_request *request);
+
+/* A wire.Statuses of what no other node has. */
+void p2pkv_add_outcome(struct p2pkv_packer *out, const struct p2pkv_request *request,
+                       struct p2pkv_reservation reservation);
+
+/* All that follows wants the store's lock, but `p2pkv_verify_values`. */
+
+bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_request *request,
+                      uint64_t now);
+
+/* -- reads.c */
+
+/* Finds each key's object. False: some have expired, which only Python may tell, as it may be
+ * prolonging them at this moment. */
+bool p2pkv_look_up(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now);
+
+/* The kind and body that answer a GET, EXISTS or MATCH that was looked up. The items that still
+ * have a `ref` are those whose value is sent or located. */
+uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_request *request,
+                          struct p2pkv_packer *body, uint64_t now);
+
+/* -- writes.c. A put is: allocate, the bytes come, verify, and then commit, seal or abort. */
+
+/* Gives each value a held extent, or the status why not. `tentative`: if one has no room, nothing
+ * is allocated, and this is false. */
+bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
+                           struct p2pkv_reservation *from, bool tentative, uint64_t now);
+void p2pkv_verify_values(struct p2pkv_service *service, struct p2pkv_request *put);
+
+/* Whether the write may take effect here and now, without a log. */
+bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_request *write,
+                      uint64_t now);
+void p2pkv_commit_values(struct p2pkv_store *store, struct p2pkv_request *put, uint64_t now);
+/* For a log to commit: adds each value's object, or its status. */
+void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
+                       struct p2pkv_packer *out);
+void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put);
+
+/* Deletes what was looked up. */
+void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request);
+
+/* Replaces a reservation that has not `wants` bytes left; 0: by none. */
+void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint64_t wants,
+                 uint64_t now);
+
+#endif

@@ -1,0 +1,115 @@
+#include "sessions.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+enum { CANCELS_MAX = 1024 }; /* wire.CANCELS_MAX; they take no answer's place */
+
+/* -- writes */
+
+static size_t *count_of(struct p2pkv_session *session, enum p2pkv_fate fate) {
+    return fate == P2PKV_WRITE_CANCELLED ? &session->cancelled : &session->answers;
+}
+
+static void erase(struct p2pkv_session *session, uint64_t number) {
+    struct p2pkv_write *before = NULL, *write = session->oldest;
+    while (write != NULL && write->number != number)
+        before = write, write = write->next;
+    if (write == NULL)
+        return;
+    *(before ? &before->next : &session->oldest) = write->next;
+    if (write == session->newest)
+        session->newest = before;
+    --*count_of(session, write->fate);
+    free(write);
+}
+
+static void forget(struct p2pkv_session *session, uint64_t number) {
+    if (number > session->forgotten)
+        session->forgotten = number;
+    erase(session, number);
+}
+
+const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint64_t number) {
+    static const struct p2pkv_write unknown = {.fate = P2PKV_WRITE_NEW};
+    static const struct p2pkv_write forgotten = {.fate = P2PKV_WRITE_FORGOTTEN};
+    if (number <= session->highest)
+        for (const struct p2pkv_write *write = session->oldest; write; write = write->next)
+            if (write->number == number)
+                return write;
+    return number > 0 && number <= session->forgotten ? &forgotten : &unknown;
+}
+
+void p2pkv_remember(struct p2pkv_session *session, uint64_t number, enum p2pkv_fate fate,
+                    uint8_t kind, const void *body, size_t length) {
+    if (number > session->highest)
+        session->highest = number;
+    else
+        erase(session, number);
+    if (number == 0 || fate == P2PKV_WRITE_NEW)
+        return;
+    struct p2pkv_write *write = malloc(sizeof *write + length);
+    if (write == NULL) {
+        forget(session, number);
+        return;
+    }
+    *write = (struct p2pkv_write){NULL, number, fate, kind, length};
+    if (length > 0)
+        memcpy(write->body, body, length);
+    *(session->newest ? &session->newest->next : &session->oldest) = write;
+    session->newest = write;
+    ++*count_of(session, fate);
+    while (session->answers > session->answers_max || session->cancelled > CANCELS_MAX)
+        forget(session, session->oldest->number);
+}
+
+/* -- sessions */
+
+static struct p2pkv_session *free_place(struct p2pkv_sessions *sessions) {
+    for (size_t i = 0; i < sessions->count; i++)
+        if (!sessions->all[i].open)
+            return &sessions->all[i];
+    struct p2pkv_session *grown = realloc(sessions->all, (sessions->count + 1) * sizeof *grown);
+    if (grown == NULL)
+        return NULL;
+    sessions->all = grown;
+    return &grown[sessions->count++];
+}
+
+struct p2pkv_session *p2pkv_session_begin(struct p2pkv_sessions *sessions, const void *id,
+                                          size_t length, const void *token, uint64_t forgotten,
+                                          size_t answers_max) {
+    struct p2pkv_session *session = free_place(sessions);
+    if (session == NULL)
+        return NULL;
+    *session = (struct p2pkv_session){.open = true,
+                                      .named = length == P2PKV_SESSION_ID,
+                                      .forgotten = forgotten,
+                                      .answers_max = answers_max};
+    memcpy(session->id, id, session->named ? length : 0);
+    memcpy(session->token, token, P2PKV_SESSION_TOKEN);
+    return session;
+}
+
+void p2pkv_session_end(struct p2pkv_session *session) {
+    while (session->oldest != NULL)
+        erase(session, session->oldest->number);
+    *session = (struct p2pkv_session){0};
+}
+
+void p2pkv_sessions_clear(struct p2pkv_sessions *sessions) {
+    for (size_t i = 0; i < sessions->count; i++)
+        p2pkv_session_end(&sessions->all[i]);
+    free(sessions->all);
+    *sessions = (struct p2pkv_sessions){0};
+}
+
+struct p2pkv_session *p2pkv_session_named(struct p2pkv_sessions *sessions, const uint8_t *id,
+                                          size_t *hint) {
+    for (size_t i = 0; i < sessions->count; i++, *hint = (*hint + 1) % sessions->count) {
+        struct p2pkv_session *session = &sessions->all[*hint];
+        if (session->named && memcmp(session->id, id, P2PKV_SESSION_ID) == 0)
+            return session;
+    }
+    return NULL;
+}

@@ -1,0 +1,135 @@
+/* Moves bytes between a connection and its socket, and never waits. */
+
+#include <errno.h>
+#include <linux/sockios.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/ioctl.h>
+#include <sys/socket.h>
+
+#include "private.h"
+
+enum {
+    PIECES = 1024,
+    TURN_BYTES = 1 << 20, /* give or take a socket's buffer */
+    LOOK_NS = 1000000000  /* after so long without progress the kernel is asked for some */
+};
+
+static const uint64_t ADMIT_NS = 5000000000; /* so long a preface may take, however it trickles */
+
+static enum ending ending_of(int error) {
+    if (error == EAGAIN || error == EINTR)
+        return GOES_ON;
+    return error == ECONNRESET || error == EPIPE ? CLOSED : LOST;
+}
+
+static bool shares_memory(const struct peer *peer) {
+    return peer->shares || peer->connection.reservation.ref;
+}
+
+/* The kernel would end a connection whose peer is paused and does not read, and the memory that it
+ * is going to write to would be used for something else. */
+static void be_patient(struct peer *peer) {
+    if (peer->transport != P2PKV_OVER_UNIX)
+        setsockopt(peer->fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &(int){0}, sizeof(int));
+    peer->patient = true;
+}
+
+enum ending peer_send(struct peer *peer) {
+    struct iovec pieces[PIECES];
+    const int flags = MSG_NOSIGNAL | MSG_DONTWAIT;
+    if (!peer->patient && shares_memory(peer))
+        be_patient(peer);
+    for (size_t turn = 0; peer->connection.out.first != NULL && turn < TURN_BYTES;) {
+        size_t count = p2pkv_output_next(&peer->connection, pieces, PIECES);
+        struct msghdr message = {.msg_iov = pieces, .msg_iovlen = count};
+        ssize_t sent = count > 1 ? sendmsg(peer->fd, &message, flags)
+                                 : send(peer->fd, pieces->iov_base, pieces->iov_len, flags);
+        if (sent < 0)
+            return ending_of(errno);
+        p2pkv_output_sent(&peer->connection, (uint64_t)sent);
+        peer->progress = p2pkv_now_ns();
+        turn += (size_t)sent;
+    }
+    return GOES_ON;
+}
+
+static enum ending receive(struct peer *peer, size_t *bytes) {
+    struct iovec pieces[PIECES];
+    size_t count = p2pkv_input_room(&peer->connection.in, pieces, PIECES);
+    if (count == 0)
+        return DROPPED;
+    struct msghdr message = {.msg_iov = pieces, .msg_iovlen = count};
+    ssize_t got = count > 1 ? recvmsg(peer->fd, &message, MSG_DONTWAIT)
+                            : recv(peer->fd, pieces->iov_base, pieces->iov_len, MSG_DONTWAIT);
+    if (got <= 0)
+        return got == 0 ? CLOSED : ending_of(errno);
+    p2pkv_input_received(&peer->connection.in, *bytes = (size_t)got);
+    return GOES_ON;
+}
+
+/* Does all that can be done with what has been received. */
+static enum ending work(struct peer *peer, struct poller *by, uint64_t now) {
+    for (;;) {
+        switch (p2pkv_step(&peer->connection, now)) {
+        case P2PKV_STEP_WAITS:
+            return GOES_ON;
+        case P2PKV_STEP_BROKEN:
+            return DROPPED;
+        case P2PKV_STEP_WENT_ON:
+            break;
+        case P2PKV_STEP_ANSWERED:
+            peer->passed = 0;
+            tally_answered(by, peer, now = p2pkv_now_ns());
+            break;
+        case P2PKV_STEP_PASSED:
+            peer->passed++;
+            tally_passed(by, peer);
+            break;
+        }
+    }
+}
+
+/* Receives once, as epoll tells of more; again only for a payload, which is sure to come. */
+static enum ending take_input(struct peer *peer, struct poller *by) {
+    struct p2pkv_connection *c = &peer->connection;
+    for (size_t turn = 0; p2pkv_wants_input(c) && turn < TURN_BYTES;) {
+        size_t bytes = 0;
+        enum ending ending = receive(peer, &bytes);
+        if (ending || bytes == 0)
+            return ending;
+        uint64_t now = p2pkv_now_ns();
+        ending = work(peer, by, now);
+        if (c->state != P2PKV_AT_PREFACE)
+            peer->progress = now;
+        if (ending || c->in.target == c->in.target_count)
+            return ending;
+        turn += bytes;
+    }
+    return GOES_ON;
+}
+
+enum ending peer_turn(struct peer *peer, struct poller *by, bool readable) {
+    struct p2pkv_connection *c = &peer->connection;
+    enum ending ending = p2pkv_is_busy(c) ? work(peer, by, p2pkv_now_ns()) : GOES_ON;
+    if (!ending && readable)
+        ending = take_input(peer, by);
+    bool held_back = !p2pkv_wants_input(c);
+    if (!ending)
+        ending = peer_send(peer);
+    if (!ending && held_back) /* no event tells of what is in the buffer already */
+        ending = work(peer, by, p2pkv_now_ns());
+    return ending;
+}
+
+/* Not one that may be writing into the arena: only the kernel's word that it is gone ends that. */
+bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now) {
+    const struct p2pkv_connection *c = &peer->connection;
+    if (c->state == P2PKV_AT_PREFACE && limit > ADMIT_NS)
+        limit = ADMIT_NS;
+    int on_way; /* what was sent may be on a slow way for long, and that is progress */
+    if (c->out.first != NULL && now > peer->progress + LOOK_NS &&
+        ioctl(peer->fd, SIOCOUTQ, &on_way) == 0 && on_way != peer->on_way)
+        peer->on_way = on_way, peer->progress = now;
+    return now > peer->progress + limit && !c->paused && !shares_memory(peer);
+}

@@ -1,0 +1,295 @@
+/* Who drives which connection when, and how the event loop hears of it. See server.h. */
+
+#include <errno.h>
+#include <sched.h>
+#include <sys/epoll.h>
+#include <sys/eventfd.h>
+#include <unistd.h>
+
+#include "native.h"
+#include "private.h"
+
+enum {
+    READY_MAX = 64,
+    PASSED_MAX = 4,       /* after so many requests in a row for Python, the event loop takes over */
+    IDLE_NS = 1000000000, /* a connection that is idle for so long keeps no buffers */
+    SPIN_NS = 50000,      /* so long a thread polls before it sleeps: an idle core wakes slowly */
+    SPIN_HOPE = 4,        /* so often in a row that may be in vain, */
+    SPIN_RETRY = 64       /* and then it is tried once in so many waits */
+};
+
+/* -- events */
+
+static void post(Server *server, struct p2pkv_items *events) {
+    pthread_mutex_lock(&server->events_lock);
+    p2pkv_add_packed(&server->events.packed, events->packed.bytes, events->packed.length);
+    server->events.packed.failed |= events->packed.failed;
+    server->events.count += events->count;
+    bool wake = !server->loop_will_look;
+    server->loop_will_look = true;
+    pthread_mutex_unlock(&server->events_lock);
+    if (wake)
+        eventfd_write(server->pollers[0].wake, 1);
+    free(events->packed.bytes);
+    *events = (struct p2pkv_items){0};
+}
+
+void p2pkv_server_events(Server *server, bool last, struct p2pkv_packer *out) {
+    pthread_mutex_lock(&server->events_lock);
+    server->loop_will_look = !last && server->events.count > 0;
+    p2pkv_add_items(out, &server->events);
+    pthread_mutex_unlock(&server->events_lock);
+}
+
+/* -- having a connection */
+
+static struct slot *slot_of(Server *server, uint64_t id) {
+    return &server->slots[(uint32_t)id];
+}
+
+/* Locked, until `leave`; or NULL if it has ended. */
+static struct peer *enter(Server *server, uint64_t id) {
+    struct slot *slot = slot_of(server, id);
+    if (pthread_mutex_trylock(&slot->lock) != 0) {
+        slot->waiting++;
+        pthread_mutex_lock(&slot->lock);
+        slot->waiting--;
+    }
+    if (slot->id == id)
+        return &slot->peer;
+    pthread_mutex_unlock(&slot->lock);
+    return NULL;
+}
+
+static void unwatch(struct peer *peer) {
+    if (peer->watched)
+        epoll_ctl(peer->watcher->epoll, EPOLL_CTL_DEL, peer->fd, NULL);
+    peer->watched = 0;
+}
+
+/* A paused connection is left as it is: as a rule nothing comes before it is resumed. */
+static bool watch(Server *server, struct peer *peer) {
+    const struct p2pkv_connection *c = &peer->connection;
+    if (c->paused)
+        return true;
+    bool by_loop = server->threads == 0 || peer->passed >= PASSED_MAX;
+    struct poller *watcher = &server->pollers[by_loop ? 0 : 1 + (uint32_t)c->id % server->threads];
+    uint32_t wanted = (p2pkv_wants_input(c) ? EPOLLIN : 0) | (c->out.first ? EPOLLOUT : 0);
+    if (watcher != peer->watcher)
+        unwatch(peer);
+    if (wanted == peer->watched)
+        return true;
+    struct epoll_event event = {.events = wanted, .data.u64 = c->id};
+    int change = peer->watched ? EPOLL_CTL_MOD : EPOLL_CTL_ADD;
+    peer->watcher = watcher, peer->watched = wanted;
+    return epoll_ctl(watcher->epoll, change, peer->fd, &event) == 0;
+}
+
+static void leave(Server *server, struct peer *peer, enum ending ending) {
+    struct p2pkv_connection *c = &peer->connection;
+    struct slot *slot = slot_of(server, c->id);
+    if (!ending && !watch(server, peer))
+        ending = DROPPED;
+    if (ending) {
+        unwatch(peer);
+        p2pkv_connection_end(c);
+        struct p2pkv_packer *out = p2pkv_add_event(c, P2PKV_EVENT_ENDED, 2);
+        p2pkv_add_uint(out, ending);
+        p2pkv_add_uint(out, peer->has_read);
+        slot->id = 0;
+    }
+    if (c->events.count > 0)
+        post(server, &c->events);
+    pthread_mutex_unlock(&slot->lock);
+}
+
+/* -- polling */
+
+/* Whether the connection goes on without Python. */
+static bool serve(struct poller *by, struct epoll_event event) {
+    if (event.data.u64 == 0) {
+        eventfd_read(by->wake, &(eventfd_t){0});
+        return false;
+    }
+    if (slot_of(by->server, event.data.u64)->waiting) { /* a mutex is not fair by itself */
+        sched_yield();
+        return true;
+    }
+    struct peer *peer = enter(by->server, event.data.u64);
+    if (peer == NULL)
+        return false;
+    enum ending ending = GOES_ON;
+    if (peer->connection.paused)
+        unwatch(peer);
+    else
+        ending = peer_turn(peer, by, event.events & ~EPOLLOUT);
+    bool goes_on = !ending && !peer->connection.paused;
+    leave(by->server, peer, ending);
+    return goes_on;
+}
+
+uint64_t p2pkv_server_poll(Server *server) {
+    struct epoll_event ready[READY_MAX];
+    uint64_t served = 0;
+    pthread_mutex_lock(&server->events_lock);
+    server->loop_will_look = true;
+    pthread_mutex_unlock(&server->events_lock);
+    int count = epoll_wait(server->pollers[0].epoll, ready, READY_MAX, 0);
+    for (int i = 0; i < count; i++) {
+        serve(&server->pollers[0], ready[i]);
+        served = ready[i].data.u64 ? ready[i].data.u64 : served;
+    }
+    return served;
+}
+
+static int spin(struct poller *poller, struct epoll_event *ready) {
+    int count = 0;
+    for (int64_t until = p2pkv_now_ns() + SPIN_NS; count <= 0 && p2pkv_now_ns() < until;)
+        count = epoll_wait(poller->epoll, ready, READY_MAX, 0);
+    return count;
+}
+
+static void *run(void *argument) {
+    struct poller *poller = argument;
+    struct epoll_event ready[READY_MAX];
+    bool expects_more = false;
+    for (unsigned in_vain = 0; !poller->server->stopping;) {
+        bool hopes = in_vain < SPIN_HOPE || in_vain % SPIN_RETRY == 0;
+        int count = expects_more && hopes ? spin(poller, ready) : 0;
+        in_vain = count > 0 ? 0 : in_vain + expects_more;
+        if (count <= 0)
+            count = epoll_wait(poller->epoll, ready, READY_MAX, -1);
+        expects_more = false;
+        for (int i = 0; i < count; i++)
+            expects_more |= serve(poller, ready[i]);
+    }
+    return NULL;
+}
+
+/* -- what Python does to connections */
+
+uint64_t p2pkv_server_add(Server *server, int fd, enum p2pkv_transport transport, bool nodes_only) {
+    size_t at = 0;
+    while (at < server->slots_used && server->slots[at].id)
+        at++;
+    if (at == server->slots_max)
+        return 0;
+    struct slot *slot = &server->slots[at];
+    if (at == server->slots_used)
+        pthread_mutex_init(&slot->lock, NULL), server->slots_used++;
+    server->serial = server->serial % UINT32_MAX + 1;
+    uint64_t id = (uint64_t)server->serial << 32 | at;
+    pthread_mutex_lock(&slot->lock);
+    slot->id = id;
+    slot->peer = (struct peer){.connection = {server->service, id, nodes_only},
+                               .fd = fd,
+                               .transport = transport,
+                               .progress = p2pkv_now_ns()};
+    leave(server, &slot->peer, GOES_ON);
+    return id;
+}
+
+void p2pkv_server_resume(Server *server, uint64_t id, bool shares, const struct iovec *targets,
+                         size_t count) {
+    struct peer *peer = enter(server, id);
+    if (peer == NULL)
+        return;
+    peer->shares = shares;
+    peer->progress = p2pkv_now_ns();
+    bool resumed = p2pkv_resume(&peer->connection, targets, count);
+    leave(server, peer, resumed ? peer_turn(peer, &server->pollers[0], count > 0) : DROPPED);
+}
+
+void p2pkv_server_answer(Server *server, uint64_t id, uint8_t kind, uint64_t number,
+                         struct iovec body, const struct iovec *payload, size_t count) {
+    struct peer *peer = enter(server, id);
+    if (peer == NULL)
+        return;
+    struct p2pkv_connection *c = &peer->connection;
+    bool has_turn_soon = c->paused || c->out.first != NULL;
+    if (!p2pkv_queue(c, kind, number, body, payload, count))
+        leave(server, peer, DROPPED);
+    else
+        leave(server, peer, has_turn_soon ? GOES_ON : peer_send(peer));
+}
+
+void p2pkv_server_drop(Server *server, uint64_t id) {
+    struct peer *peer = enter(server, id);
+    if (peer != NULL)
+        leave(server, peer, DROPPED);
+}
+
+struct p2pkv_survey p2pkv_server_sweep(Server *server, uint64_t now) {
+    struct p2pkv_survey survey = {0};
+    for (size_t at = 0; at < server->slots_used; at++) {
+        uint64_t id = server->slots[at].id;
+        struct peer *peer = id ? enter(server, id) : NULL;
+        if (peer == NULL)
+            continue;
+        bool busy = p2pkv_is_busy(&peer->connection);
+        bool remote = peer->transport == P2PKV_OVER_TCP && p2pkv_is_client(&peer->connection);
+        survey.busy += busy, survey.reading += peer->has_read;
+        if (remote && peer->progress > survey.remote_client)
+            survey.remote_client = peer->progress;
+        if (!busy && now > peer->progress + IDLE_NS)
+            p2pkv_shrink(&peer->connection);
+        bool stalled = busy && peer_stands_still(peer, server->stall_ns, now);
+        leave(server, peer, stalled ? DROPPED : GOES_ON);
+    }
+    return survey;
+}
+
+/* -- life */
+
+static int open_poller(Server *server, struct poller *poller) {
+    struct epoll_event woken = {.events = EPOLLIN};
+    poller->server = server;
+    poller->epoll = epoll_create1(EPOLL_CLOEXEC);
+    poller->wake = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    if (poller->epoll < 0 || poller->wake < 0 ||
+        epoll_ctl(poller->epoll, EPOLL_CTL_ADD, poller->wake, &woken) < 0)
+        return errno;
+    if (poller == server->pollers)
+        return 0;
+    int error = p2pkv_thread(&poller->thread, NULL, run, poller);
+    poller->started = error == 0;
+    return error;
+}
+
+Server *p2pkv_server_start(struct p2pkv_service *service, size_t threads, size_t connections_max,
+                           uint64_t stall_ns) {
+    Server *server = calloc(1, sizeof *server + (1 + threads) * sizeof(struct poller));
+    if (server == NULL)
+        return NULL;
+    server->service = service, server->threads = threads, server->stall_ns = stall_ns;
+    server->slots = calloc(server->slots_max = connections_max, sizeof(struct slot));
+    pthread_mutex_init(&server->events_lock, NULL);
+    int error = server->slots ? 0 : ENOMEM;
+    for (size_t i = 0; i <= threads && !error; i++)
+        error = open_poller(server, &server->pollers[i]);
+    if (!error)
+        return server;
+    p2pkv_server_stop(server);
+    errno = error;
+    return NULL;
+}
+
+int p2pkv_server_fd(const Server *server) {
+    return server->pollers[0].epoll;
+}
+
+void p2pkv_server_stop(Server *server) {
+    server->stopping = true;
+    for (size_t i = 1; i <= server->threads && server->pollers[i].started; i++) {
+        eventfd_write(server->pollers[i].wake, 1);
+        pthread_join(server->pollers[i].thread, NULL);
+    }
+    for (size_t at = 0; at < server->slots_used; at++)
+        if (server->slots[at].id)
+            p2pkv_server_drop(server, server->slots[at].id);
+    for (size_t i = 0; i <= server->threads && server->pollers[i].server; i++)
+        close(server->pollers[i].epoll), close(server->pollers[i].wake);
+    free(server->events.packed.bytes);
+    free(server->slots);
+    free(server);
+}

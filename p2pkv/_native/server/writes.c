@@ -1,0 +1,107 @@
+/* The steps of a put, whichever way it came and wherever its bytes are; deletes; reservations. */
+
+#include "native.h"
+#include "request.h"
+
+enum {
+    RESERVED_PUTS = 16,      /* a reservation has room for so many puts like the last, */
+    RESERVED_BYTES = 1 << 20 /* within so many bytes */
+};
+
+bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
+                           struct p2pkv_reservation *from, bool tentative, uint64_t now) {
+    P2PKV_EACH(item, put) {
+        if (item->status)
+            continue;
+        struct p2pkv_put one = {item->key, item->size, put->ttl_ms, put->flags, tentative};
+        struct p2pkv_allocation made = p2pkv_allocate(store, &one, from, now);
+        if (tentative && (made.status == P2PKV_OUT_OF_MEMORY || made.status == P2PKV_STALLED)) {
+            p2pkv_abort_values(store, put);
+            return false;
+        }
+        /* A reservation is cut behind a closed gate too, where the value that stays may be old. */
+        if (from && !made.ref && !p2pkv_may_serve(store, item->key.bucket, now))
+            made.status = P2PKV_STALLED;
+        item->ref = made.ref, item->offset = made.offset, item->status = made.status;
+        p2pkv_hold(store, item->ref); /* its bucket may leave while the bytes come */
+    }
+    return true;
+}
+
+void p2pkv_verify_values(struct p2pkv_service *service, struct p2pkv_request *put) {
+    if (service->checksums < (put->kind == P2PKV_KIND_FILLED ? P2PKV_SUMS_ALL : P2PKV_SUMS_SENT))
+        return;
+    const uint8_t *arena = p2pkv_arena(service->store);
+    P2PKV_EACH(item, put) {
+        if (item->ref && item->checksum &&
+            item->checksum != p2pkv_hash(arena + item->offset, item->size)) {
+            item->status = P2PKV_CORRUPT;
+            __atomic_fetch_add(&service->corrupt, 1, __ATOMIC_RELAXED);
+        }
+    }
+}
+
+bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_request *write,
+                      uint64_t now) {
+    bool alone = write->min_replicas <= 1;
+    P2PKV_EACH(item, write) alone &= p2pkv_is_alone(store, item->key.bucket);
+    return alone && p2pkv_gates_open(store, write, now);
+}
+
+/* Ends an item's hold, and its allocation too if it has been refused since. */
+static void let_go(struct p2pkv_store *store, struct p2pkv_item *item) {
+    if (item->status)
+        p2pkv_abort(store, item->ref);
+    p2pkv_release(store, item->ref);
+    item->ref = 0;
+}
+
+void p2pkv_commit_values(struct p2pkv_store *store, struct p2pkv_request *put, uint64_t now) {
+    p2pkv_ref parent = 0;
+    P2PKV_EACH(item, put) {
+        if (item->ref && !item->status) {
+            if (item->checksum)
+                p2pkv_seal(store, item->ref, item->checksum);
+            item->status = p2pkv_commit(store, item->ref, 0, parent, now);
+            parent = item->ref;
+        }
+        let_go(store, item);
+    }
+}
+
+void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
+                       struct p2pkv_packer *out) {
+    p2pkv_add_array(out, put->count);
+    P2PKV_EACH(item, put) {
+        if (item->ref && !item->status) {
+            p2pkv_seal(store, item->ref, item->checksum);
+            p2pkv_add_object(out, store, item->ref);
+        } else {
+            p2pkv_add_uint(out, item->status);
+        }
+        let_go(store, item);
+    }
+}
+
+void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put) {
+    P2PKV_EACH(item, put) {
+        item->status = P2PKV_CONFLICT;
+        let_go(store, item);
+    }
+}
+
+void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request) {
+    P2PKV_EACH(item, request) {
+        item->status = p2pkv_remove(store, item->ref, P2PKV_DELETED);
+        item->ref = 0;
+    }
+}
+
+void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint64_t wants,
+                 uint64_t now) {
+    if (wants > 0 && reservation->bytes >= wants)
+        return;
+    uint64_t most = wants < RESERVED_BYTES / RESERVED_PUTS ? wants * RESERVED_PUTS : RESERVED_BYTES;
+    p2pkv_unreserve(store, reservation);
+    *reservation = p2pkv_reserve(store, wants, most, true, now);
+}

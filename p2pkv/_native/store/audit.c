@@ -1,0 +1,101 @@
+/* Whether a store's index, extents, rings and figures agree. For tests. */
+
+#include "native.h"
+#include "private.h"
+
+#define CHECK(claim) \
+    if (!(claim))    \
+    return #claim
+
+/* What the extents themselves add up to. */
+struct sums {
+    struct figures figures;
+    uint64_t digest, ringed, cells;
+};
+
+static const char *add_committed(const Store *store, uint32_t id, struct sums *sums) {
+    const struct record *record = &store->records[id];
+    const struct p2pkv_entry *entry = &store->entries[id];
+    const struct p2pkv_value_header *header = header_of(store, id);
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    CHECK(table_find(store, &key) == id);
+    CHECK(header->version == entry->version && header->size == entry->size);
+    CHECK(header->key_hash == key.hash);
+    if (entry->expires_at) {
+        CHECK(store->heap[record->heap_at] == id);
+        CHECK(store->entries[store->heap[record->heap_at / 2]].expires_at <= entry->expires_at);
+        sums->figures.timed++;
+    } else {
+        sums->digest += p2pkv_hash_seeded(bytes, key.length, record->stamp);
+    }
+    if (record->flags & SORTED) {
+        struct p2pkv_range from_it = {key.bucket, bytes, NULL, key.length, 0};
+        CHECK((uint32_t)p2pkv_next(store, &from_it, NULL, 0) == id);
+    }
+    if (!(record->flags & HARD))
+        sums->ringed++, sums->figures.evictable_bytes += length_of(store, id);
+    sums->figures.objects++, sums->figures.value_bytes += entry->size;
+    return NULL;
+}
+
+static const char *add_extent(const Store *store, uint32_t id, struct sums *sums) {
+    const struct record *record = &store->records[id];
+    struct figures *figures = &sums->figures;
+    uint64_t length = length_of(store, id);
+    if (record->state == FREE) {
+        CHECK(!free_length(store, beside(store, id, AFTER)));
+        figures->free_extents++, figures->free_bytes += length;
+        return NULL;
+    }
+    if (record->state == RESERVED) {
+        figures->reserved_bytes += length;
+        return NULL;
+    }
+    figures->metadata_bytes += P2PKV_METADATA + store->entries[id].key_length;
+    for (uint32_t cell = store->entries[id].cell; cell; cell = p2pkv_cells(store->index)[cell].next)
+        sums->cells++;
+    if (record->state == RETIRED) {
+        CHECK(record->holds > 0);
+        figures->retired++, figures->retired_bytes += length;
+        return NULL;
+    }
+    CHECK(record->state != UNUSED && bucket_of(store, id)->open);
+    if (record->flags & HARD)
+        figures->hard_pinned++, figures->hard_pinned_bytes += length;
+    figures->allocated += record->state != COMMITTED;
+    return record->state == COMMITTED ? add_committed(store, id, sums) : NULL;
+}
+
+static uint64_t queued(const Store *store, const struct list *lists, size_t n, enum state state) {
+    uint64_t count = 0;
+    for (size_t i = 0; i < n; i++)
+        for (uint32_t id = lists[i].first; id; id = store->records[id].links[QUEUE][AFTER])
+            count += store->records[id].state == state;
+    return count;
+}
+
+const char *p2pkv_audit(const Store *store) {
+    struct sums sums = {0};
+    uint64_t end = 0, digest = 0, objects = 0;
+    for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
+        CHECK(store->entries[id].offset == end + P2PKV_VALUE_HEADER);
+        end += length_of(store, id);
+        const char *wrong = add_extent(store, id, &sums);
+        if (wrong != NULL)
+            return wrong;
+    }
+    for (uint64_t i = 0; i < store->options.buckets; i++) {
+        sums.figures.buckets += store->buckets[i].open;
+        digest += store->buckets[i].digest, objects += store->buckets[i].objects;
+    }
+    CHECK(end == store->usable);
+    CHECK(memcmp(&sums.figures, &store->figures, sizeof sums.figures) == 0);
+    CHECK(digest == sums.digest && objects == sums.figures.objects);
+    CHECK(queued(store, store->rings, 2, COMMITTED) == sums.ringed);
+    CHECK(queued(store, store->bins, BINS, FREE) == sums.figures.free_extents);
+    CHECK(store->numbers.backed == 1 + store->numbers.spare + store->places.count);
+    CHECK(store->cells.backed == 1 + store->cells.spare + sums.cells);
+    CHECK(sums.figures.metadata_bytes <= store->options.metadata_bytes);
+    return NULL;
+}

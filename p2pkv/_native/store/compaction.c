@@ -1,0 +1,135 @@
+/*
+ * Joining holes by moving the values between them. Only committed values that nobody holds move:
+ * never memory that a client, a GPU or an adapter may still write to.
+ */
+
+#include "private.h"
+
+static enum obstacle obstacle_of(const Store *store, uint32_t id) {
+    const struct record *record = &store->records[id];
+    if (record->state == FREE)
+        return NOTHING;
+    if (record->state == RESERVED || record->state == RETIRED)
+        return BUSY;
+    if (!id || record->flags & HARD) /* the arena's ends stay, too */
+        return PINNED;
+    if (record->state == SEALED)
+        return UNDER_WAY;
+    if (record->state == ALLOCATED || record->holds)
+        return BUSY;
+    return record->flags & P2PKV_SOFT_PIN ? SOFT : PLAIN;
+}
+
+/* -- moving; each gives the hole that the value leaves */
+
+/* A reader who is copying it finds its version gone, and asks again. */
+static void move_bytes(Store *store, uint32_t id, uint64_t offset) {
+    struct p2pkv_entry *entry = &store->entries[id];
+    struct p2pkv_chain *chain = change_begin(store, id);
+    struct p2pkv_value_header header = *header_of(store, id);
+    *header_of(store, id) = (struct p2pkv_value_header){0};
+    atomic_thread_fence(memory_order_seq_cst);
+    memmove(store->arena + offset, header_of(store, id) + 1, entry->size);
+    entry->offset = offset;
+    entry->version = header.version = ++store->version;
+    *header_of(store, id) = header;
+    change_end(chain);
+    store->counters.moved_bytes += entry->size;
+    if (store->records[id].flags & HARD)
+        store->too_long = 0;
+}
+
+static void put_before(Store *store, uint32_t id, uint32_t next) {
+    list_remove(store, &store->places, PLACE, id);
+    list_insert(store, &store->places, PLACE, id, next);
+}
+
+/* To the start of the hole before it. */
+static uint32_t slide(Store *store, uint32_t id, uint32_t hole) {
+    extent_cut(store, hole, length_of(store, hole), RESERVED);
+    move_bytes(store, id, store->entries[hole].offset);
+    store->entries[hole].offset += length_of(store, id);
+    put_before(store, id, hole);
+    return extent_free(store, hole);
+}
+
+/* To any hole but this one. 0: there is none for it. */
+static uint32_t evacuate(Store *store, uint32_t id, uint32_t except) {
+    uint64_t length = length_of(store, id), offset = store->entries[id].offset;
+    uint32_t hole = hole_for(store, length, except);
+    if (!hole || !table_has_room(store, 0))
+        return 0;
+    uint32_t other = extent_cut(store, hole, length, RESERVED);
+    uint32_t next = beside(store, id, AFTER);
+    move_bytes(store, id, store->entries[other].offset);
+    store->entries[other].offset = offset;
+    put_before(store, id, other);
+    put_before(store, other, next == other ? id : next);
+    return extent_free(store, other);
+}
+
+/* -- joining */
+
+static bool may_move(const Store *store, uint32_t id, bool pins) {
+    const struct record *record = &store->records[id];
+    return record->state == COMMITTED && !record->holds && (pins || !(record->flags & HARD));
+}
+
+/* The first of the holes around a large one that are `length` bytes together, with no more than
+ * `budget` bytes between them, all of which may move. */
+static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget, bool pins) {
+    uint32_t middle = hole_large(store), first = middle;
+    uint64_t found = free_length(store, middle);
+    for (int side = AFTER; side >= BEFORE; side--) {
+        uint64_t between = 0;
+        for (uint32_t id = middle; found < length && between <= budget;) {
+            id = beside(store, id, side);
+            if (may_move(store, id, pins)) {
+                between += length_of(store, id);
+            } else if (free_length(store, id)) {
+                found += length_of(store, id), budget -= between, between = 0;
+                first = side == BEFORE ? id : first;
+            } else {
+                break;
+            }
+        }
+    }
+    return found >= length ? first : 0;
+}
+
+uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins) {
+    if (store->figures.free_bytes < length)
+        return 0;
+    uint32_t hole = holes_near(store, length, budget, pins);
+    while (hole && length_of(store, hole) < length) {
+        uint32_t id = beside(store, hole, AFTER), grown = evacuate(store, id, hole);
+        hole = grown ? grown : slide(store, id, hole);
+    }
+    return hole;
+}
+
+/* -- windows */
+
+static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, enum obstacle worst) {
+    uint32_t first = id;
+    for (uint64_t found = 0; id; id = beside(store, id, AFTER))
+        if (obstacle_of(store, id) > worst)
+            first = beside(store, id, AFTER), found = 0;
+        else if ((found += length_of(store, id)) >= length)
+            return first;
+    return 0;
+}
+
+uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst) {
+    uint32_t first = window_from(store, hole_large(store), length, worst);
+    return first ? first : window_from(store, store->places.first, length, worst);
+}
+
+uint32_t window_clear(Store *store, uint32_t first, uint64_t length) {
+    uint32_t hole = free_length(store, first) ? first : 0;
+    while (free_length(store, hole) < length) {
+        uint32_t id = hole ? beside(store, hole, AFTER) : first, grown = evacuate(store, id, hole);
+        hole = grown ? grown : object_lose(store, id, P2PKV_EVICTED);
+    }
+    return hole;
+}

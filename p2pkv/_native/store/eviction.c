@@ -1,0 +1,186 @@
+/*
+ * What goes when memory is full: what has expired, then the oldest that was not read, soft pins
+ * last, hard pins never.
+ *
+ * The order is one ring across all buckets (CLOCK: F. Corbato, "A paging experiment with the
+ * Multics system", 1968). A read, in any process, only sets a mark; a marked object loses it and
+ * goes round again. The walk is never cut short, as a victim out of turn breaks a chain of blocks
+ * and makes its tail useless. It is done ahead of need instead.
+ */
+
+#include "private.h"
+
+enum {
+    EARLY_S = 5,  /* a read so soon after the write is a decode worker's, and foretells nothing, */
+    YOUNG_S = 30, /* unless the ring turns so fast that there are hardly any others */
+    SLACK = 32,   /* one part in so many may lie in holes before values are moved, not evicted */
+    ROUNDS = 16,  /* at most so many times a value's length is evicted in order for it */
+    CHEAP = 2,    /* bytes moved for each that comes free: always, */
+    DEAR = 64,    /* and beyond the slack, */
+    MOVED_MAX = 64 << 20 /* but no more than takes some ten milliseconds */
+};
+
+/* -- the ring */
+
+static bool take_mark(Store *store, uint32_t id, uint64_t now) {
+    _Atomic uint16_t *mark = &p2pkv_marks(store->index)[id];
+    uint16_t read = atomic_load_explicit(mark, memory_order_relaxed);
+    if (!read)
+        return false;
+    atomic_store_explicit(mark, 0, memory_order_relaxed);
+    uint16_t written = store->records[id].written;
+    return (uint16_t)(read - written) >= EARLY_S ||
+           (uint16_t)(p2pkv_second(now) - written) < YOUNG_S;
+}
+
+/* Turns a ring to its first object that is neither read nor held. */
+static uint32_t walk(Store *store, struct list *ring, uint64_t steps, uint64_t now) {
+    for (uint64_t step = 0; step < min(steps, 2ull * ring->count); step++) {
+        uint32_t id = ring->first;
+        /* Marks count for one turn only, since readers can set them as fast as this clears them. */
+        if (!store->records[id].holds && (step >= ring->count || !take_mark(store, id, now)))
+            return id;
+        list_remove(store, ring, QUEUE, id);
+        list_insert(store, ring, QUEUE, id, 0);
+    }
+    return 0;
+}
+
+static uint32_t next_victim(Store *store, bool soft, uint64_t now) {
+    uint32_t id = walk(store, &store->rings[0], UINT64_MAX, now);
+    return id || !soft ? id : walk(store, &store->rings[1], UINT64_MAX, now);
+}
+
+static bool expire_one(Store *store, uint64_t now) {
+    uint32_t id = heap_due(store, now);
+    if (id)
+        object_remove(store, id, P2PKV_EXPIRED);
+    return id;
+}
+
+uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now) {
+    uint64_t count = 0;
+    while (count < steps && expire_one(store, expired))
+        if (++count % TURN == 0)
+            p2pkv_yield(store);
+    const struct figures *figures = &store->figures;
+    bool full = (!store->growing && figures->free_bytes < store->usable / 8) ||
+                figures->metadata_bytes > store->options.metadata_bytes / 8 * 7;
+    if (full && store->rings[0].count > steps) /* a short ring is no long walk for a put */
+        walk(store, &store->rings[0], steps, now);
+    return count;
+}
+
+/* -- room in the arena */
+
+static uint64_t budget(uint64_t length, uint64_t times) {
+    return min(times * length, length + MOVED_MAX);
+}
+
+static bool has_slack(const Store *store, uint64_t length) {
+    return store->figures.free_bytes >= length + store->usable / SLACK;
+}
+
+static uint32_t room_without_eviction(Store *store, uint64_t length, uint64_t now) {
+    uint32_t hole = hole_for(store, length, 0);
+    while (!hole && expire_one(store, now))
+        hole = hole_for(store, length, 0);
+    if (!hole && !store->growing && has_slack(store, length))
+        hole = holes_join(store, length, budget(length, DEAR), true);
+    return hole;
+}
+
+/* Young is what was put while the last quarter of the memory was filled, or the one before. */
+static bool is_young(const Store *store, uint32_t id) {
+    return (store->quarter - store->records[id].quarter) % 32 < 2;
+}
+
+/* Evicts until there is such a hole, or more eviction would only make more small ones. */
+static uint32_t evict_in_order(Store *store, uint64_t length, bool only_old, uint64_t now) {
+    const uint64_t *free_bytes = &store->figures.free_bytes;
+    uint64_t join_at = length;
+    for (int round = 0; round < ROUNDS;) {
+        uint32_t victim = next_victim(store, !only_old && *free_bytes < length, now);
+        if (!victim || (only_old && is_young(store, victim)))
+            break;
+        uint32_t hole = object_lose(store, victim, P2PKV_EVICTED);
+        if (length_of(store, hole) >= length)
+            return hole;
+        if (*free_bytes >= join_at) {
+            if ((hole = holes_join(store, length, budget(length, CHEAP), false)))
+                return hole;
+            join_at = *free_bytes + length, round++;
+        }
+        if (has_slack(store, length))
+            break;
+    }
+    return holes_join(store, length, budget(length, DEAR), false);
+}
+
+static bool is_too_long(const Store *store, uint64_t length) {
+    return length > store->usable - store->figures.hard_pinned_bytes ||
+           (store->too_long && length >= store->too_long);
+}
+
+static bool eviction_helps(Store *store, uint64_t length) {
+    uint32_t oldest = store->rings[0].first;
+    if (oldest && !store->records[oldest].holds && length_of(store, oldest) >= length)
+        return true;
+    if (is_too_long(store, length))
+        return false;
+    if (window_for(store, length, SOFT))
+        return true;
+    if (!window_for(store, length, BUSY))
+        store->too_long = length; /* spares the next put the walk through all extents */
+    return false;
+}
+
+uint32_t make_room(Store *store, uint64_t length, uint64_t now) {
+    uint32_t hole = room_without_eviction(store, length, now);
+    if (hole || store->growing)
+        return hole;
+    if (!eviction_helps(store, length))
+        return holes_join(store, length, budget(length, DEAR), true);
+    if ((hole = evict_in_order(store, length, false, now)))
+        return hole;
+    uint32_t first = store->rings[0].count ? window_for(store, length, PLAIN) : 0;
+    return window_clear(store, first ? first : window_for(store, length, SOFT), length);
+}
+
+uint32_t make_room_ahead(Store *store, uint64_t length, uint64_t now) {
+    uint32_t hole = room_without_eviction(store, length, now);
+    if (hole || store->growing || has_slack(store, length) || !eviction_helps(store, length))
+        return hole;
+    return evict_in_order(store, length, true, now);
+}
+
+bool has_room_soon(const Store *store, uint64_t length) {
+    /* With less memory than clients were told of, the rest of their own batch may be in the way. */
+    enum obstacle passing = store->usable < store->options.arena_bytes ? BUSY : UNDER_WAY;
+    return store->growing || (!is_too_long(store, length) && window_for(store, length, passing));
+}
+
+/* -- room in the index */
+
+/* Whether the objects that may go have so many bytes of metadata. */
+static bool metadata_may_go(const Store *store, uint64_t bytes) {
+    uint64_t found = 0;
+    for (int soft = 0; soft < 2; soft++)
+        for (uint32_t id = store->rings[soft].first; id && found < bytes;
+             id = store->records[id].links[QUEUE][AFTER])
+            found += store->records[id].holds ? 0 : P2PKV_METADATA + store->entries[id].key_length;
+    return found >= bytes;
+}
+
+bool make_room_for_key(Store *store, size_t length, uint64_t now) {
+    uint64_t most = store->options.metadata_bytes - P2PKV_METADATA - length;
+    const uint64_t *used = &store->figures.metadata_bytes;
+    while (*used > most || !table_has_room(store, length)) {
+        if (expire_one(store, now))
+            continue;
+        if (!metadata_may_go(store, *used > most ? *used - most : 1))
+            return false;
+        object_lose(store, next_victim(store, true, now), P2PKV_EVICTED);
+    }
+    return true;
+}

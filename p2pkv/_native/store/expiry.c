@@ -1,0 +1,40 @@
+/* The objects that will expire: a binary heap from place 1 on, the soonest first. */
+
+#include "private.h"
+
+static uint64_t end_at(const Store *store, uint64_t at) {
+    return store->entries[store->heap[at]].expires_at;
+}
+
+static void place(Store *store, uint64_t at, uint32_t id) {
+    store->heap[at] = id;
+    store->records[id].heap_at = (uint32_t)at;
+}
+
+/* Puts it where it belongs, above or below the empty place `at`. */
+static void sift(Store *store, uint64_t at, uint32_t id) {
+    uint64_t end = store->entries[id].expires_at, count = store->figures.timed;
+    for (; at > 1 && end < end_at(store, at / 2); at /= 2)
+        place(store, at, store->heap[at / 2]);
+    for (uint64_t child; (child = 2 * at) <= count; at = child) {
+        child += child < count && end_at(store, child + 1) < end_at(store, child);
+        if (end <= end_at(store, child))
+            break;
+        place(store, at, store->heap[child]);
+    }
+    place(store, at, id);
+}
+
+void heap_add(Store *store, uint32_t id) {
+    sift(store, ++store->figures.timed, id);
+}
+
+void heap_remove(Store *store, uint32_t id) {
+    uint32_t last = store->heap[store->figures.timed--];
+    if (last != id)
+        sift(store, store->records[id].heap_at, last);
+}
+
+uint32_t heap_due(const Store *store, uint64_t now) {
+    return store->figures.timed && end_at(store, 1) <= now ? store->heap[1] : 0;
+}

@@ -1,0 +1,315 @@
+/* All that changes when an object comes, changes or goes, changes here, together. */
+
+#include "native.h"
+#include "private.h"
+
+enum { NOTES_MAX = 64 << 20 }; /* bytes of changes or losses that nobody has taken */
+
+/* -- an object's part in each structure; `sign` is 1 as it enters and -1 as it leaves */
+
+static void note_change(Store *store, const struct p2pkv_key *key) {
+    struct bucket *bucket = &store->buckets[key->bucket];
+    if (bucket->watched) {
+        bucket->changes.packed.failed |= bucket->changes.packed.length > NOTES_MAX;
+        p2pkv_add_bytes(&bucket->changes.packed, key->bytes, key->length);
+        bucket->changes.count++;
+    }
+}
+
+/* What expires is in the heap, and in no digest: each copy lets it go by its own clock. */
+static void count_life(Store *store, uint32_t id, const struct p2pkv_key *key, int sign) {
+    if (store->entries[id].expires_at)
+        (sign > 0 ? heap_add : heap_remove)(store, id);
+    else
+        bucket_of(store, id)->digest +=
+            sign * p2pkv_hash_seeded(key->bytes, key->length, store->records[id].stamp);
+}
+
+static void count_value(Store *store, uint32_t id, int sign) {
+    uint64_t size = store->entries[id].size;
+    bucket_of(store, id)->objects += sign;
+    bucket_of(store, id)->value_bytes += sign * size;
+    store->figures.objects += sign;
+    store->figures.value_bytes += sign * size;
+}
+
+static void count_pin(Store *store, uint32_t id, int sign) {
+    if (store->records[id].flags & HARD) {
+        store->figures.hard_pinned += sign;
+        store->figures.hard_pinned_bytes += sign * length_of(store, id);
+        store->too_long = sign > 0 ? store->too_long : 0;
+    }
+}
+
+static struct list *ring_of(Store *store, uint32_t id) {
+    uint8_t flags = store->records[id].flags;
+    return flags & HARD ? NULL : &store->rings[(flags & P2PKV_SOFT_PIN) != 0];
+}
+
+static void ring_enter(Store *store, uint32_t id, uint32_t parent) {
+    struct list *ring = ring_of(store, id);
+    if (ring != NULL) {
+        list_insert(store, ring, QUEUE, id, ring == ring_of(store, parent) ? parent : 0);
+        store->figures.evictable_bytes += length_of(store, id);
+    }
+}
+
+static void ring_leave(Store *store, uint32_t id) {
+    struct list *ring = ring_of(store, id);
+    if (ring != NULL) {
+        list_remove(store, ring, QUEUE, id);
+        store->figures.evictable_bytes -= length_of(store, id);
+    }
+}
+
+bool quota_allows(Store *store, uint64_t length) {
+    bool allows = store->figures.hard_pinned_bytes + length <= hard_pin_quota(store);
+    store->counters.refused_quota += !allows;
+    return allows;
+}
+
+/* -- going */
+
+static uint32_t destroy(Store *store, uint32_t id) {
+    *header_of(store, id) = (struct p2pkv_value_header){0};
+    atomic_thread_fence(memory_order_release); /* readers see that before any other bytes */
+    store->figures.metadata_bytes -= P2PKV_METADATA + store->entries[id].key_length;
+    key_erase(store, id);
+    return extent_free(store, id);
+}
+
+static uint32_t retire(Store *store, uint32_t id) {
+    count_pin(store, id, -1);
+    if (!store->records[id].holds)
+        return destroy(store, id);
+    store->records[id].state = RETIRED;
+    store->figures.retired++;
+    store->figures.retired_bytes += length_of(store, id);
+    return 0;
+}
+
+/* Of a committed object that is out of the table. */
+static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
+                      enum p2pkv_reason reason) {
+    order_remove(store, id, key);
+    ring_leave(store, id);
+    count_life(store, id, key, -1);
+    count_value(store, id, -1);
+    store->counters.lost[reason]++;
+    store->counters.lost_bytes[reason] += store->entries[id].size;
+    return retire(store, id);
+}
+
+uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    table_replace(store, id, 0);
+    note_change(store, &key);
+    return leave(store, id, &key, reason);
+}
+
+uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason) {
+    struct p2pkv_packer *out = &store->losses.packed;
+    /* What is not noted is found when copies are compared. */
+    if (!bucket_of(store, id)->alone && out->length < NOTES_MAX) {
+        uint8_t key[P2PKV_KEY_MAX];
+        p2pkv_add_array(out, 5);
+        p2pkv_add_uint(out, store->entries[id].bucket);
+        p2pkv_add_bytes(out, key, p2pkv_copy_key(store, id, key));
+        p2pkv_add_uint(out, store->records[id].stamp);
+        p2pkv_add_uint(out, p2pkv_checksum_of(store, id));
+        p2pkv_add_uint(out, reason);
+        store->losses.count++;
+    }
+    return object_remove(store, id, reason);
+}
+
+void p2pkv_take_losses(Store *store, struct p2pkv_packer *out) {
+    p2pkv_add_items(out, &store->losses);
+}
+
+enum p2pkv_status p2pkv_remove(Store *store, p2pkv_ref ref, enum p2pkv_reason reason) {
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    if (!id)
+        return P2PKV_MISS;
+    (reason == P2PKV_CORRUPTED ? object_lose : object_remove)(store, id, reason);
+    return P2PKV_OK;
+}
+
+/* -- coming */
+
+void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
+    struct p2pkv_entry *entry = &store->entries[id];
+    key_write(store, id, &put->key);
+    entry->size = put->size;
+    entry->version = ++store->version;
+    entry->expires_at = put->ttl_ms * MILLISECOND;
+    store->records[id].flags = (uint8_t)(put->flags & ~SORTED);
+    store->records[id].stamp = 0;
+    list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
+    count_pin(store, id, 1);
+    store->figures.allocated++;
+    store->figures.metadata_bytes += P2PKV_METADATA + put->key.length;
+    __builtin_prefetch(header_of(store, id), 1);
+}
+
+static void end_allocation(Store *store, uint32_t id) {
+    list_remove(store, &bucket_of(store, id)->allocated, ORDER, id);
+    store->figures.allocated--;
+}
+
+bool p2pkv_abort(Store *store, p2pkv_ref ref) {
+    uint32_t id = id_of(store, ref, ALLOCATED, SEALED);
+    if (id) {
+        end_allocation(store, id);
+        retire(store, id);
+        store->counters.aborts++;
+    }
+    return id;
+}
+
+static void note_age(Store *store, uint32_t id, uint64_t now) {
+    store->quarter_bytes += length_of(store, id);
+    if (store->quarter_bytes >= memory_of(store) / 4)
+        store->quarter++, store->quarter_bytes = 0;
+    store->records[id].quarter = store->quarter % 32;
+    store->records[id].written = p2pkv_second(now);
+    atomic_store_explicit(&p2pkv_marks(store->index)[id], 0, memory_order_relaxed);
+}
+
+void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
+                 uint32_t parent, uint64_t now) {
+    struct p2pkv_entry *entry = &store->entries[id];
+    end_allocation(store, id);
+    store->records[id].state = COMMITTED;
+    entry->expires_at += entry->expires_at ? now : 0;
+    note_age(store, id, now);
+    list_insert(store, &bucket_of(store, id)->unsorted, ORDER, id, 0);
+    ring_enter(store, id, parent);
+    count_life(store, id, key, 1);
+    count_value(store, id, 1);
+    table_replace(store, old, id);
+    note_change(store, key);
+    if (old)
+        leave(store, old, key, has_expired(store, old, now) ? P2PKV_EXPIRED : P2PKV_OVERWRITTEN);
+    store->counters.puts++;
+    store->counters.put_bytes += entry->size;
+}
+
+/* -- changing */
+
+static enum p2pkv_status rewrite(Store *store, uint32_t id, uint64_t expires_at, uint64_t stamp) {
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    count_life(store, id, &key, -1);
+    struct p2pkv_chain *chain = change_begin(store, id);
+    store->entries[id].expires_at = expires_at;
+    change_end(chain);
+    store->records[id].stamp = stamp;
+    count_life(store, id, &key, 1);
+    note_change(store, &key);
+    return P2PKV_OK;
+}
+
+enum p2pkv_status p2pkv_expire(Store *store, p2pkv_ref ref, uint64_t expires_at) {
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    return id ? rewrite(store, id, expires_at, store->records[id].stamp) : P2PKV_MISS;
+}
+
+enum p2pkv_status p2pkv_restamp(Store *store, p2pkv_ref ref, uint64_t stamp) {
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    return id ? rewrite(store, id, store->entries[id].expires_at, stamp) : P2PKV_MISS;
+}
+
+enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_t clear) {
+    const uint32_t pins = HARD | P2PKV_SOFT_PIN;
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    if (!id)
+        return P2PKV_MISS;
+    struct record *record = &store->records[id];
+    if (set & HARD && !(record->flags & HARD) && !quota_allows(store, length_of(store, id)))
+        return P2PKV_QUOTA;
+    ring_leave(store, id);
+    count_pin(store, id, -1);
+    record->flags = (uint8_t)((record->flags & ~(clear & pins)) | (set & pins));
+    count_pin(store, id, 1);
+    ring_enter(store, id, 0);
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    note_change(store, &key);
+    return P2PKV_OK;
+}
+
+/* -- reading */
+
+p2pkv_ref p2pkv_find(const Store *store, const struct p2pkv_key *key, uint64_t now) {
+    uint32_t id = table_find(store, key);
+    return has_expired(store, id, now) ? 0 : ref_of(store, id);
+}
+
+void p2pkv_use(Store *store, p2pkv_ref ref, uint64_t now) {
+    if (ref)
+        p2pkv_index_mark(store->index, (uint32_t)ref, now);
+    ++*(ref ? &store->counters.hits : &store->counters.misses);
+}
+
+p2pkv_ref p2pkv_get(Store *store, const struct p2pkv_key *key, uint64_t now) {
+    p2pkv_ref ref = p2pkv_find(store, key, now);
+    p2pkv_use(store, ref, now);
+    return ref;
+}
+
+struct p2pkv_object p2pkv_object_of(const Store *store, p2pkv_ref ref) {
+    const struct p2pkv_entry *entry = &store->entries[(uint32_t)ref];
+    const struct record *record = &store->records[(uint32_t)ref];
+    return (struct p2pkv_object){
+        .offset = entry->offset,
+        .size = entry->size,
+        .version = entry->version,
+        .stamp = record->stamp,
+        .ttl_ms = record->stamp ? 0 : entry->expires_at / MILLISECOND,
+        .expires_at = record->stamp ? entry->expires_at : 0,
+        .bucket = entry->bucket,
+        .flags = record->flags & ~SORTED,
+    };
+}
+
+uint64_t p2pkv_checksum_of(const Store *store, p2pkv_ref ref) {
+    uint32_t id = (uint32_t)ref;
+    return store->records[id].state == ALLOCATED ? 0 : header_of(store, id)->checksum;
+}
+
+void p2pkv_add_object(struct p2pkv_packer *out, const Store *store, p2pkv_ref ref) {
+    if (!ref) {
+        p2pkv_add_nil(out);
+        return;
+    }
+    uint8_t key[P2PKV_KEY_MAX];
+    struct p2pkv_object o = p2pkv_object_of(store, ref);
+    uint64_t checksum = p2pkv_checksum_of(store, ref);
+    const uint64_t fields[] = {o.bucket, ref,      o.offset,     o.size,  o.version,
+                               o.flags,  o.ttl_ms, o.expires_at, o.stamp, checksum};
+    p2pkv_add_array(out, 1 + sizeof fields / sizeof *fields);
+    p2pkv_add_bytes(out, key, p2pkv_copy_key(store, ref, key));
+    for (size_t i = 0; i < sizeof fields / sizeof *fields; i++)
+        p2pkv_add_uint(out, fields[i]);
+}
+
+bool p2pkv_hold(Store *store, p2pkv_ref ref) {
+    uint32_t id = id_of(store, ref, ALLOCATED, RETIRED);
+    store->records[id].holds += id != 0;
+    return id;
+}
+
+bool p2pkv_release(Store *store, p2pkv_ref ref) {
+    uint32_t id = id_of(store, ref, ALLOCATED, RETIRED);
+    struct record *record = &store->records[id];
+    if (!record->holds)
+        return false;
+    if (--record->holds == 0 && record->state == RETIRED) {
+        store->figures.retired--;
+        store->figures.retired_bytes -= length_of(store, id);
+        destroy(store, id);
+    }
+    return true;
+}

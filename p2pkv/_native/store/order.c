@@ -1,0 +1,113 @@
+/*
+ * A bucket's keys in order, for scans and ranges.
+ *
+ * A put only appends to the bucket's `unsorted` list. Whoever wants an order moves those into its
+ * tree first, so a cache that nobody scans pays nothing. The tree is a treap (R. Seidel, C. Aragon,
+ * "Randomized search trees", 1996) whose priorities are the keys' hashes.
+ */
+
+#include "private.h"
+
+static uint32_t *child(const Store *store, uint32_t id, int side) {
+    return &store->records[id].links[ORDER][side];
+}
+
+static int compare(const Store *store, const uint8_t *key, size_t length, uint32_t id) {
+    return p2pkv_key_compare(store->index, key, length, &store->entries[id]);
+}
+
+static bool outranks(const Store *store, uint32_t one, uint32_t other) {
+    return store->entries[one].hash > store->entries[other].hash;
+}
+
+static void sort_one(Store *store, struct bucket *bucket, uint32_t id) {
+    uint8_t key[P2PKV_KEY_MAX];
+    size_t length = p2pkv_copy_key(store, id, key);
+    list_remove(store, &bucket->unsorted, ORDER, id);
+    store->records[id].flags |= SORTED;
+
+    uint32_t *link = &bucket->tree;
+    while (outranks(store, *link, id))
+        link = child(store, *link, compare(store, key, length, *link) > 0);
+
+    /* What hung there is split into its two children. */
+    uint32_t rest = *link, *ends[2] = {child(store, id, BEFORE), child(store, id, AFTER)};
+    for (*link = id; rest;) {
+        int side = compare(store, key, length, rest) < 0;
+        *ends[side] = rest;
+        ends[side] = child(store, rest, !side);
+        rest = *ends[side];
+    }
+    *ends[BEFORE] = *ends[AFTER] = 0;
+}
+
+void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    struct bucket *bucket = bucket_of(store, id);
+    if (!(store->records[id].flags & SORTED)) {
+        list_remove(store, &bucket->unsorted, ORDER, id);
+        return;
+    }
+    uint32_t *link = &bucket->tree;
+    while (*link != id)
+        link = child(store, *link, compare(store, key->bytes, key->length, *link) > 0);
+
+    /* Its two children are merged in its place. */
+    uint32_t tops[2] = {*child(store, id, BEFORE), *child(store, id, AFTER)};
+    while (tops[BEFORE] && tops[AFTER]) {
+        int side = outranks(store, tops[AFTER], tops[BEFORE]);
+        *link = tops[side];
+        link = child(store, tops[side], !side);
+        tops[side] = *link;
+    }
+    *link = tops[BEFORE] ? tops[BEFORE] : tops[AFTER];
+}
+
+bool p2pkv_sort(Store *store, uint32_t number, uint64_t steps) {
+    struct bucket *bucket = &store->buckets[number];
+    for (; bucket->unsorted.first && steps > 0; steps--)
+        sort_one(store, bucket, bucket->unsorted.first);
+    return !bucket->unsorted.first;
+}
+
+/* -- ranges */
+
+static bool is_within(const Store *store, const struct p2pkv_range *range, uint32_t id) {
+    uint8_t key[P2PKV_KEY_MAX];
+    return p2pkv_copy_key(store, id, key) >= range->prefix_length &&
+           memcmp(key, range->prefix, range->prefix_length) == 0 &&
+           (!range->last_length || compare(store, range->last, range->last_length, id) >= 0);
+}
+
+p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const uint8_t *after,
+                     size_t length) {
+    uint32_t first = 0;
+    for (uint32_t id = store->buckets[range->bucket].tree; id;) {
+        bool early = (length && compare(store, after, length, id) >= 0) ||
+                     compare(store, range->prefix, range->prefix_length, id) > 0;
+        first = early ? first : id;
+        id = *child(store, id, early);
+    }
+    return first && is_within(store, range, first) ? ref_of(store, first) : 0;
+}
+
+bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t limit,
+                        uint64_t *count, uint64_t now) {
+    struct bucket *bucket = &store->buckets[range->bucket];
+    /* Keys that are put meanwhile cannot keep this going: turns grow until they outrun them. */
+    for (uint64_t turn = TURN;; turn += turn < bucket->unsorted.count / TURN) {
+        for (uint64_t step = 0; step < turn; step++) {
+            uint32_t id = bucket->unsorted.first;
+            if (id && !is_within(store, range, id)) {
+                sort_one(store, bucket, id);
+                continue;
+            }
+            id = id ? id : (uint32_t)p2pkv_next(store, range, NULL, 0);
+            if (!id || *count >= limit)
+                return id != 0;
+            bool expired = has_expired(store, id, now);
+            object_remove(store, id, expired ? P2PKV_EXPIRED : P2PKV_DELETED);
+            *count += !expired;
+        }
+        p2pkv_yield(store);
+    }
+}

@@ -1,0 +1,235 @@
+#ifndef P2PKV_STORE_PRIVATE_H
+#define P2PKV_STORE_PRIVATE_H
+
+/*
+ * What the files of the store share. From the bottom up: table.c (numbers, keys, chains),
+ * extents.c, expiry.c, order.c, objects.c (coming and going), compaction.c, eviction.c, put.c.
+ *
+ * Every extent of the arena, free or not, has a number: that of its entry in the index and of its
+ * private record.
+ */
+
+#include <pthread.h>
+
+#include "store.h"
+
+enum state { UNUSED, FREE, RESERVED, ALLOCATED, SEALED, COMMITTED, RETIRED };
+
+enum link {
+    QUEUE, /* an eviction ring; of a free extent, its bin */
+    ORDER, /* one of its bucket's lists; if SORTED, its children in the bucket's tree */
+    PLACE  /* its neighbours in the arena */
+};
+enum { BEFORE, AFTER };
+enum { SORTED = 128, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
+enum { BINS = 640, MILLISECOND = 1000000, TURN = 64 /* steps between two yields */ };
+
+struct record {
+    uint64_t stamp;
+    uint32_t links[3][2];
+    uint32_t generation, holds, heap_at;
+    uint16_t written; /* a p2pkv_second */
+    uint8_t flags;
+    uint8_t state : 3, quarter : 5; /* the store's, when it was written */
+};
+
+struct list {
+    uint32_t first, last, count;
+};
+
+/* Numbers below `used` were given out, those below `backed` have pages. */
+struct pool {
+    uint32_t used, backed, returned, spare;
+};
+
+struct bucket {
+    bool open, alone, watched;
+    struct list allocated, unsorted;
+    uint32_t tree;
+    uint64_t objects, value_bytes, digest;
+    struct p2pkv_items changes; /* keys, while it is watched */
+};
+
+struct figures {
+    uint64_t buckets, objects, allocated, value_bytes;
+    uint64_t evictable_bytes, free_bytes, free_extents, retired, retired_bytes, reserved_bytes;
+    uint64_t hard_pinned, hard_pinned_bytes, metadata_bytes, timed;
+};
+
+struct counters {
+    uint64_t hits, misses, puts, put_bytes, aborts, moved_bytes;
+    uint64_t refused_memory, refused_quota, refused_size;
+    uint64_t lost[P2PKV_REASONS], lost_bytes[P2PKV_REASONS];
+};
+
+struct p2pkv_store {
+    struct p2pkv_store_options options;
+    uint8_t *arena;
+    struct p2pkv_index *index;
+    struct p2pkv_entry *entries;
+    struct record *records;
+    uint32_t *heap;
+    struct bucket *buckets;
+    int fd;
+    uint64_t index_at;
+
+    pthread_mutex_t lock;
+    _Atomic uint32_t waiting;
+
+    uint64_t usable; /* bytes of the arena */
+    bool growing;
+    struct pool numbers, cells;
+    struct list places, bins[BINS], rings[2]; /* the second ring is for soft pins */
+    uint64_t bitmap[BINS / 64];               /* of the bins that are not empty */
+    uint64_t version;
+    uint64_t quarter, quarter_bytes; /* how often a quarter of the memory was put, and what since */
+    uint64_t too_long;               /* so many bytes fit between no pins; 0: not known */
+    struct p2pkv_items losses;
+    struct figures figures;
+    struct counters counters;
+};
+
+typedef struct p2pkv_store Store;
+
+static inline uint64_t min(uint64_t a, uint64_t b) {
+    return a < b ? a : b;
+}
+
+static inline p2pkv_ref ref_of(const Store *store, uint32_t id) {
+    return id ? (uint64_t)store->records[id].generation << 32 | id : 0;
+}
+
+/* The number behind a reference, if its state is from `first` to `last`. */
+static inline uint32_t id_of(const Store *store, p2pkv_ref ref, enum state first, enum state last) {
+    uint32_t id = (uint32_t)ref;
+    if (id >= store->numbers.used || ref != ref_of(store, id))
+        return 0;
+    enum state state = store->records[id].state;
+    return first <= state && state <= last ? id : 0;
+}
+
+static inline uint64_t length_of(const Store *store, uint32_t id) {
+    return p2pkv_extent_bytes(store->entries[id].size);
+}
+
+static inline uint32_t beside(const Store *store, uint32_t id, int side) {
+    return store->records[id].links[PLACE][side];
+}
+
+static inline uint64_t free_length(const Store *store, uint32_t id) {
+    return store->records[id].state == FREE ? length_of(store, id) : 0;
+}
+
+static inline struct p2pkv_value_header *header_of(const Store *store, uint32_t id) {
+    return (struct p2pkv_value_header *)(store->arena + (uint64_t)store->entries[id].offset) - 1;
+}
+
+static inline struct bucket *bucket_of(const Store *store, uint32_t id) {
+    return &store->buckets[store->entries[id].bucket];
+}
+
+static inline bool is_open(const Store *store, uint64_t bucket) {
+    return bucket < store->options.buckets && store->buckets[bucket].open;
+}
+
+static inline bool has_expired(const Store *store, uint32_t id, uint64_t now) {
+    return store->entries[id].expires_at && store->entries[id].expires_at <= now;
+}
+
+/* What shares and quotas go by: less than the arena while the host gives no more. */
+static inline uint64_t memory_of(const Store *store) {
+    return store->growing ? store->options.arena_bytes : store->usable;
+}
+
+static inline uint64_t hard_pin_quota(const Store *store) {
+    return (uint64_t)((unsigned __int128)memory_of(store) * store->options.hard_pin_ppm / 1000000);
+}
+
+/* Puts it before `next`; 0: at the end. */
+static inline void list_insert(Store *store, struct list *list, enum link by, uint32_t id,
+                               uint32_t next) {
+    uint32_t *back = next ? &store->records[next].links[by][BEFORE] : &list->last;
+    store->records[id].links[by][BEFORE] = *back;
+    store->records[id].links[by][AFTER] = next;
+    *(*back ? &store->records[*back].links[by][AFTER] : &list->first) = id;
+    *back = id;
+    list->count++;
+}
+
+static inline void list_remove(Store *store, struct list *list, enum link by, uint32_t id) {
+    uint32_t before = store->records[id].links[by][BEFORE];
+    uint32_t after = store->records[id].links[by][AFTER];
+    *(before ? &store->records[before].links[by][AFTER] : &list->first) = after;
+    *(after ? &store->records[after].links[by][BEFORE] : &list->last) = before;
+    list->count--;
+}
+
+/* -- table.c */
+
+bool table_open(Store *store);
+/* Whether there are a number and the cells for such a key, if need be on new pages. */
+bool table_has_room(Store *store, size_t key_length);
+uint32_t number_take(Store *store);
+void number_return(Store *store, uint32_t id);
+void key_write(Store *store, uint32_t id, const struct p2pkv_key *key);
+void key_erase(Store *store, uint32_t id);
+struct p2pkv_key key_read(const Store *store, uint32_t id, uint8_t bytes[P2PKV_KEY_MAX]);
+uint32_t table_find(const Store *store, const struct p2pkv_key *key);
+/* One step for readers; either may be 0. */
+void table_replace(Store *store, uint32_t old, uint32_t new);
+/* Around a change of an entry that is in the table. */
+struct p2pkv_chain *change_begin(Store *store, uint32_t id);
+void change_end(struct p2pkv_chain *chain);
+
+/* -- extents.c; a hole is a free extent */
+
+uint32_t hole_for(const Store *store, uint64_t length, uint32_t except);
+/* One of the largest, within a sixteenth. */
+uint32_t hole_large(const Store *store);
+/* The start of a hole or reservation as an extent of its own. A part needs `table_has_room`. */
+uint32_t extent_cut(Store *store, uint32_t from, uint64_t length, enum state state);
+/* The hole that it is part of now. */
+uint32_t extent_free(Store *store, uint32_t id);
+
+/* -- expiry.c */
+
+void heap_add(Store *store, uint32_t id);
+void heap_remove(Store *store, uint32_t id);
+uint32_t heap_due(const Store *store, uint64_t now);
+
+/* -- order.c */
+
+void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key);
+
+/* -- objects.c; those that free an extent give its hole, or 0 while it is held */
+
+bool quota_allows(Store *store, uint64_t length);
+void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
+void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
+                 uint32_t parent, uint64_t now);
+uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
+/* The same, where other copies have to hear of it. */
+uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
+
+/* -- compaction.c */
+
+/* What it takes to get an extent out of the way. */
+enum obstacle { NOTHING, PLAIN, SOFT, UNDER_WAY, BUSY, PINNED };
+
+/* The first of neighbours that are `length` bytes together and none worse than `worst`. */
+uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst);
+/* Makes one hole of such a window, up to SOFT: what finds no other place is evicted. */
+uint32_t window_clear(Store *store, uint32_t first, uint64_t length);
+/* Joins holes by moving up to `budget` bytes, those of hard `pins` too; or moves nothing. */
+uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins);
+
+/* -- eviction.c */
+
+/* A hole of `length` bytes; or 0, and nothing was evicted. */
+uint32_t make_room(Store *store, uint64_t length, uint64_t now);
+/* Tries the same for values that may never come: only what is old and not pinned goes. */
+uint32_t make_room_ahead(Store *store, uint64_t length, uint64_t now);
+bool make_room_for_key(Store *store, size_t length, uint64_t now);
+bool has_room_soon(const Store *store, uint64_t length);
+
+#endif

@@ -1,0 +1,383 @@
+/*
+ * The store for store.py: whole batches in one call, under the lock. No rule stands here.
+ *
+ * Arguments and results are MessagePack, which msgspec writes and reads faster than Python objects
+ * could be taken apart and built. The GIL is kept: no thread that has the lock waits for it.
+ */
+
+#include "native.h"
+#include "private.h"
+#include "python_abi.h"
+
+struct call {
+    Store *store;
+    struct p2pkv_unpacker in;
+    struct p2pkv_packer out;
+};
+
+static uint64_t number(struct call *c) {
+    return p2pkv_unpack_uint(&c->in);
+}
+
+static void give(struct call *c, uint64_t value) {
+    p2pkv_add_uint(&c->out, value);
+}
+
+static PyObject *run(void (*body)(struct call *, Store *), bool locked, PyObject *const *args) {
+    struct call c = {.store = (void *)(uintptr_t)PyLong_AsUnsignedLongLong(args[0])};
+    c.in.at = (const uint8_t *)PyBytes_AsString(args[1]);
+    if (PyErr_Occurred())
+        return NULL;
+    if (locked && c.store == NULL) {
+        PyErr_SetString(PyExc_ValueError, "the store is closed");
+        return NULL;
+    }
+    c.in.end = c.in.at + PyBytes_Size(args[1]);
+    p2pkv_unpack_array(&c.in);
+    if (locked)
+        p2pkv_lock(c.store);
+    body(&c, c.store);
+    if (locked)
+        p2pkv_unlock(c.store);
+    if (c.out.length == 0)
+        p2pkv_add_nil(&c.out);
+
+    PyObject *result = NULL;
+    if (c.in.failed)
+        PyErr_SetString(PyExc_ValueError, "the store takes bytes, and integers from 0 on");
+    else if (c.out.failed)
+        PyErr_NoMemory();
+    else
+        result = PyBytes_FromStringAndSize((char *)c.out.bytes, (Py_ssize_t)c.out.length);
+    free(c.out.bytes);
+    return result;
+}
+
+#define BINDING(name, locked)                                                                   \
+    static void name##_body(struct call *, Store *);                                            \
+    P2PKV_EXPORT PyObject *p2pkv_py_store_##name(PyObject *self, PyObject *const *args,         \
+                                                 Py_ssize_t count) {                            \
+        (void)self, (void)count;                                                                \
+        return run(name##_body, locked, args);                                                  \
+    }                                                                                           \
+    static void name##_body(struct call *c, __attribute__((unused)) Store *store)
+#define METHOD(name) BINDING(name, true)
+#define FUNCTION(name) BINDING(name, false)
+
+/* -- arguments and results */
+
+static size_t begin_rows(struct call *c) {
+    size_t rows = p2pkv_unpack_array(&c->in);
+    p2pkv_add_array(&c->out, rows);
+    return rows;
+}
+
+/* For each row of the next argument, which has one result. */
+#define EACH for (size_t rows = begin_rows(c); rows > 0 && !c->in.failed; rows--)
+
+/* Of a row that begins with bucket and key. */
+static struct p2pkv_key row_key(struct call *c) {
+    size_t length;
+    p2pkv_unpack_array(&c->in);
+    uint32_t bucket = (uint32_t)min(number(c), UINT32_MAX);
+    const uint8_t *bytes = p2pkv_unpack_bytes(&c->in, &length);
+    return p2pkv_key_in(bucket, bytes, length);
+}
+
+static p2pkv_ref row_ref(struct call *c) {
+    p2pkv_unpack_array(&c->in);
+    return number(c);
+}
+
+static struct p2pkv_range take_range(struct call *c) {
+    struct p2pkv_range range = {.bucket = (uint32_t)number(c)};
+    range.prefix = p2pkv_unpack_bytes(&c->in, &range.prefix_length);
+    range.last = p2pkv_unpack_bytes(&c->in, &range.last_length);
+    return range;
+}
+
+/* A struct of 64-bit numbers. */
+static void take_struct(struct call *c, void *to, size_t bytes) {
+    c->in.failed |= p2pkv_unpack_array(&c->in) != bytes / sizeof(uint64_t);
+    for (size_t i = 0; i < bytes / sizeof(uint64_t); i++)
+        ((uint64_t *)to)[i] = number(c);
+}
+
+#define TAKE(to) take_struct(c, &(to), sizeof(to))
+#define GIVE(from) p2pkv_add_uints(&c->out, (const void *)&(from), sizeof(from) / (sizeof(uint64_t)))
+
+/* An objects.Object, or None. */
+static void give_object(struct call *c, p2pkv_ref ref) {
+    p2pkv_add_object(&c->out, c->store, ref);
+}
+
+/* -- life */
+
+FUNCTION(index_bytes) {
+    struct p2pkv_store_options options;
+    TAKE(options);
+    give(c, p2pkv_store_layout(&options).bytes);
+}
+
+FUNCTION(open) {
+    struct p2pkv_store_options options;
+    TAKE(options);
+    uintptr_t arena = number(c), index = number(c), fd = number(c), at = number(c);
+    if (!c->in.failed)
+        give(c, (uintptr_t)p2pkv_store_open(&options, (void *)arena, (void *)index, (int)fd, at));
+}
+
+FUNCTION(close) {
+    p2pkv_store_close(c->store);
+}
+
+METHOD(extend) {
+    uint64_t bytes = number(c);
+    p2pkv_extend(store, bytes, number(c));
+    give(c, store->usable);
+}
+
+/* Where the last extent ends that is not free. */
+METHOD(tail) {
+    give(c, store->usable - free_length(store, store->places.last));
+}
+
+METHOD(tidy) {
+    uint64_t steps = number(c), expired = number(c);
+    give(c, p2pkv_tidy(store, steps, expired, number(c)));
+}
+
+METHOD(stats) {
+    const struct p2pkv_counts *counts = p2pkv_counts(store->index);
+    const uint64_t readers[] = {counts->hits, counts->misses, counts->present, counts->absent,
+                                counts->torn};
+    const uint64_t derived[] = {memory_of(store), store->usable, hard_pin_quota(store),
+                                free_length(store, hole_large(store)), store->numbers.backed};
+    p2pkv_add_array(&c->out, 4);
+    GIVE(store->figures), GIVE(derived), GIVE(store->counters), GIVE(readers);
+}
+
+METHOD(audit) {
+    const char *wrong = p2pkv_audit(store);
+    if (wrong != NULL)
+        p2pkv_add_bytes(&c->out, wrong, strlen(wrong));
+}
+
+/* -- buckets; those that are not open give None */
+
+METHOD(open_bucket) {
+    give(c, p2pkv_open_bucket(store, (uint32_t)number(c)));
+}
+
+METHOD(drop_bucket) {
+    give(c, p2pkv_drop_bucket(store, (uint32_t)number(c)));
+}
+
+METHOD(set_gates) {
+    size_t bytes;
+    uint64_t first = number(c), until;
+    const uint8_t *untils = p2pkv_unpack_bytes(&c->in, &bytes);
+    for (size_t i = 0; i < bytes / sizeof until; i++) {
+        memcpy(&until, untils + i * sizeof until, sizeof until);
+        p2pkv_set_gate(store, (uint32_t)(first + i), until);
+    }
+}
+
+METHOD(set_alone) {
+    uint32_t bucket = (uint32_t)number(c);
+    p2pkv_set_alone(store, bucket, number(c));
+}
+
+METHOD(summary) {
+    uint64_t at = number(c);
+    if (is_open(store, at)) {
+        const struct bucket *bucket = &store->buckets[at];
+        const uint64_t summary[] = {bucket->objects, bucket->value_bytes, bucket->digest};
+        GIVE(summary);
+    }
+}
+
+METHOD(take_changes) {
+    uint64_t bucket = number(c);
+    if (is_open(store, bucket)) {
+        p2pkv_add_items(&c->out, &store->buckets[bucket].changes);
+        store->buckets[bucket].watched = number(c);
+    }
+}
+
+METHOD(take_losses) {
+    p2pkv_take_losses(store, &c->out);
+}
+
+/* Keys that are put meanwhile cannot keep this going: turns grow until they outrun them. */
+static bool sort_in_turns(Store *store, uint32_t bucket, uint64_t steps) {
+    for (uint64_t turn = TURN / 4; !p2pkv_sort(store, bucket, min(turn, steps)); turn++) {
+        if ((steps -= min(turn, steps)) == 0)
+            return false;
+        p2pkv_yield(store);
+    }
+    return true;
+}
+
+METHOD(sort) {
+    uint32_t bucket = (uint32_t)number(c);
+    give(c, !is_open(store, bucket) || sort_in_turns(store, bucket, number(c)));
+}
+
+METHOD(objects) {
+    struct p2pkv_range range = take_range(c);
+    size_t length, count = 0;
+    const uint8_t *after = p2pkv_unpack_bytes(&c->in, &length);
+    uint64_t limit = number(c), now = number(c);
+    uint8_t key[P2PKV_KEY_MAX];
+    for (uint64_t step = 1; count < limit && is_open(store, range.bucket); step++) {
+        if (step % TURN == 0)
+            p2pkv_yield(store);
+        sort_in_turns(store, range.bucket, UINT64_MAX); /* also what was overwritten meanwhile */
+        p2pkv_ref ref = p2pkv_next(store, &range, after, length);
+        if (!ref)
+            break;
+        after = key, length = p2pkv_copy_key(store, ref, key);
+        if (!has_expired(store, (uint32_t)ref, now))
+            give_object(c, ref), count++;
+    }
+    struct p2pkv_items found = {c->out, count};
+    c->out = (struct p2pkv_packer){.failed = found.packed.failed};
+    p2pkv_add_items(&c->out, &found);
+}
+
+METHOD(delete_range) {
+    struct p2pkv_range range = take_range(c);
+    uint64_t limit = number(c), now = number(c), count_and_more[2] = {0};
+    if (!c->in.failed && is_open(store, range.bucket))
+        count_and_more[1] = p2pkv_delete_range(store, &range, limit, count_and_more, now);
+    GIVE(count_and_more);
+}
+
+/* -- putting */
+
+FUNCTION(keeps_old) {
+    enum p2pkv_status told;
+    uint32_t old = (uint32_t)number(c);
+    if (p2pkv_keeps_old(old, (uint32_t)number(c), &told))
+        give(c, told);
+}
+
+METHOD(reserve) {
+    uint64_t least = number(c), most = number(c), evict = number(c);
+    struct p2pkv_reservation reservation = p2pkv_reserve(store, least, most, evict, number(c));
+    GIVE(reservation);
+}
+
+METHOD(unreserve) {
+    struct p2pkv_reservation reservation;
+    TAKE(reservation);
+    p2pkv_unreserve(store, &reservation);
+}
+
+METHOD(allocate) {
+    struct p2pkv_put put = {0};
+    struct p2pkv_reservation from;
+    uint64_t now = number(c), hold = number(c), reserved = number(c);
+    put.flags = (uint32_t)number(c), put.ttl_ms = number(c);
+    TAKE(from);
+    p2pkv_add_array(&c->out, 2);
+    EACH {
+        put.key = row_key(c), put.size = number(c);
+        if (c->in.failed)
+            return;
+        struct p2pkv_allocation made = p2pkv_allocate(store, &put, reserved ? &from : NULL, now);
+        if (hold)
+            p2pkv_hold(store, made.ref);
+        made.ref ? give_object(c, made.ref) : give(c, made.status);
+    }
+    GIVE(from);
+}
+
+METHOD(seal) {
+    EACH {
+        p2pkv_ref ref = row_ref(c);
+        p2pkv_seal(store, ref, number(c));
+        give(c, 0);
+    }
+}
+
+METHOD(commit) {
+    uint64_t now = number(c);
+    p2pkv_ref parent = 0;
+    EACH {
+        p2pkv_ref ref = row_ref(c);
+        uint64_t stamp = number(c), checksum = number(c);
+        if (checksum && id_of(store, ref, ALLOCATED, SEALED))
+            p2pkv_seal(store, ref, checksum);
+        give(c, p2pkv_commit(store, ref, stamp, parent, now));
+        parent = ref;
+    }
+}
+
+METHOD(abort) {
+    EACH give(c, p2pkv_abort(store, number(c)));
+}
+
+/* -- reading */
+
+METHOD(find) {
+    uint64_t now = number(c), use = number(c), hold = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        p2pkv_ref ref = use ? p2pkv_get(store, &key, now) : p2pkv_find(store, &key, now);
+        if (hold)
+            p2pkv_hold(store, ref);
+        give_object(c, ref);
+    }
+}
+
+METHOD(hold) {
+    EACH {
+        p2pkv_ref ref = number(c);
+        give_object(c, p2pkv_hold(store, ref) ? ref : 0);
+    }
+}
+
+METHOD(release) {
+    EACH give(c, p2pkv_release(store, number(c)));
+}
+
+/* An arena_layout.State. */
+METHOD(state) {
+    static const uint8_t states[] = {[UNUSED] = 3, [COMMITTED] = 1, [RETIRED] = 2};
+    give(c, states[store->records[id_of(store, number(c), ALLOCATED, RETIRED)].state]);
+}
+
+/* -- changing */
+
+METHOD(delete) {
+    uint64_t now = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        give(c, p2pkv_remove(store, p2pkv_find(store, &key, now), P2PKV_DELETED));
+    }
+}
+
+METHOD(remove) {
+    enum p2pkv_reason reason = number(c) % P2PKV_REASONS;
+    EACH give(c, p2pkv_remove(store, number(c), reason));
+}
+
+METHOD(expire) {
+    uint64_t now = number(c), expires_at = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        give(c, p2pkv_expire(store, p2pkv_find(store, &key, now), expires_at));
+    }
+}
+
+METHOD(restamp) {
+    p2pkv_ref ref = number(c);
+    give(c, p2pkv_restamp(store, ref, number(c)));
+}
+
+METHOD(repin) {
+    uint64_t ref = number(c), set = number(c), clear = number(c);
+    give(c, p2pkv_repin(store, ref, (uint32_t)set, (uint32_t)clear));
+}

@@ -1,0 +1,125 @@
+/* A store's life, its lock, and its buckets. */
+
+#include <sched.h>
+#include <sys/mman.h>
+
+#include "private.h"
+
+enum { SPINS = 2000, YIELDS = 200 };
+
+_Static_assert(sizeof(struct record) + sizeof(struct p2pkv_entry) + sizeof(struct p2pkv_chain) +
+                       sizeof(uint16_t) + sizeof(uint32_t) <= P2PKV_METADATA,
+               "an object is charged what it costs");
+
+/* Of records and heap: address space for all there may be, so that nothing is ever copied. */
+static size_t private_bytes(const Store *store) {
+    return p2pkv_store_layout(&store->options).entries * (sizeof(struct record) + sizeof(uint32_t));
+}
+
+Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, void *index, int fd,
+                        uint64_t index_at) {
+    Store *store = calloc(1, sizeof *store + options->buckets * sizeof(struct bucket));
+    if (store == NULL)
+        return NULL;
+    store->options = *options;
+    store->arena = arena, store->index = index, store->fd = fd, store->index_at = index_at;
+    store->buckets = (void *)(store + 1);
+    pthread_mutex_init(&store->lock, NULL);
+    store->records = mmap(NULL, private_bytes(store), PROT_READ | PROT_WRITE,
+                          MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (store->records == MAP_FAILED || !table_open(store)) {
+        p2pkv_store_close(store);
+        return NULL;
+    }
+    store->heap = (void *)(store->records + store->index->layout.entries);
+    return store;
+}
+
+void p2pkv_store_close(Store *store) {
+    for (uint64_t i = 0; i < store->options.buckets; i++)
+        free(store->buckets[i].changes.packed.bytes);
+    free(store->losses.packed.bytes);
+    if (store->records != MAP_FAILED)
+        munmap(store->records, private_bytes(store));
+    pthread_mutex_destroy(&store->lock);
+    free(store);
+}
+
+uint8_t *p2pkv_arena(const Store *store) {
+    return store->arena;
+}
+
+/* -- the lock */
+
+void p2pkv_lock(Store *store) {
+    if (pthread_mutex_trylock(&store->lock) == 0)
+        return;
+    store->waiting++;
+    int spins = SPINS; /* a turn is over sooner than a sleeper wakes */
+    while (spins > 0 && pthread_mutex_trylock(&store->lock) != 0)
+        spins--;
+    if (spins == 0)
+        pthread_mutex_lock(&store->lock);
+    store->waiting--;
+}
+
+void p2pkv_unlock(Store *store) {
+    pthread_mutex_unlock(&store->lock);
+}
+
+void p2pkv_yield(Store *store) {
+    if (!store->waiting)
+        return;
+    p2pkv_unlock(store);
+    for (int i = 0; i < YIELDS && store->waiting; i++) /* a mutex is not fair by itself */
+        sched_yield();
+    p2pkv_lock(store);
+}
+
+/* -- buckets */
+
+bool p2pkv_open_bucket(Store *store, uint32_t bucket) {
+    if (bucket >= store->options.buckets || is_open(store, bucket))
+        return false;
+    store->buckets[bucket].open = true;
+    store->figures.buckets++;
+    return true;
+}
+
+uint64_t p2pkv_drop_bucket(Store *store, uint32_t number) {
+    if (!is_open(store, number))
+        return 0;
+    struct bucket *bucket = &store->buckets[number];
+    uint64_t count = 0;
+    p2pkv_set_gate(store, number, 0);
+    bucket->open = bucket->watched = false;
+    while (bucket->allocated.first)
+        p2pkv_abort(store, ref_of(store, bucket->allocated.first));
+    while (bucket->objects) {
+        object_remove(store, bucket->tree ? bucket->tree : bucket->unsorted.first, P2PKV_DROPPED);
+        if (++count % TURN == 0)
+            p2pkv_yield(store);
+    }
+    free(bucket->changes.packed.bytes);
+    *bucket = (struct bucket){0};
+    store->figures.buckets--;
+    return count;
+}
+
+void p2pkv_set_gate(Store *store, uint32_t bucket, uint64_t until) {
+    if (is_open(store, bucket))
+        atomic_store_explicit(&p2pkv_gates(store->index)[bucket], until, memory_order_release);
+}
+
+bool p2pkv_may_serve(const Store *store, uint32_t bucket, uint64_t now) {
+    return bucket < store->options.buckets && now < p2pkv_gates(store->index)[bucket];
+}
+
+void p2pkv_set_alone(Store *store, uint32_t bucket, bool alone) {
+    if (is_open(store, bucket))
+        store->buckets[bucket].alone = alone;
+}
+
+bool p2pkv_is_alone(const Store *store, uint32_t bucket) {
+    return is_open(store, bucket) && store->buckets[bucket].alone;
+}

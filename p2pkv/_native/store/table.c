@@ -1,0 +1,203 @@
+/* Writing the index: its pages, the numbers of entries, keys in cells, and chains. */
+
+#include <errno.h>
+#include <fcntl.h>
+
+#include "private.h"
+
+enum {
+    STEP = 1024, /* entries or cells that get their pages together */
+    IN_ENTRY = sizeof(((struct p2pkv_entry *)0)->key),
+    IN_CELL = sizeof(((struct p2pkv_cell *)0)->key)
+};
+
+/* -- pages: taken by a call that fails, since touching one that cannot be had ends the process */
+
+static bool take_pages(const Store *store, uint64_t at, size_t each, uint32_t from, uint32_t to) {
+    int error = store->fd < 0 ? 0 : EINTR;
+    while (error == EINTR)
+        error = posix_fallocate(store->fd, (off_t)(store->index_at + at + from * each),
+                                (off_t)((to - from) * each));
+    return error != ENOSPC && error != ENOMEM && error != EDQUOT;
+}
+
+static bool grow_numbers(Store *store, uint64_t more) {
+    const struct p2pkv_layout *layout = &store->index->layout;
+    uint32_t from = store->numbers.backed, to = (uint32_t)min(from + more, layout->entries);
+    if (to == from || !take_pages(store, layout->chains_at, sizeof(struct p2pkv_chain), from, to) ||
+        !take_pages(store, layout->entries_at, sizeof(struct p2pkv_entry), from, to) ||
+        !take_pages(store, layout->marks_at, sizeof(uint16_t), from, to))
+        return false;
+    store->numbers.backed = to;
+    store->numbers.spare += to - from;
+    return true;
+}
+
+static bool grow_cells(Store *store, uint64_t more) {
+    const struct p2pkv_layout *layout = &store->index->layout;
+    uint32_t from = store->cells.backed, to = (uint32_t)min(from + more, layout->cells);
+    if (to == from || !take_pages(store, layout->cells_at, sizeof(struct p2pkv_cell), from, to))
+        return false;
+    store->cells.backed = to;
+    store->cells.spare += to - from;
+    return true;
+}
+
+bool table_has_room(Store *store, size_t key_length) {
+    while (IN_ENTRY + (size_t)store->cells.spare * IN_CELL < key_length)
+        if (!grow_cells(store, STEP))
+            return false;
+    return store->numbers.spare > 0 || grow_numbers(store, STEP);
+}
+
+/* -- numbers; those that were returned are linked by `next`, so a late reader stays in bounds */
+
+static uint32_t pool_take(struct pool *pool, uint32_t after_returned) {
+    uint32_t taken = pool->returned ? pool->returned : pool->used++;
+    pool->returned = after_returned;
+    pool->spare--;
+    return taken;
+}
+
+static void pool_return(struct pool *pool, uint32_t number, uint32_t *next) {
+    *next = pool->returned;
+    pool->returned = number;
+    pool->spare++;
+}
+
+uint32_t number_take(Store *store) {
+    return pool_take(&store->numbers, store->entries[store->numbers.returned].next);
+}
+
+void number_return(Store *store, uint32_t id) {
+    store->records[id].state = UNUSED;
+    pool_return(&store->numbers, id, &store->entries[id].next);
+}
+
+struct p2pkv_layout p2pkv_store_layout(const struct p2pkv_store_options *options) {
+    /* There may be a hole beside each object. */
+    uint64_t extents = min(2 * options->metadata_bytes / P2PKV_METADATA,
+                           options->arena_bytes / P2PKV_VALUE_HEADER);
+    uint64_t cells = min(options->metadata_bytes, extents * P2PKV_KEY_MAX) / IN_CELL;
+    return p2pkv_layout_for((uint32_t)options->buckets, (uint32_t)min(extents + STEP, INT32_MAX),
+                            (uint32_t)min(cells + STEP, UINT32_MAX));
+}
+
+bool table_open(Store *store) {
+    struct p2pkv_index *index = store->index;
+    struct p2pkv_layout layout = p2pkv_store_layout(&store->options);
+    if (!take_pages(store, 0, layout.chains_at, 0, 1) ||
+        !take_pages(store, layout.counts_at, sizeof(struct p2pkv_counts), 0, 1))
+        return false;
+    index->magic = P2PKV_INDEX_MAGIC;
+    index->version = P2PKV_INDEX_LAYOUT;
+    index->key_bytes_max = (uint32_t)store->options.key_bytes_max;
+    index->layout = layout;
+    store->entries = p2pkv_entries(index);
+    uint64_t first = store->options.objects + 2;
+    if (!grow_numbers(store, first) || !grow_cells(store, first))
+        return false;
+    pool_take(&store->numbers, 0); /* 0 stands for none, and stays all zero */
+    pool_take(&store->cells, 0);
+    index->chains = store->numbers.backed;
+    return true;
+}
+
+/* -- keys */
+
+void key_write(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    struct p2pkv_entry *entry = &store->entries[id];
+    struct p2pkv_cell *cells = p2pkv_cells(store->index);
+    entry->bucket = key->bucket;
+    entry->key_length = key->length;
+    entry->hash = p2pkv_chain_hash(key);
+    memcpy(entry->key, key->bytes, min(key->length, IN_ENTRY));
+    uint32_t *link = &entry->cell;
+    for (size_t at = IN_ENTRY; at < key->length; at += IN_CELL) {
+        *link = pool_take(&store->cells, cells[store->cells.returned].next);
+        memcpy(cells[*link].key, key->bytes + at, min(key->length - at, IN_CELL));
+        link = &cells[*link].next;
+    }
+    *link = 0;
+}
+
+void key_erase(Store *store, uint32_t id) {
+    struct p2pkv_cell *cells = p2pkv_cells(store->index);
+    for (uint32_t cell = store->entries[id].cell, next; cell; cell = next) {
+        next = cells[cell].next;
+        pool_return(&store->cells, cell, &cells[cell].next);
+    }
+}
+
+size_t p2pkv_copy_key(const Store *store, p2pkv_ref ref, uint8_t key[P2PKV_KEY_MAX]) {
+    const struct p2pkv_entry *entry = &store->entries[(uint32_t)ref];
+    const struct p2pkv_cell *cells = p2pkv_cells(store->index);
+    size_t length = entry->key_length, at = IN_ENTRY;
+    memcpy(key, entry->key, IN_ENTRY);
+    for (uint32_t cell = entry->cell; cell; cell = cells[cell].next, at += IN_CELL)
+        memcpy(key + at, cells[cell].key, min(length - at, IN_CELL));
+    return length;
+}
+
+struct p2pkv_key key_read(const Store *store, uint32_t id, uint8_t bytes[P2PKV_KEY_MAX]) {
+    return p2pkv_key_in(store->entries[id].bucket, bytes, p2pkv_copy_key(store, id, bytes));
+}
+
+/* -- chains */
+
+static void advance(struct p2pkv_chain *chain) {
+    uint32_t seq = atomic_load_explicit(&chain->seq, memory_order_relaxed);
+    atomic_store_explicit(&chain->seq, seq + 1, memory_order_release);
+    atomic_thread_fence(memory_order_release);
+}
+
+struct p2pkv_chain *change_begin(Store *store, uint32_t id) {
+    struct p2pkv_chain *chain = p2pkv_chain_of(store->index, store->entries[id].hash);
+    advance(chain);
+    return chain;
+}
+
+void change_end(struct p2pkv_chain *chain) {
+    advance(chain);
+}
+
+/* One chain more, which takes its entries from the one that had its hashes so far. */
+static void split(Store *store) {
+    uint32_t count = store->index->chains, bit = 1u << (31 - __builtin_clz(count));
+    struct p2pkv_chain *to = &p2pkv_chains(store->index)[count], *from = to - bit;
+    advance(from);
+    for (uint32_t *link = &from->first, id; (id = *link);) {
+        struct p2pkv_entry *entry = &store->entries[id];
+        if (entry->hash & bit)
+            *link = entry->next, entry->next = to->first, to->first = id;
+        else
+            link = &entry->next;
+    }
+    atomic_store_explicit(&store->index->chains, count + 1, memory_order_release);
+    advance(from);
+    __builtin_prefetch(&store->entries[from[1].first]);
+}
+
+void table_replace(Store *store, uint32_t old, uint32_t new) {
+    struct p2pkv_chain *chain = change_begin(store, old ? old : new);
+    uint32_t *link = &chain->first;
+    if (old) {
+        while (*link != old)
+            link = &store->entries[*link].next;
+        *link = store->entries[old].next;
+    }
+    if (new)
+        store->entries[new].next = *link, *link = new;
+    change_end(chain);
+    if (store->figures.objects > store->index->chains)
+        split(store);
+}
+
+uint32_t table_find(const Store *store, const struct p2pkv_key *key) {
+    const struct p2pkv_chain *chain = p2pkv_chain_of(store->index, p2pkv_chain_hash(key));
+    return p2pkv_chain_search(store->index, chain, chain->seq, key);
+}
+
+void p2pkv_prefetch(const Store *store, const struct p2pkv_key *key) {
+    __builtin_prefetch(p2pkv_chain_of(store->index, p2pkv_chain_hash(key)));
+}

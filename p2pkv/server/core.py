@@ -1,0 +1,80 @@
+"""The native code that reads and puts (``_native/server/request.h``), for requests that threads do
+not answer: those that come by another way, or of which Python must say what may be served."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from msgspec import Raw
+from msgspec.msgpack import Decoder, encode
+
+from p2pkv._native.library import builtin, ffi
+from p2pkv.config import Limits
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Checksums, Kind, Status
+from p2pkv.server.answers import Frames
+from p2pkv.server.sessions import Sessions
+from p2pkv.store.objects import Object
+from p2pkv.store.store import Store
+
+_read: Final = builtin("p2pkv_py_read")
+_stage: Final = builtin("p2pkv_py_stage")
+_READ: Final = Decoder(tuple[Raw, int, list[Object | None]])
+_STAGED: Final = Decoder(list[Object | Status])
+
+
+class Core:
+    """Owns the node's ``struct p2pkv_service``, which lies at ``address``.
+
+    ``refused`` is as ``Admission.admit`` gives it. Calls raise ProtocolError for a malformed body.
+    """
+
+    def __init__(
+        self, store: Store, sessions: Sessions, limits: Limits, buckets: int, arriving: Checksums
+    ) -> None:
+        self.store = store
+        self._sessions = sessions
+        fields = {
+            "store": ffi.cast("void *", store.address),
+            "sessions": ffi.cast("void *", sessions.address),
+            "buckets": buckets,
+            "checksums": arriving,
+            "batch_keys_max": limits.batch_keys_max,
+            "key_bytes_max": limits.key_bytes_max,
+            "value_bytes_max": limits.value_bytes_max,
+            "head_bytes_max": limits.head_bytes_max,
+            "message_bytes_max": limits.message_bytes_max,
+        }
+        self._service = ffi.new("struct p2pkv_service *", fields)
+        self.address = int(ffi.cast("uintptr_t", self._service))
+
+    @property
+    def corrupt_total(self) -> int:
+        """Values of puts that did not arrive as they were sent."""
+        return int(self._service.corrupt)
+
+    def tell_revision(self, revision: int) -> None:
+        """Of the ring: answers on data connections carry it from here on."""
+        self._service.revision = revision
+
+    def read(
+        self, kind: Kind, body: wire.Body, refused: bytes, now: int
+    ) -> tuple[int, Any, list[Object | None]]:
+        """Kind and body that answer a GET, EXISTS or MATCH; and by key, held, the objects whose
+        values are sent or located."""
+        answer, told, held = _READ.decode(self._call(_read, kind, body, refused, now))
+        return told, wire.decode_body(told, answer), held
+
+    def stage(
+        self, put: wire.Put, frames: Frames, refused: bytes, now: int
+    ) -> list[Object | Status]:
+        """For each key a sealed object with its value, to be committed or aborted, or why not."""
+        return _STAGED.decode(self._call(_stage, Kind.PUT, put, refused, now, list(frames)))
+
+    def _call(self, native: Callable[..., bytes], kind: Kind, body: wire.Body, *more: Any) -> bytes:
+        result = native(self.store.address and self.address, kind, encode(body), *more)
+        if not result:
+            raise ProtocolError(f"{kind.name}: a field is out of its range")
+        return result

@@ -1,0 +1,176 @@
+"""What goes, and what moves, when memory is full."""
+
+import random
+
+import pytest
+from storeside import KIB, MIB, PAGE, S, named
+
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
+from p2pkv.protocol.wire import Status
+from p2pkv.store.objects import METADATA_BYTES, Reason
+from p2pkv.store.store import TIDY_STEPS
+
+OK, FULL = Status.OK, Status.OUT_OF_MEMORY
+KEYS = named(range(16))
+TWO_PAGES = PAGE + 4 * KIB
+
+
+def evicted(kv):
+    return kv.stats.counters.lost[Reason.EVICTED]
+
+
+class TestOrder:
+    def test_the_oldest_that_was_not_read_goes_first_across_buckets(self, make):
+        kv = make(buckets=4)
+        kv.fill(KEYS)
+        assert kv.missing(KEYS) == [], "and looking is no use"
+        kv.get(b"k0")
+        kv.put(b"a", b"b")
+        assert kv.missing(KEYS) == [b"k1", b"k2"]
+
+    @pytest.mark.parametrize("read", [False, True])
+    def test_a_chain_loses_its_tail_first(self, kv, read):
+        kv.put(*KEYS)
+        kv.find(*KEYS, use=read)
+        kv.put(b"a", b"b")
+        assert kv.missing(KEYS) == KEYS[-2:]
+
+    def test_the_read_that_follows_the_write_at_once_says_nothing_later(self, kv):
+        kv.fill(KEYS)
+        kv.now += S
+        kv.get(b"k1")
+        kv.now += 10 * S
+        kv.get(b"k0")
+        kv.now += 60 * S
+        kv.put(b"a")
+        assert kv.missing(KEYS) == [b"k1"]
+
+    def test_soft_pins_go_last_and_hard_pins_never(self, kv):
+        kv.put(b"hard", flags=HARD_PIN)
+        kv.put(b"soft", flags=SOFT_PIN)
+        kv.fill(named(range(40)))
+        assert kv.missing([b"hard", b"soft"]) == []
+        kv.fill(KEYS, flags=SOFT_PIN)
+        assert kv.missing([b"hard", b"soft"]) == [b"soft"]
+
+    def test_what_is_held_is_passed_over(self, kv):
+        kv.fill(KEYS)
+        kv.find(b"k0", hold=True)
+        kv.put(b"a")
+        assert kv.missing(KEYS) == [b"k1"]
+
+    def test_what_has_expired_goes_before_any_is_evicted(self, kv):
+        kv.fill(KEYS[:8])
+        kv.put(*named(range(512), "timed"), size=0, ttl_ms=1)
+        kv.now += S
+        assert (kv.put(b"large", size=32 * KIB - 64), evicted(kv)) == ([OK], 0)
+
+    def test_the_walk_is_never_cut_short_and_may_be_done_ahead(self, make):
+        kv, keys = make(MIB), named(range(2 * TIDY_STEPS))
+        kv.put(*keys[::-1], size=0)
+        kv.find(*keys[:-1], use=True)
+        kv.store.reap(kv.now)
+        kv.put(b"new", size=0)
+        assert kv.missing(keys) == keys[-1:]
+
+
+class TestRefusals:
+    def test_a_batch_takes_what_fits_and_never_evicts_what_is_allocated(self, kv):
+        assert kv.put(*named(range(18))) == [OK] * 16 + [FULL] * 2
+
+    @pytest.mark.parametrize("pinned", [False, True])
+    def test_a_refused_put_evicts_nothing_and_leaves_the_old_value(self, kv, pinned):
+        kv.fill(KEYS)
+        walls = kv.find(*KEYS[3::4], hold=not pinned)
+        for wall in walls:
+            kv.store.repin(wall, add=HARD_PIN * pinned)
+        assert kv.put(b"k0", b"k1", size=13 * KIB) == [FULL, FULL]
+        assert kv.missing(KEYS) == []
+        kv.store.repin(walls[0], remove=HARD_PIN)
+        kv.store.release_batch([] if pinned else walls[:1])
+        assert kv.put(b"k0", size=13 * KIB) == [OK]
+
+    def test_values_that_wait_for_other_copies_make_a_put_wait(self, kv):
+        kv.store.seal_batch(kv.allocate(*KEYS))
+        assert kv.put(b"a") == [Status.STALLED]
+
+
+class TestMetadata:
+    @pytest.fixture
+    def kv(self, make):
+        return make(metadata_limit_bytes=4 * (METADATA_BYTES + 2), key_bytes_max=300)
+
+    def test_over_its_bound_the_expired_and_then_the_oldest_go(self, kv):
+        kv.fill(KEYS[:3])
+        kv.put(b"k3", ttl_ms=1)
+        kv.now += S
+        kv.put(b"k4", b"k5")
+        assert kv.missing(KEYS[:6]) == [b"k0", b"k3"]
+
+    def test_that_of_allocated_and_retiring_objects_counts(self, kv):
+        kv.store.abort_batch(kv.allocate(b"k9", hold=True))
+        assert kv.put(*KEYS[:4]) == [OK, OK, OK, FULL]
+
+    @pytest.mark.parametrize(("key", "size"), [(b"long" * 70, 1), (b"k9", 60 * KIB)])
+    def test_none_is_freed_for_a_put_that_is_refused(self, kv, key, size):
+        kv.fill(KEYS[:3], flags=HARD_PIN)
+        kv.put(b"k3")
+        assert (kv.put(key, size=size), evicted(kv)) == ([FULL], 0)
+
+
+class TestMoving:
+    @pytest.mark.parametrize("flags", [0, HARD_PIN])
+    def test_holes_are_joined_before_anything_is_evicted(self, make, flags):
+        kv = make(hard_pin_quota=1)
+        kv.fill(KEYS, flags=flags)
+        kv.delete(*KEYS[::2])
+        assert kv.put(b"large", size=24 * KIB) == [OK]
+        assert kv.missing(KEYS[1::2]) == []
+
+    def test_what_is_held_allocated_or_reserved_never_moves(self, kv):
+        walls = [lambda: kv.store.reserve(4 * KIB, 0, S)] * 2 + [lambda: kv.allocate(b"a")] * 3
+        walls += [lambda: kv.put(b"h", hold=True)] * 3
+        for key, wall in zip(KEYS, walls, strict=False):
+            kv.put(key)
+            wall()
+        kv.delete(*KEYS)
+        assert (kv.put(b"large", size=TWO_PAGES), kv.stats.counters.moved_bytes) == ([FULL], 0)
+
+    def test_for_a_large_value_the_oldest_go_wherever_they_lie(self, kv):
+        kv.fill(KEYS)
+        kv.find(*KEYS[1::2], use=True)
+        assert kv.put(b"large", size=TWO_PAGES) == [OK]
+        assert kv.missing(KEYS) == [b"k0", b"k2"]
+
+    def test_among_very_many_room_is_found_in_the_one_place_between_pins(self, make):
+        kv, keys = make(MIB), named(range(8192))
+        kv.put(*keys[::-1], size=64)
+        for item in kv.find(*keys[:7000:10]):
+            kv.store.repin(item, add=HARD_PIN)
+        assert kv.put(b"large", size=100 * KIB) == [OK]
+        assert kv.missing(keys[:7000:10]) == []
+        assert len(kv.missing(keys)) < 1200
+
+    def test_memory_stays_usable_when_half_is_freed_and_larger_values_follow(self, make):
+        kv, size = make(8 * MIB), 4 * KIB
+        for cycle in range(10):
+            kv.fill(named(range(8 * MIB // size), f"{cycle}/"), size=size)
+            assert kv.stats.value_bytes > 0.92 * 8 * MIB
+            live = [item.key for item in kv.store.objects(0, S)]
+            kv.delete(*random.Random(cycle).sample(live, len(live) // 2))
+            size = size * 3 // 2
+
+
+class TestReservations:
+    def test_what_is_old_goes_for_one_if_that_is_wanted(self, kv):
+        kv.fill(KEYS)
+        assert kv.store.reserve(4 * KIB, 0, S, evict=False).size == 0
+        assert kv.store.reserve(4 * KIB, 0, S).size == 4 * KIB
+        assert kv.missing(KEYS) == [b"k0"]
+
+    @pytest.mark.parametrize("flags", [0, SOFT_PIN])
+    def test_not_what_was_just_put_though_all_else_is_read_or_pinned(self, kv, flags):
+        kv.fill(KEYS[:15], flags=flags)
+        kv.find(*KEYS, use=True)
+        kv.put(b"new")
+        assert (kv.store.reserve(4 * KIB, 0, S).size, evicted(kv)) == (0, 0)

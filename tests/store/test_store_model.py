@@ -1,0 +1,114 @@
+"""Random calls against a dictionary: the store may lose only what it tells of, and may lose."""
+
+import random
+from dataclasses import dataclass
+
+import pytest
+from storeside import KIB, S
+
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
+from p2pkv.protocol.wire import Status
+from p2pkv.store.objects import IF_ABSENT, Object
+
+KEYS = [b"p" * n + b"%d" % i for n in (0, 19, 47, 600) for i in range(15)]
+PREFIXES = [b"1", b"p" * 19 + b"1", b"p" * 48, b"q"]
+FLAGS = [0] * 6 + [WRITE_ONCE, IF_ABSENT, SOFT_PIN, HARD_PIN]
+NEVER = 1 << 62
+
+
+@dataclass
+class Value:
+    data: bytes
+    flags: int
+    end: int
+
+
+class Model:
+    def __init__(self, kv, rng):
+        self.kv, self.store, self.rng = kv, kv.store, rng
+        self.values = {}
+        self.allocated, self.held = [], []
+        self.room = self.store.reserve(0, 0, S)
+
+    def refusal(self, key, flags):
+        old = self.values.get(key)
+        if old and (flags == IF_ABSENT or old.flags == WRITE_ONCE):
+            return Status.OK if flags == WRITE_ONCE else Status.EXISTS
+        return None
+
+    def allocate(self, key):
+        rng = self.rng
+        data, flags = rng.randbytes(int(2 ** rng.uniform(4, 14.5))), rng.choice(FLAGS)
+        within = self.room if len(data) + 128 < self.room.size else None
+        ttl_ms = rng.choice([0, 0, 0, 2000])
+        [made] = self.kv.allocate(key, value=data, flags=flags, ttl_ms=ttl_ms, within=within)
+        if isinstance(made, Object):
+            assert self.refusal(key, flags) is None
+            self.allocated.append((made, data))
+        else:
+            assert made in (self.refusal(key, flags), Status.OUT_OF_MEMORY, Status.QUOTA)
+            assert not self.store.take_losses()
+
+    def commit(self, key):
+        while len(self.allocated) > self.rng.randrange(2):
+            item, data = self.allocated.pop()
+            refusal = self.refusal(item.key, item.flags)
+            assert self.kv.commit([item]) == [refusal or Status.OK]
+            if refusal is None:
+                end = self.kv.now + 2 * S if item.ttl_ms else NEVER
+                self.values[item.key] = Value(data, item.flags, end)
+
+    def reserve(self, key):
+        self.store.unreserve(self.room)
+        self.room = self.store.reserve(KIB, 4 * KIB, self.kv.now)
+
+    def hold(self, key):
+        if key in self.values:
+            self.held.append((*self.kv.find(key, use=True, hold=True), self.values[key].data))
+        if len(self.held) > 2:
+            self.store.release_batch([self.held.pop(0)[0]])
+
+    def delete(self, key):
+        assert self.kv.delete(key) == [Status.OK if self.values.pop(key, None) else Status.MISS]
+
+    def expire(self, key):
+        ttl = self.rng.randrange(5) * S
+        if self.store.expire_batch([0], [key], ttl, self.kv.now) == [Status.OK]:
+            self.values[key].end = self.kv.now + ttl if ttl else NEVER
+
+    def scan(self, key):
+        prefix = self.rng.choice([b"", *PREFIXES])
+        found = self.store.objects(0, self.kv.now, prefix=prefix, after=key, limit=9)
+        wanted = sorted(k for k in self.values if k.startswith(prefix) and k > key)
+        assert [item.key for item in found] == wanted[:9]
+
+    def delete_range(self, key):
+        prefix = self.rng.choice(PREFIXES)
+        gone = [self.values.pop(k) for k in [*self.values] if k.startswith(prefix) and k <= key]
+        assert self.store.delete_range(0, prefix, self.kv.now, last=key) == (len(gone), False)
+
+    def wait(self, key):
+        self.store.reap(self.kv.now)
+        self.kv.now += S
+        self.values = {k: v for k, v in self.values.items() if v.end > self.kv.now}
+
+    def check(self):
+        self.store.validate()
+        for loss in self.store.take_losses():
+            assert self.values.pop(loss.key).flags != HARD_PIN
+        found = {o.key: bytes(self.store.value(o)) for o in self.kv.find(*KEYS) if o}
+        assert found == {key: value.data for key, value in self.values.items()}
+        for item, data in self.held + self.allocated:
+            assert bytes(self.store.value(item)) == data
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_the_store_is_a_dictionary_that_tells_what_it_loses(make, seed):
+    rng = random.Random(seed)
+    m = Model(make(metadata_limit_bytes=rng.choice([12, 1000]) * KIB), rng)
+    steps = [m.allocate, m.commit] * 10
+    steps += [m.reserve, m.hold, m.delete, m.expire, m.scan, m.delete_range, m.wait]
+    for step in rng.choices(steps, k=2000):
+        step(rng.choice(KEYS))
+        m.check()
+    assert m.kv.stats.counters.moved_bytes > 0
