@@ -7,6 +7,7 @@ forks may end the child.
 
 from __future__ import annotations
 
+import logging
 import os
 from typing import Final
 from weakref import WeakSet
@@ -34,12 +35,21 @@ def begin(user: object) -> None:
         )
     descriptors.require(DESCRIPTORS, "a connection to etcd")
     os.environ.setdefault(FORK_SUPPORT, "0")
+    logging.getLogger("asyncio").addFilter(_matters)
     _users.add(user)
 
 
 def end(user: object) -> None:
     """Its channels are closed."""
     _users.discard(user)
+
+
+def _matters(record: logging.LogRecord) -> bool:
+    """gRPC wakes all loops of a process by one socket. It fails, without harm, in those that come
+    second, and where it has the end of a cancelled call for a loop that is closed by now."""
+    error = record.exc_info[1] if record.exc_info else None
+    harmless = isinstance(error, OSError) or str(error) == "Event loop is closed"
+    return not (harmless and "PollerCompletionQueue" in str(record.msg))
 
 
 def _in_child() -> None:

@@ -8,13 +8,12 @@ import re
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 
 from p2pkv import config_sources
 from p2pkv.clock import SECOND_NS, monotonic
-from p2pkv.config import RUNS_HERE, ClientConfig, EtcdConfig
+from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError, ForkedClient, P2PKVError
 from p2pkv.host import descriptors, grpc_use, local_state
 from p2pkv.protocol.requests import Found, Nowhere
@@ -68,9 +67,7 @@ def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
 
     def run() -> None:
         try:
-            with asyncio.Runner() as runner:
-                runner.get_loop().set_exception_handler(_unless_of_grpc)
-                found.set_result(runner.run(find(config, deadline_ns)))
+            found.set_result(asyncio.run(find(config, deadline_ns)))
         except P2PKVError as e:
             found.set_exception(e)
 
@@ -78,13 +75,6 @@ def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
     thread.start()
     thread.join(seconds_until(deadline_ns) + 1.0)
     return found.result() if found.done() else too_late(config)
-
-
-def _unless_of_grpc(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """gRPC wakes all loops of a process by one socket, and fails in those that come second."""
-    of_grpc = "PollerCompletionQueue" in context["message"]
-    if not (of_grpc and isinstance(context.get("exception"), OSError)):
-        loop.default_exception_handler(context)
 
 
 def too_late(config: ClientConfig) -> Found:
@@ -106,7 +96,7 @@ def _etcd_now(config: ClientConfig, etcd: EtcdConfig) -> tuple[EtcdConfig, str]:
     found its cluster at the default address stays with that one.
     """
     origin = config_sources.origins(config).get("etcd.endpoints", "")
-    unsettled = origin == "the default" and (etcd.endpoints, config.cluster) not in _known
+    unsettled = origin == BY_DEFAULT and (etcd.endpoints, config.cluster) not in _known
     if origin == RUNS_HERE or unsettled:
         endpoints = local_state.endpoints(config.cluster, os.environ)
         if endpoints:
@@ -150,7 +140,7 @@ def _name(etcd: EtcdConfig, origin: str) -> str:
 
 
 def _others_here(cluster: str, origin: str) -> str:
-    here = local_state.clusters() if origin in (RUNS_HERE, "the default") else []
+    here = local_state.clusters() if origin in (RUNS_HERE, BY_DEFAULT) else []
     if not here or cluster in here:
         return ""
     return f"; `p2pkv up` runs {_listed(here)} here, not {cluster!r}: set cluster (P2PKV_CLUSTER)"
