@@ -160,7 +160,7 @@ def _plain(name: str, value: float | None) -> float | int | None:
     return value if value is None or name.endswith("_s") else int(value)
 
 
-_COLUMNS = ("member", "endpoint", "state", "seen as", "buckets>", "objects>", "memory>", "hits>",
+_COLUMNS = ("member", "endpoint", "state", "seen as", "primary+backup>", "objects>", "memory>", "hits>",
             "misses>", "etcd contact>")  # fmt: skip
 
 
