@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from p2pkv.commands.output import FAILED, print_json, print_table, progress, size
+from p2pkv.commands.output import FAILED, print_json, print_table, progress
 from p2pkv.commands.parameters import Json, with_connection
-from p2pkv.config import ClientConfig, NodeConfig, default, parse_size
+from p2pkv.config import ClientConfig, GiB, NodeConfig, default, parse_size
 from p2pkv.errors import P2PKVError
 
 if TYPE_CHECKING:
     from p2pkv.commands.checks import Check
     from p2pkv.commands.measure import Way
 
-NODE_MEMORY = size(default(NodeConfig, "memory_limit_bytes"))
+NODE_MEMORY = f"{default(NodeConfig, 'memory_limit_bytes') / GiB:g}GiB"
 
 
 @with_connection

@@ -160,8 +160,8 @@ def _plain(name: str, value: float | None) -> float | int | None:
     return value if value is None or name.endswith("_s") else int(value)
 
 
-_COLUMNS = ("member", "endpoint", "state", "seen as", "primary+backup>", "objects>", "memory>", "hits>",
-            "misses>", "etcd contact>")  # fmt: skip
+_COLUMNS = ("member", "endpoint", "state", "seen as", "primary+backup>", "objects>", "memory>",
+            "hits>", "misses>", "etcd contact>")  # fmt: skip
 
 
 def _print_status(report: dict[str, Any]) -> None:
