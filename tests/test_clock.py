@@ -31,11 +31,12 @@ def test_seconds_are_rounded_to_nanoseconds() -> None:
 def test_nanoseconds_come_from_one_clock() -> None:
     """Two of them could not be compared, and only one goes on while the host is suspended."""
     others = re.compile(r"monotonic_ns|CLOCK_(MONOTONIC|BOOTTIME|REALTIME)")
+    comments = re.compile(r"^ \* .*", re.MULTILINE)
     found = {
         str(path.relative_to(SOURCES))
         for pattern in ("*.py", "*.c", "*.h")
         for path in SOURCES.rglob(pattern)
-        if others.search(path.read_text())
+        if others.search(comments.sub("", path.read_text()))
     }
     assert found == {"clock.py", "_native/clock.h", "_native/gil.c"}, "gil.c waits for a semaphore"
 

@@ -88,7 +88,7 @@ async def ask():
     async with AsyncClient(seeds="tcp://127.0.0.1:1", timeout=0.2) as kv:
         await kv.get("k")
 
-for left in range(0, 24, 2):
+for left in (*range(0, 24, 2), 100):  # ZeroMQ closes those of earlier attempts when it gets to it
     if not os.fork():
         try:
             if sys.argv[1] == "AsyncClient":
@@ -114,7 +114,7 @@ def test_a_client_with_few_descriptors_gets_an_error_and_lives(kind: str) -> Non
     )
     said = [line for line in done.stdout.splitlines() if not line.startswith("ended")]
     ends = [line for line in done.stdout.splitlines() if line.startswith("ended")]
-    assert ends == ["ended with 0"] * 12, done.stdout + done.stderr
+    assert ends == ["ended with 0"] * 13, done.stdout + done.stderr
     assert "TooManyOpenFiles" in said[2]
     assert "of 256 open" in said[2]
     assert "Unreachable" in said[-1], "there are enough"

@@ -38,6 +38,8 @@ def wait_copied(cluster: Cluster) -> View:
         running = {n.name for n in cluster if n.running}
         return found[0].nodes.keys() == running and not lacking(found[0])
 
+    # Until a restarted node serves, etcd may still show its former life, with all its copies.
+    cluster.wait(lambda: all(n.serves for n in cluster if n.running), "all have started")
     cluster.wait(copied, "every bucket has its copies")
     with cluster.client() as kv:
         cluster.wait(lambda: figure(kv, "buckets_lacking_copies") == 0, "the primaries know")

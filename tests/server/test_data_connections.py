@@ -6,7 +6,6 @@ import asyncio
 import os
 import socket
 import struct
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
@@ -797,15 +796,16 @@ async def test_one_busy_connection_does_not_starve_the_others(node: DataNode) ->
                 await busy.send(flood)
 
         tasks = [asyncio.create_task(drain()), asyncio.create_task(ask())]
-        times = []
+        meanwhile = []
         for i in range(100):
-            began = time.monotonic()
+            before = answers
             assert (await calm.ask(Kind.PING, i + 1, wire.Empty())).kind == Kind.PONG
-            times.append(time.monotonic() - began)
+            meanwhile.append(answers - before)
         for task in tasks:
             task.cancel()
+        await asyncio.wait(tasks)
         assert answers > 100 * KIB
-        assert sorted(times)[50] < 0.05
+        assert sorted(meanwhile)[50] < 100 * KIB, "bytes for the busy one while the calm one waits"
 
 
 async def test_a_session_that_is_closed_takes_its_connections_along(node: DataNode) -> None:
