@@ -19,7 +19,7 @@
  *   the bucket's gate. So at one moment the gate said "until t" and the key had this entry, or none.
  * - This is the store's only index, so that was the key's committed state, unless another node had
  *   taken over. None does before t, when fence or read leases end if the node hears nothing more.
- *   The clock is read later and is before t, so that moment was, too. It is CLOCK_BOOTTIME, which
+ *   The clock is read later and is before t, so that moment was, too. It is that of clock.h, which
  *   runs while the host is suspended; a client in another time namespace asks the node.
  * - A hand-over closes the gate before the new owner is proposed, and a gate opens only when the
  *   store has all of the bucket.

@@ -103,6 +103,7 @@ static uint32_t evict_in_order(Store *store, uint64_t length, bool only_old, uin
         uint32_t victim = next_victim(store, !only_old && *free_bytes < length, now);
         if (!victim || (only_old && is_young(store, victim)))
             break;
+        object_prefetch_next(store, victim, QUEUE);
         uint32_t hole = object_lose(store, victim, P2PKV_EVICTED);
         if (length_of(store, hole) >= length)
             return hole;

@@ -100,6 +100,21 @@ static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
     return retire(store, id);
 }
 
+void object_prefetch_next(const Store *store, uint32_t id, enum link by) {
+    if (!(id = store->records[id].links[by][AFTER]))
+        return;
+    const uint32_t others[] = {store->records[id].links[by][AFTER], beside(store, id, BEFORE),
+                               beside(store, id, AFTER)};
+    for (int i = 0; i < 3; i++) {
+        __builtin_prefetch(&store->records[others[i]].links);
+        __builtin_prefetch(&store->records[others[i]].flags);
+        __builtin_prefetch(&store->entries[others[i]]);
+    }
+    __builtin_prefetch(p2pkv_chain_of(store->index, store->entries[id].hash));
+    __builtin_prefetch(&p2pkv_cells(store->index)[store->entries[id].cell]);
+    __builtin_prefetch(header_of(store, id));
+}
+
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);

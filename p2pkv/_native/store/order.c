@@ -97,6 +97,7 @@ bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t 
     for (uint64_t turn = TURN;; turn += turn < bucket->unsorted.count / TURN) {
         for (uint64_t step = 0; step < turn; step++) {
             uint32_t id = bucket->unsorted.first;
+            object_prefetch_next(store, id, ORDER);
             if (id && !is_within(store, range, id)) {
                 sort_one(store, bucket, id);
                 continue;

@@ -207,6 +207,8 @@ bool quota_allows(Store *store, uint64_t length);
 void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
 void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
                  uint32_t parent, uint64_t now);
+/* Begins to fetch what removing the next ones of its list will touch. */
+void object_prefetch_next(const Store *store, uint32_t id, enum link by);
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
 /* The same, where other copies have to hear of it. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
