@@ -50,7 +50,7 @@ enum {
 struct p2pkv_value_header {
     uint64_t magic, key_hash, size, version, checksum;
     uint32_t state, has_checksum;
-    uint64_t reserved[2];
+    uint64_t written_at, reserved; /* by clock.h; only for figures, as clients can write here */
 };
 
 /* How much an index can hold, and where its parts begin. Pages are taken as it fills. */
@@ -95,6 +95,7 @@ struct p2pkv_cell {
 
 /* What readers did that the node never saw. */
 struct p2pkv_counts {
+    _Atomic uint64_t calls, bytes;    /* that read values */
     _Atomic uint64_t hits, misses;    /* of values */
     _Atomic uint64_t present, absent; /* of keys alone */
     _Atomic uint64_t torn;            /* values that changed while they were copied */

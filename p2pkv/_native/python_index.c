@@ -122,10 +122,12 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
                           int values) {
     for (size_t m = 0; m < maps->count; m++) {
         struct p2pkv_counts *counts = p2pkv_counts(maps->map[m].index);
-        uint64_t of[2] = {0, 0};
+        uint64_t of[2] = {0, 0}, bytes = 0;
         for (Py_ssize_t i = 0; i < n; i++)
             if (found[i].map == &maps->map[m])
-                of[found[i].there]++;
+                of[found[i].there]++, bytes += found[i].sight.size;
+        count(&counts->calls, values && of[0] + of[1]);
+        count(&counts->bytes, values ? bytes : 0);
         count(values ? &counts->misses : &counts->absent, of[0]);
         count(values ? &counts->hits : &counts->present, of[1]);
     }

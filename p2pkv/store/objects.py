@@ -103,6 +103,16 @@ class Loss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     reason: Reason
 
 
+class History(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """How many seconds ago what happened to a key."""
+
+    written_s: int
+    read_s: int | None = None
+    """None: not since eviction last passed it. It starts again from 0 after 18 hours."""
+    left_s: int | None = None
+    reason: Reason | None = None
+
+
 class Counters(msgspec.Struct, frozen=True):
     """What happened since the start."""
 
@@ -119,11 +129,17 @@ class Counters(msgspec.Struct, frozen=True):
     lost: list[int]
     """Committed objects that left, by Reason."""
     lost_bytes: list[int]
+    age_sums: list[int]
+    """Their ages together, in whole seconds."""
+    ages: list[list[int]]
+    """How many of them were below 1, 2, 4, ... seconds old; the last also has all older ones."""
 
 
 class ReaderCounts(msgspec.Struct, frozen=True):
     """What clients on this host found in the index, without asking the node."""
 
+    calls: int
+    bytes: int
     hits: int
     misses: int
     present: int

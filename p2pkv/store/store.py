@@ -26,6 +26,7 @@ from p2pkv.store.arena import WAY_OUT, Arena
 from p2pkv.store.objects import (
     METADATA_BYTES,
     Counters,
+    History,
     Loss,
     Object,
     ReaderCounts,
@@ -45,6 +46,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "delete": list[Status],
     "expire": list[Status],
     "find": list[Object | None],
+    "history": History | None,
     "hold": list[Object | None],
     "keeps_old": Status | None,
     "objects": list[Object],
@@ -175,9 +177,8 @@ class Store:
         return int(self._call("tidy", TIDY_STEPS, max(0, now - kept_ns), now))
 
     def stats(self) -> StoreStats:
-        figures, derived, counts, readers = self._call("stats")
-        n = len(Reason)
-        counts[-2 * n :] = counts[-2 * n : -n], counts[-n:]
+        figures, derived, readers, counts, *lost = self._call("stats")
+        counts += [*lost[:3], lost[3:]]
         fields = [*figures, *derived, Counters(*counts), ReaderCounts(*readers)]
         return StoreStats(*fields)
 
@@ -328,6 +329,11 @@ class Store:
 
     def find(self, bucket: int, key: bytes, now: int) -> Object | None:
         return self.find_batch((bucket,), (key,), now)[0]
+
+    def history(self, bucket: int, key: bytes, now: int) -> History | None:
+        """None: it is not here, nor among the tens of thousands that left last."""
+        history: History | None = self._call("history", now, (bucket, key))
+        return history
 
     def state_of(self, item: Object) -> State:
         return State(self._call("state", item.ref))

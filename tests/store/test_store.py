@@ -11,7 +11,7 @@ from p2pkv.protocol.arena_layout import State, read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, WRITE_ONCE
 from p2pkv.protocol.wire import Status
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import DECIDED, IF_ABSENT, METADATA_BYTES, Reason
+from p2pkv.store.objects import DECIDED, IF_ABSENT, METADATA_BYTES, History, Reason
 from p2pkv.store.pins import PINS_SLACK, Pins
 from p2pkv.store.store import TIDY_STEPS, Store
 
@@ -283,6 +283,16 @@ class TestLife:
         assert stats.metadata_bytes == 2 * (METADATA_BYTES + 1)
         assert (counters.hits, counters.misses, counters.puts, counters.put_bytes) == (1, 2, 3, 300)
         assert counters.lost_bytes[Reason.DELETED] == 100
+
+    def test_it_tells_when_a_key_was_written_read_and_why_it_left(self, kv):
+        assert kv.store.history(0, b"k", S) is None
+        kv.put(b"k", ttl_ms=9000)
+        assert kv.store.history(0, b"k", 3 * S) == History(written_s=2)
+        kv.store.find_batch([0], [b"k"], 4 * S, use=True)
+        assert kv.store.history(0, b"k", 5 * S) == History(written_s=4, read_s=1)
+        kv.store.reap(10 * S)
+        assert kv.store.history(0, b"k", 12 * S) == History(11, None, 2, Reason.EXPIRED)
+        assert kv.stats.counters.ages[Reason.EXPIRED][:6] == [0, 0, 0, 0, 1, 0]
 
     def test_a_limit_that_holds_no_object_is_refused(self):
         with Arena.create(MIB) as arena, pytest.raises(ConfigError, match="at least 1152"):

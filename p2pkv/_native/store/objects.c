@@ -88,6 +88,19 @@ static uint32_t retire(Store *store, uint32_t id) {
     return 0;
 }
 
+static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *key,
+                           enum p2pkv_reason reason) {
+    uint64_t written = min(header_of(store, id)->written_at, store->now);
+    uint64_t age = (store->now - written) / SECOND;
+    store->lost.objects[reason]++;
+    store->lost.bytes[reason] += store->entries[id].size;
+    store->lost.seconds[reason] += age;
+    store->lost.ages[reason][age ? min(64 - __builtin_clzll(age), AGES - 1) : 0]++;
+    if (reason != P2PKV_OVERWRITTEN)
+        *departure_of(store, key) = (struct departure){p2pkv_chain_hash(key), reason,
+                                                       written / SECOND, store->now / SECOND};
+}
+
 /* Of a committed object that is out of the table. */
 static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
                       enum p2pkv_reason reason) {
@@ -95,8 +108,7 @@ static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
     ring_leave(store, id);
     count_life(store, id, key, -1);
     count_value(store, id, -1);
-    store->counters.lost[reason]++;
-    store->counters.lost_bytes[reason] += store->entries[id].size;
+    note_departure(store, id, key, reason);
     return retire(store, id);
 }
 
@@ -188,6 +200,7 @@ static void note_age(Store *store, uint32_t id, uint64_t now) {
     if (store->quarter_bytes >= memory_of(store) / 4)
         store->quarter++, store->quarter_bytes = 0;
     store->records[id].quarter = store->quarter % 32;
+    header_of(store, id)->written_at = store->now = now;
     store->records[id].written = p2pkv_second(now);
     atomic_store_explicit(&p2pkv_marks(store->index)[id], 0, memory_order_relaxed);
 }

@@ -21,8 +21,9 @@ enum link {
     PLACE  /* its neighbours in the arena */
 };
 enum { BEFORE, AFTER };
+enum { MILLISECOND = 1000000, SECOND = 1000000000 };
 enum { SORTED = 128, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
-enum { BINS = 640, MILLISECOND = 1000000, TURN = 64 /* steps between two yields */ };
+enum { BINS = 640, TURN = 64 /* steps between two yields */ };
 
 struct record {
     uint64_t stamp;
@@ -59,7 +60,19 @@ struct figures {
 struct counters {
     uint64_t hits, misses, puts, put_bytes, aborts, moved_bytes;
     uint64_t refused_memory, refused_quota, refused_size;
-    uint64_t lost[P2PKV_REASONS], lost_bytes[P2PKV_REASONS];
+};
+
+enum { AGES = 22, DEPARTURES = 1 << 16 };
+
+/* What has left, by reason. `ages[i]` counts those younger than 2^i seconds, and no younger. */
+struct lost {
+    uint64_t objects[P2PKV_REASONS], bytes[P2PKV_REASONS], seconds[P2PKV_REASONS];
+    uint64_t ages[P2PKV_REASONS][AGES];
+};
+
+/* The last key of those with its place in a small table that left. Times are in seconds. */
+struct departure {
+    uint32_t hash, reason, written, left;
 };
 
 struct p2pkv_store {
@@ -87,6 +100,9 @@ struct p2pkv_store {
     struct p2pkv_items losses;
     struct figures figures;
     struct counters counters;
+    struct lost lost;
+    struct departure *departures;
+    uint64_t now; /* of the last commit or `p2pkv_tidy`: good enough for ages */
 };
 
 typedef struct p2pkv_store Store;
@@ -134,6 +150,10 @@ static inline bool is_open(const Store *store, uint64_t bucket) {
 
 static inline bool has_expired(const Store *store, uint32_t id, uint64_t now) {
     return store->entries[id].expires_at && store->entries[id].expires_at <= now;
+}
+
+static inline struct departure *departure_of(const Store *store, const struct p2pkv_key *key) {
+    return &store->departures[(key->hash >> 16) % DEPARTURES];
 }
 
 /* What shares and quotas go by: less than the arena while the host gives no more. */

@@ -19,6 +19,8 @@ bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *told) {
 
 static bool old_stays(Store *store, uint32_t old, uint32_t flags, enum p2pkv_status *told,
                       uint64_t now) {
+    if (old) /* for when it leaves */
+        __builtin_prefetch(header_of(store, old), 1);
     if (!old || has_expired(store, old, now) ||
         !p2pkv_keeps_old(store->records[old].flags, flags, told))
         return false;

@@ -149,12 +149,15 @@ METHOD(tidy) {
 
 METHOD(stats) {
     const struct p2pkv_counts *counts = p2pkv_counts(store->index);
-    const uint64_t readers[] = {counts->hits, counts->misses, counts->present, counts->absent,
-                                counts->torn};
+    const uint64_t readers[] = {counts->calls,   counts->bytes,  counts->hits, counts->misses,
+                                counts->present, counts->absent, counts->torn};
     const uint64_t derived[] = {memory_of(store), store->usable, hard_pin_quota(store),
                                 free_length(store, hole_large(store)), store->numbers.backed};
-    p2pkv_add_array(&c->out, 4);
-    GIVE(store->figures), GIVE(derived), GIVE(store->counters), GIVE(readers);
+    p2pkv_add_array(&c->out, 7 + P2PKV_REASONS);
+    GIVE(store->figures), GIVE(derived), GIVE(readers), GIVE(store->counters);
+    GIVE(store->lost.objects), GIVE(store->lost.bytes), GIVE(store->lost.seconds);
+    for (int reason = 0; reason < P2PKV_REASONS; reason++)
+        GIVE(store->lost.ages[reason]);
 }
 
 METHOD(audit) {
@@ -341,6 +344,24 @@ METHOD(hold) {
 
 METHOD(release) {
     EACH give(c, p2pkv_release(store, number(c)));
+}
+
+/* An objects.History, or None. */
+METHOD(history) {
+    uint64_t now = number(c), second = now / SECOND;
+    struct p2pkv_key key = row_key(c);
+    const struct departure *gone = departure_of(store, &key);
+    uint32_t id = table_find(store, &key);
+    if (id) {
+        uint16_t mark = p2pkv_marks(store->index)[id];
+        const uint64_t ago[] = {second - min(second, header_of(store, id)->written_at / SECOND),
+                                (p2pkv_second(now) + UINT16_MAX - mark) % UINT16_MAX};
+        p2pkv_add_uints(&c->out, ago, mark ? 2 : 1);
+    } else if (gone->hash == p2pkv_chain_hash(&key)) {
+        p2pkv_add_array(&c->out, 4);
+        give(c, second - min(second, gone->written)), p2pkv_add_nil(&c->out);
+        give(c, second - min(second, gone->left)), give(c, gone->reason);
+    }
 }
 
 /* An arena_layout.State. */

@@ -11,9 +11,11 @@ _Static_assert(sizeof(struct record) + sizeof(struct p2pkv_entry) + sizeof(struc
                        sizeof(uint16_t) + sizeof(uint32_t) <= P2PKV_METADATA,
                "an object is charged what it costs");
 
-/* Of records and heap: address space for all there may be, so that nothing is ever copied. */
+/* Of records, heap and departures: address space for all there may be, so none is ever copied. */
 static size_t private_bytes(const Store *store) {
-    return p2pkv_store_layout(&store->options).entries * (sizeof(struct record) + sizeof(uint32_t));
+    size_t entries = p2pkv_store_layout(&store->options).entries;
+    return entries * (sizeof(struct record) + sizeof(uint32_t)) +
+           DEPARTURES * sizeof(struct departure);
 }
 
 Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, void *index, int fd,
@@ -32,6 +34,7 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
         return NULL;
     }
     store->heap = (void *)(store->records + store->index->layout.entries);
+    store->departures = (void *)(store->heap + store->index->layout.entries);
     return store;
 }
 
