@@ -5,27 +5,24 @@ All calls of one client share a connection per peer; many may be under way at on
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from random import Random
 from types import TracebackType
 from typing import Any, Self, overload
-from weakref import finalize
 
-from p2pkv import clock
-from p2pkv.client import CHECKSUMS, CLUSTER, PATH, PIN_TTL_S, TIMEOUT_S, client_config, scan_cursor
-from p2pkv.config import ClientConfig, EtcdConfig
+from p2pkv.client import PIN_TTL_S, BaseClient, scan_cursor
 from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.drivers.direct import EXISTS, GET, MATCH
 from p2pkv.host.finalizers import watch
-from p2pkv.operations.arguments import put_options
-from p2pkv.operations.calls import Key, Operations, encode_key
-from p2pkv.operations.near_cache import NearCache, near_batch_get
-from p2pkv.operations.routing import Location, Router
+from p2pkv.operations.arguments import pairs_of, put_options
+from p2pkv.operations.batches import matched
+from p2pkv.operations.calls import Key
+from p2pkv.operations.near_cache import near_batch_get
 from p2pkv.protocol import wire
-from p2pkv.protocol.buffers import copy
 from p2pkv.tensors.calls import AsyncTensorCalls
 
 
-class AsyncClient(AsyncTensorCalls):
+class AsyncClient(BaseClient, AsyncTensorCalls):
     """A p2pkv cluster, from an asyncio program.
 
     Arguments, calls, results and errors are those of ``Client``; every call is awaited, and
@@ -35,54 +32,12 @@ class AsyncClient(AsyncTensorCalls):
     write may have been done, or not.
     """
 
-    _dropped: finalize[..., Any] | None = None
+    _driver: AsyncDriver
 
-    def __init__(
-        self,
-        etcd_endpoints: Sequence[str] | str | None = None,
-        seeds: Sequence[str] | str | None = None,
-        *,
-        cluster: str = CLUSTER,
-        timeout: float = TIMEOUT_S,
-        etcd: EtcdConfig | None = None,
-        path: str = PATH,
-        near_cache_bytes: int = 0,
-        checksums: str = CHECKSUMS,
-        **fields: Any,
-    ) -> None:
-        config = client_config(
-            etcd_endpoints, seeds, etcd, timeout,
-            cluster=cluster, path=path, checksums=checksums, **fields,
-        )  # fmt: skip
-        self._connect(config, near_cache_bytes)
-
-    @classmethod
-    def from_config(cls, config: ClientConfig, *, near_cache_bytes: int = 0) -> Self:
-        """See ``Client.from_config``."""
-        client = cls.__new__(cls)
-        client._connect(config, near_cache_bytes)
-        return client
-
-    def _connect(self, config: ClientConfig, near_cache_bytes: int) -> None:
-        """Be a client with sockets of its own."""
-        router = Router()
-        driver = AsyncDriver(config, router)
-        self._setup(config, router, driver, near_cache_bytes)
+    def _connect(self) -> None:
+        driver = self._driver = AsyncDriver(self._config, self._ops.router)
+        self._direct = driver.direct
         self._dropped = watch(self, driver.drop)
-
-    def _setup(
-        self, config: ClientConfig, router: Router, driver: AsyncDriver, near_cache_bytes: int = 0
-    ) -> None:
-        self._config = config
-        self._driver = driver
-        self._ops = Operations(config, clock.monotonic, Random(), copy, router)
-        self._near = NearCache(near_cache_bytes) if near_cache_bytes else None
-
-    @classmethod
-    def _hosted(cls, config: ClientConfig, router: Router, driver: AsyncDriver) -> Self:
-        client = cls.__new__(cls)
-        client._setup(config, router, driver)
-        return client
 
     # -- one key
 
@@ -92,8 +47,14 @@ class AsyncClient(AsyncTensorCalls):
         """See ``Client.put``: the number of copies; 0: not stored, as with ``if_absent`` where the
         key is there, or on a key that was put with ``write_once`` when this put does not say so."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        self._forget((key,))
-        return await self._driver.run(self._ops.put(key, value, options, timeout))
+        if self._near is not None:
+            self._forget((key,))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.put([key], [value], options, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return await self._driver.run(self._ops.put(key, value, options, timeout, done))
 
     @overload
     async def get(self, key: Key, *, timeout: float | None = None) -> bytes | None: ...
@@ -109,7 +70,12 @@ class AsyncClient(AsyncTensorCalls):
             return await self._driver.run(self._ops.get_view(key, timeout))
         if self._near is not None:
             return (await self.batch_get((key,), timeout=timeout))[0]
-        return await self._driver.run(self._ops.get(key, timeout))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.read(GET, [key], None, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return await self._driver.run(self._ops.get(key, timeout, done))
 
     async def put_from(self, key: Key, parts: Any, *, if_absent: bool = False,
                        write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
@@ -123,7 +89,14 @@ class AsyncClient(AsyncTensorCalls):
     async def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
                        timeout: float | None = None) -> int | None:  # fmt: skip
         """See ``Client.get_into``."""
-        return await self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
+        if offset != 0 or length is not None:
+            return await self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.read(GET, [key], [target], timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return await self._driver.run(self._ops.get_into(key, target, timeout, begun=done))
 
     async def get_range(self, key: Key, offset: int, length: int | None = None, *,
                         timeout: float | None = None) -> bytes | None:  # fmt: skip
@@ -132,7 +105,12 @@ class AsyncClient(AsyncTensorCalls):
 
     async def exists(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.exists``."""
-        return await self._driver.run(self._ops.exists(key, timeout))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.read(EXISTS, [key], None, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return await self._driver.run(self._ops.exists(key, timeout, done))
 
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.delete``."""
@@ -152,10 +130,15 @@ class AsyncClient(AsyncTensorCalls):
                         timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put``."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        if self._near is not None:
-            items = list(items.items() if isinstance(items, Mapping) else items)
-            self._forget([k for k, _ in items])
-        return await self._driver.run(self._ops.batch_put(items, options, timeout))
+        keys, values = pairs_of(items)
+        self._forget(keys)
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.put(keys, values, options, timeout)
+        if isinstance(done, list):
+            return done
+        pairs = zip(keys, values, strict=True)
+        return await self._driver.run(self._ops.batch_put(pairs, options, timeout, done))
 
     @overload
     async def batch_get(
@@ -172,9 +155,16 @@ class AsyncClient(AsyncTensorCalls):
         """See ``Client.batch_get``."""
         if zero_copy:
             return await self._driver.run(self._ops.batch_get_views(keys, timeout))
-        if self._near is None:
-            return await self._driver.run(self._ops.batch_get(keys, timeout))
-        return await self._driver.run(near_batch_get(self._ops, self._near, list(keys), timeout))
+        if self._near is not None:
+            return await self._driver.run(
+                near_batch_get(self._ops, self._near, list(keys), timeout)
+            )
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.read(GET, keys, None, timeout)
+        if isinstance(done, list):
+            return done
+        return await self._driver.run(self._ops.batch_get(keys, timeout, done))
 
     async def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *,
                              if_absent: bool = False, write_once: bool = False,
@@ -187,13 +177,27 @@ class AsyncClient(AsyncTensorCalls):
         if self._near is not None:
             keys = list(keys)
             self._forget(keys)
-        return await self._driver.run(self._ops.batch_put_from(keys, values, options, timeout))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.put(keys, values, options, timeout)
+        if isinstance(done, list):
+            return done
+        return await self._driver.run(
+            self._ops.batch_put_from(keys, values, options, timeout, done)
+        )
 
     async def batch_get_into(self, keys: Iterable[Key], targets: Iterable[Any], *,
                              ranges: Iterable[tuple[int, int | None]] | None = None,
                              timeout: float | None = None) -> list[int | None]:  # fmt: skip
         """See ``Client.batch_get_into``."""
-        return await self._driver.run(self._ops.batch_get_into(keys, targets, timeout, ranges))
+        if ranges is not None or type(targets) is not list:
+            return await self._driver.run(self._ops.batch_get_into(keys, targets, timeout, ranges))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.read(GET, keys, targets, timeout)
+        if isinstance(done, list):
+            return done
+        return await self._driver.run(self._ops.batch_get_into(keys, targets, timeout, begun=done))
 
     async def batch_get_range(self, keys: Iterable[Key],
                               ranges: Iterable[tuple[int, int | None]], *,
@@ -205,7 +209,12 @@ class AsyncClient(AsyncTensorCalls):
         self, keys: Iterable[Key], *, timeout: float | None = None
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
-        return await self._driver.run(self._ops.batch_exists(keys, timeout))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.read(EXISTS, keys, None, timeout)
+        if isinstance(done, list):
+            return done
+        return await self._driver.run(self._ops.batch_exists(keys, timeout, begun=done))
 
     async def batch_delete(
         self, keys: Iterable[Key], *, timeout: float | None = None
@@ -217,7 +226,12 @@ class AsyncClient(AsyncTensorCalls):
 
     async def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
         """See ``Client.match_prefix``."""
-        return await self._driver.run(self._ops.match_prefix(keys, timeout))
+        if self._driver.turn_is_over():
+            await asyncio.sleep(0)
+        done = self._direct.read(MATCH, keys, None, timeout)
+        if isinstance(done, list):
+            return matched(done)
+        return await self._driver.run(self._ops.match_prefix(keys, timeout, done))
 
     async def prefetch(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
         """See ``Client.prefetch``."""
@@ -267,10 +281,6 @@ class AsyncClient(AsyncTensorCalls):
         """See ``Client.unpin``."""
         return await self._driver.run(self._ops.unpin(keys, timeout))
 
-    def locate(self, keys: Iterable[Key]) -> list[Location | None]:
-        """See ``Client.locate``."""
-        return self._ops.locate(keys)
-
     async def stats(self, *, timeout: float | None = None) -> dict[str, wire.NodeStats]:
         """See ``Client.stats``."""
         return await self._driver.run(self._ops.stats(timeout))
@@ -287,22 +297,7 @@ class AsyncClient(AsyncTensorCalls):
         """See ``Client.scrub``."""
         return await self._driver.run(self._ops.scrub(list(nodes), bytes_per_s, timeout))
 
-    # -- memory by address
-
-    def register_buffer(self, memory: Any, length: int | None = None) -> int:
-        """See ``Client.register_buffer``."""
-        return self._ops.memory.register(memory, length)
-
-    def unregister_buffer(self, memory: Any) -> None:
-        """See ``Client.unregister_buffer``."""
-        self._ops.memory.unregister(memory)
-
     # -- life
-
-    def _forget(self, keys: Iterable[Key]) -> None:
-        if self._near is not None:
-            limits = self._config.limits
-            self._near.discard([encode_key(key, limits) for key in keys])
 
     async def close(self) -> None:
         """Close the sockets; calls under way end with ClosedClient or Unreachable."""
@@ -316,6 +311,3 @@ class AsyncClient(AsyncTensorCalls):
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None,
                         trace: TracebackType | None) -> None:  # fmt: skip
         await self.close()
-
-    def __reduce__(self) -> Any:
-        raise TypeError("an AsyncClient holds sockets and cannot be pickled")

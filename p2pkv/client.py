@@ -1,8 +1,8 @@
 """The blocking client: one instance for all threads of a process.
 
-Each call runs its operation (see ``operations/calls.py``) in the calling thread, with sockets of
-its own while it runs: no thread hand-over, no lock held while bytes move. There is no background
-thread; the ring is kept current by the answers of the nodes.
+A put or get begins as one native call (``drivers/direct.py``). What that leaves, and every other
+call, is an operation (``operations/calls.py``). Both run in the calling thread, with sockets of its
+own meanwhile. There is no background thread; the ring is kept current by the nodes' answers.
 """
 
 from __future__ import annotations
@@ -11,23 +11,27 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import Any, Self, overload
+from typing import Any, Self, TypeVar, overload
 from weakref import finalize
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, EtcdConfig, default, load
 from p2pkv.drivers.blocking_driver import Driver, SocketDriver
-from p2pkv.drivers.direct_reads import Reads
-from p2pkv.drivers.parallel_reads import reads_of
+from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
+from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, InvalidArgument, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import put_options
+from p2pkv.operations.arguments import pairs_of, put_options
+from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_key, encode_prefix
 from p2pkv.operations.near_cache import NearCache, near_batch_get
 from p2pkv.operations.routing import Location, Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
+from p2pkv.protocol.requests import Begun, Operation
 from p2pkv.tensors.calls import TensorCalls
+
+T = TypeVar("T")
 
 
 class _LeftOutText(str):
@@ -74,7 +78,92 @@ def client_config(
     return load(ClientConfig, given)
 
 
-class Client(TensorCalls):
+class BaseClient:
+    """What both clients do without waiting."""
+
+    _driver: Any
+    _direct: Direct
+    _dropped: finalize[..., Any] | None = None
+
+    def __init__(
+        self,
+        etcd_endpoints: Sequence[str] | str | None = None,
+        seeds: Sequence[str] | str | None = None,
+        *,
+        cluster: str = CLUSTER,
+        timeout: float = TIMEOUT_S,
+        etcd: EtcdConfig | None = None,
+        path: str = PATH,
+        near_cache_bytes: int = 0,
+        checksums: str = CHECKSUMS,
+        **fields: Any,
+    ) -> None:
+        config = client_config(
+            etcd_endpoints, seeds, etcd, timeout,
+            cluster=cluster, path=path, checksums=checksums, **fields,
+        )  # fmt: skip
+        self._setup(config, Router(), near_cache_bytes)
+        self._connect()
+
+    @classmethod
+    def from_config(cls, config: ClientConfig, *, near_cache_bytes: int = 0) -> Self:
+        """A client with all that a ClientConfig holds, e.g. limits other than the defaults."""
+        client = cls.__new__(cls)
+        client._setup(config, Router(), near_cache_bytes)
+        client._connect()
+        return client
+
+    @classmethod
+    def _hosted(cls, config: ClientConfig, router: Router, driver: Any) -> Self:
+        """One that uses the sockets of a node in this process."""
+        client = cls.__new__(cls)
+        client._setup(config, router, 0)
+        client._driver, client._direct = driver, Direct.none(config, router)
+        return client
+
+    def _setup(self, config: ClientConfig, router: Router, near_cache_bytes: int) -> None:
+        self._config = config
+        self._ops = Operations(config, clock.monotonic, Random(), copy, router)
+        self._near = NearCache(near_cache_bytes) if near_cache_bytes else None
+
+    def _connect(self) -> None:
+        """Be a client with sockets of its own."""
+        raise NotImplementedError
+
+    def locate(self, keys: Iterable[Key]) -> list[Location | None]:
+        """Which node owns each key, as far as this client knows: nobody is asked.
+
+        None where that is not known: before the first call, or for a bucket without an owner.
+        """
+        return self._ops.locate(keys)
+
+    def register_buffer(self, memory: Any, length: int | None = None) -> int:
+        """Let ``(address, length)`` pairs within this memory stand for buffers in all calls.
+
+        ``memory``: a contiguous buffer, which is kept until it is unregistered; or the address of
+        ``length`` bytes, which must stay there until then. Read-only memory can only be put from.
+        Returns the address. Pairs that lie in no registered memory are refused (InvalidArgument).
+        """
+        return self._ops.memory.register(memory, length)
+
+    def unregister_buffer(self, memory: Any) -> None:
+        """Let go of registered memory, given as before or by its address.
+
+        No call may be using it. Raises InvalidArgument if it is not registered.
+        """
+        self._ops.memory.unregister(memory)
+
+    def _forget(self, keys: Iterable[Key]) -> None:
+        if self._near is not None:
+            limits = self._config.limits
+            self._near.discard([encode_key(key, limits) for key in keys])
+
+    def __reduce__(self) -> Any:
+        kind = type(self).__name__
+        raise TypeError(f"{kind} holds sockets and cannot be pickled; make one in each process")
+
+
+class Client(BaseClient, TensorCalls):
     """A p2pkv cluster, from a blocking program. Thread-safe.
 
     Without arguments it is the cluster that environment and file name (see ``p2pkv.config``), or
@@ -100,54 +189,19 @@ class Client(TensorCalls):
     put with ``write_once`` in this process.
     """
 
-    _dropped: finalize[..., Any] | None = None
+    _driver: Driver
+    _lanes: Lanes | None = None
 
-    def __init__(
-        self,
-        etcd_endpoints: Sequence[str] | str | None = None,
-        seeds: Sequence[str] | str | None = None,
-        *,
-        cluster: str = CLUSTER,
-        timeout: float = TIMEOUT_S,
-        etcd: EtcdConfig | None = None,
-        path: str = PATH,
-        near_cache_bytes: int = 0,
-        checksums: str = CHECKSUMS,
-        **fields: Any,
-    ) -> None:
-        config = client_config(
-            etcd_endpoints, seeds, etcd, timeout,
-            cluster=cluster, path=path, checksums=checksums, **fields,
-        )  # fmt: skip
-        self._connect(config, near_cache_bytes)
+    def _connect(self) -> None:
+        driver = self._driver = SocketDriver(self._config, self._ops.router)
+        self._direct = driver.direct
+        self._lanes = Lanes(self._ops) if self._config.lanes > 1 else None
+        self._dropped = watch(self, partial(aside, partial(_close, self._lanes, driver)))
 
-    @classmethod
-    def from_config(cls, config: ClientConfig, *, near_cache_bytes: int = 0) -> Self:
-        """A client with all that a ClientConfig holds, e.g. limits other than the defaults."""
-        client = cls.__new__(cls)
-        client._connect(config, near_cache_bytes)
-        return client
-
-    def _connect(self, config: ClientConfig, near_cache_bytes: int) -> None:
-        """Be a client with sockets of its own."""
-        router = Router()
-        self._setup(config, router, SocketDriver(config, router), near_cache_bytes)
-        self._dropped = watch(self, partial(aside, partial(_close, self._reads, self._driver)))
-
-    def _setup(
-        self, config: ClientConfig, router: Router, driver: Driver, near_cache_bytes: int = 0
-    ) -> None:
-        self._config = config
-        self._driver = driver
-        self._ops = Operations(config, clock.monotonic, Random(), copy, router)
-        self._near = NearCache(near_cache_bytes) if near_cache_bytes else None
-        self._reads: Reads = reads_of(driver, self._ops)
-
-    @classmethod
-    def _hosted(cls, config: ClientConfig, router: Router, driver: Driver) -> Self:
-        client = cls.__new__(cls)
-        client._setup(config, router, driver)
-        return client
+    def _finish(self, begun: Begun | None, operation: Operation[T]) -> T:
+        """Run the rest of a direct call."""
+        result: T = ((begun and begun.run) or self._driver.run)(operation)
+        return result
 
     # -- one key
 
@@ -167,8 +221,12 @@ class Client(TensorCalls):
         ``kv[key] = value`` is the same, and raises Conflict where nothing was stored.
         """
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        self._forget((key,))
-        return self._driver.run(self._ops.put(key, value, options, timeout))
+        if self._near is not None:
+            self._forget((key,))
+        done = self._direct.put([key], [value], options, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return self._finish(done, self._ops.put(key, value, options, timeout, done))
 
     @overload
     def get(self, key: Key, *, timeout: float | None = None) -> bytes | None: ...
@@ -184,7 +242,10 @@ class Client(TensorCalls):
             return self._driver.run(self._ops.get_view(key, timeout))
         if self._near is not None:
             return self.batch_get((key,), timeout=timeout)[0]
-        return self._reads.get(key, timeout)
+        done = self._direct.read(GET, [key], None, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return self._finish(done, self._ops.get(key, timeout, done))
 
     def put_from(self, key: Key, parts: Any, *, if_absent: bool = False, write_once: bool = False,
                  soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
@@ -206,9 +267,12 @@ class Client(TensorCalls):
         Raises TooLarge if the target is smaller than what comes, and OutOfRange, with the value's
         size, for bytes beyond its end; the target is unchanged then.
         """
-        if offset == 0 and length is None:
-            return self._reads.get_into(key, target, timeout)
-        return self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
+        if offset != 0 or length is not None:
+            return self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
+        done = self._direct.read(GET, [key], [target], timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return self._finish(done, self._ops.get_into(key, target, timeout, begun=done))
 
     def get_range(self, key: Key, offset: int, length: int | None = None, *,
                   timeout: float | None = None) -> bytes | None:  # fmt: skip
@@ -220,7 +284,10 @@ class Client(TensorCalls):
 
     def exists(self, key: Key, *, timeout: float | None = None) -> bool:
         """Whether the key is there. Neither pins it nor counts as a use."""
-        return self._reads.exists(key, timeout)
+        done = self._direct.read(EXISTS, [key], None, timeout)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return self._finish(done, self._ops.exists(key, timeout, done))
 
     def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete the key; whether it was there."""
@@ -256,10 +323,13 @@ class Client(TensorCalls):
                   min_replicas: int = 0, timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put`` of many (a mapping, or pairs). Returns what ``put`` does for each, in order."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        if self._near is not None:
-            items = list(items.items() if isinstance(items, Mapping) else items)
-            self._forget([k for k, _ in items])
-        return self._driver.run(self._ops.batch_put(items, options, timeout))
+        keys, values = pairs_of(items)
+        self._forget(keys)
+        done = self._direct.put(keys, values, options, timeout)
+        if isinstance(done, list):
+            return done
+        pairs = zip(keys, values, strict=True)
+        return self._finish(done, self._ops.batch_put(pairs, options, timeout, done))
 
     @overload
     def batch_get(
@@ -282,9 +352,12 @@ class Client(TensorCalls):
         """
         if zero_copy:
             return self._driver.run(self._ops.batch_get_views(keys, timeout))
-        if self._near is None:
-            return self._reads.batch_get(keys, timeout)
-        return self._driver.run(near_batch_get(self._ops, self._near, list(keys), timeout))
+        if self._near is not None:
+            return self._driver.run(near_batch_get(self._ops, self._near, list(keys), timeout))
+        done = self._direct.read(GET, keys, None, timeout)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.batch_get(keys, timeout, done))
 
     def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *,
                        if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
@@ -296,7 +369,10 @@ class Client(TensorCalls):
         if self._near is not None:
             keys = list(keys)
             self._forget(keys)
-        return self._driver.run(self._ops.batch_put_from(keys, values, options, timeout))
+        done = self._direct.put(keys, values, options, timeout)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.batch_put_from(keys, values, options, timeout, done))
 
     def batch_get_into(self, keys: Iterable[Key], targets: Iterable[Any], *,
                        ranges: Iterable[tuple[int, int | None]] | None = None,
@@ -306,9 +382,17 @@ class Client(TensorCalls):
         ``ranges``: an (offset, length) for each key; a key may come several times. Returns the
         bytes that were copied for each; None for a miss.
         """
-        if ranges is None:
-            return self._reads.batch_get_into(keys, targets, timeout)
-        return self._driver.run(self._ops.batch_get_into(keys, targets, timeout, ranges))
+        if ranges is not None or type(targets) is not list:
+            return self._driver.run(self._ops.batch_get_into(keys, targets, timeout, ranges))
+        if self._lanes is not None:
+            return self._lanes.read(self._read_into, keys, targets, timeout)
+        return self._read_into(keys, targets, timeout)
+
+    def _read_into(self, keys: Any, targets: Any, timeout: float | None) -> list[int | None]:
+        done = self._direct.read(GET, keys, targets, timeout)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.batch_get_into(keys, targets, timeout, begun=done))
 
     def batch_get_range(self, keys: Iterable[Key], ranges: Iterable[tuple[int, int | None]], *,
                         timeout: float | None = None) -> list[bytes | None]:  # fmt: skip
@@ -317,7 +401,10 @@ class Client(TensorCalls):
 
     def batch_exists(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """``exists`` of many."""
-        return self._reads.batch_exists(keys, timeout)
+        done = self._direct.read(EXISTS, keys, None, timeout)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.batch_exists(keys, timeout, begun=done))
 
     def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """``delete`` of many."""
@@ -327,7 +414,10 @@ class Client(TensorCalls):
 
     def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
         """How many of the keys, from the start, are there without a gap."""
-        return self._reads.match_prefix(keys, timeout)
+        done = self._direct.read(MATCH, keys, None, timeout)
+        if isinstance(done, list):
+            return matched(done)
+        return self._finish(done, self._ops.match_prefix(keys, timeout, done))
 
     def prefetch(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
         """Bring keys up ahead of their use, which counts as one; how many are there."""
@@ -362,7 +452,10 @@ class Client(TensorCalls):
             yield self._driver.run(self._ops.scan_page(cursor, timeout))
 
     def delete_range(self, prefix: Key, *, timeout: float | None = None) -> int:
-        """Delete all keys with the prefix (b"": all); how many there were."""
+        """Delete all keys with the prefix (b"": all); how many there were.
+
+        It goes in steps, and ``timeout`` is that of each.
+        """
         if self._near is not None:
             self._near.clear()
         return self._driver.run(self._ops.delete_range(prefix, timeout))
@@ -381,13 +474,6 @@ class Client(TensorCalls):
     def unpin(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """Take pins back, also those set by ``put``; which keys were there."""
         return self._driver.run(self._ops.unpin(keys, timeout))
-
-    def locate(self, keys: Iterable[Key]) -> list[Location | None]:
-        """Which node owns each key, as far as this client knows: nobody is asked.
-
-        None where that is not known: before the first call, or for a bucket without an owner.
-        """
-        return self._ops.locate(keys)
 
     def stats(self, *, timeout: float | None = None) -> dict[str, wire.NodeStats]:
         """What each node says of itself, by ``node@boot``."""
@@ -412,34 +498,11 @@ class Client(TensorCalls):
         """
         return self._driver.run(self._ops.scrub(list(nodes), bytes_per_s, timeout))
 
-    # -- memory by address
-
-    def register_buffer(self, memory: Any, length: int | None = None) -> int:
-        """Let ``(address, length)`` pairs within this memory stand for buffers in all calls.
-
-        ``memory``: a contiguous buffer, which is kept until it is unregistered; or the address of
-        ``length`` bytes, which must stay there until then. Read-only memory can only be put from.
-        Returns the address. Pairs that lie in no registered memory are refused (InvalidArgument).
-        """
-        return self._ops.memory.register(memory, length)
-
-    def unregister_buffer(self, memory: Any) -> None:
-        """Let go of registered memory, given as before or by its address.
-
-        No call may be using it. Raises InvalidArgument if it is not registered.
-        """
-        self._ops.memory.unregister(memory)
-
     # -- life
-
-    def _forget(self, keys: Iterable[Key]) -> None:
-        if self._near is not None:
-            limits = self._config.limits
-            self._near.discard([encode_key(key, limits) for key in keys])
 
     def close(self) -> None:
         """Close the sockets. Calls that are under way in other threads end first."""
-        _close(self._reads, self._driver)
+        _close(self._lanes, self._driver)
         if self._dropped is not None:
             self._dropped.detach()
 
@@ -450,12 +513,10 @@ class Client(TensorCalls):
                  trace: TracebackType | None) -> None:  # fmt: skip
         self.close()
 
-    def __reduce__(self) -> Any:
-        raise TypeError("a Client holds sockets and cannot be pickled; make one in each process")
 
-
-def _close(reads: Reads, driver: Driver) -> None:
-    reads.close()
+def _close(lanes: Lanes | None, driver: Driver) -> None:
+    if lanes is not None:
+        lanes.close()
     driver.close()
 
 

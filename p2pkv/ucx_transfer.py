@@ -119,10 +119,13 @@ class Busy(Stalled):
 class UcxEngine:
     """UCX on the running event loop; see the module. Raises UcxUnavailable, ConfigError."""
 
-    def __init__(self, config: UcxConfig | None = None) -> None:
+    def __init__(
+        self, config: UcxConfig | None = None, loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
+        """``loop``: another than the running one. Its owner sees to one thread at a time."""
         self.config = replace(config or UcxConfig())
-        self._loop = asyncio.get_running_loop()
-        self._thread = threading.get_ident()
+        self._loop = loop or asyncio.get_running_loop()
+        self._thread = None if loop else threading.get_ident()
         self._ffi, self._lib = extension()
         self._native = open_native(self.config.options)
         self.transports = transports_of(described(self._native))
@@ -357,6 +360,14 @@ class UcxEngine:
         if unfinished := await asyncio.shield(freed):
             log.error("UCX did not finish %d batches before it was closed", unfinished)
 
+    def abort(self) -> None:
+        """As ``close``, without the loop, which stands still while memory is unpinned."""
+        if self._native is not None:
+            self._closing, self._native = True, None
+            self._loop.remove_reader(self._fd)
+            self._regions.close(monotonic())
+            self._forget()
+
     async def _drain(self) -> None:
         deadline = self._loop.time() + self.config.drain_timeout_s
         while self._links and self._loop.time() < deadline:
@@ -379,7 +390,7 @@ class UcxEngine:
 
     def _check(self) -> None:
         self._check_open()
-        if threading.get_ident() != self._thread:
+        if self._thread not in (None, threading.get_ident()):
             raise InvalidArgument("a UCX engine is used on its event loop's thread only")
 
     def _check_peer(self, peer: Peer) -> None:

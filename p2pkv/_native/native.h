@@ -58,6 +58,9 @@ uint64_t p2pkv_hash(const uint8_t *bytes, size_t n);
 /* The same with a seed, for keys. */
 uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed);
 
+/* Until the socket is ready: 0, ETIMEDOUT, or the errno of poll. It polls for `spin_ns` first. */
+int p2pkv_wait(int fd, short events, int64_t deadline_ns, int64_t spin_ns);
+
 /* Until something may be received: 0, ETIMEDOUT, or the errno of poll. It polls for `spin_ns` first;
  * `*slept` tells whether that was in vain. */
 int p2pkv_wait_readable(int fd, int64_t deadline_ns, int64_t spin_ns, int *slept);

@@ -109,6 +109,10 @@ static int wait_ready(int fd, short events, struct wait wait) {
     return n > 0 ? 0 : ETIMEDOUT;
 }
 
+int p2pkv_wait(int fd, short events, int64_t deadline_ns, int64_t spin_ns) {
+    return wait_ready(fd, events, (struct wait){deadline_ns, spin_ns, NULL});
+}
+
 int p2pkv_poll_readable(int fd, int64_t spin_ns) {
     return spin(fd, POLLIN, p2pkv_now_ns() + spin_ns) != 0;
 }

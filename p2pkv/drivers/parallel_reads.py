@@ -10,18 +10,20 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, Final
 
-from p2pkv.drivers.blocking_driver import Driver, SocketDriver
-from p2pkv.drivers.direct_reads import QuickReads, Reads
-from p2pkv.drivers.read_routes import TIMEOUT_MIN_S
 from p2pkv.errors import BatchError
 from p2pkv.operations.arguments import encode_keys, encode_target, nanoseconds
 from p2pkv.operations.calls import Operations
+from p2pkv.operations.outcomes import all_of
 from p2pkv.protocol.scatter_gather import sizes_of
 
+Read = Callable[[Any, Any, float | None], list[Any]]
+
+TIMEOUT_MIN_S: Final = 0.001
+"""So much time has a part at least: it says why there is no answer."""
 LANE_BYTES_MIN: Final = 4 << 20
 """For fewer bytes another lane takes longer to set off than it saves."""
 
@@ -41,36 +43,39 @@ def cut(sizes: Sequence[int], lanes: int, least: int = LANE_BYTES_MIN) -> list[r
     return [*parts, range(start, len(sizes))]
 
 
-class LanedReads(QuickReads):
-    """``batch_get_into`` by up to ``lanes`` connections to each owner; all else as ever."""
+class Lanes:
+    """``batch_get_into`` by up to ``lanes`` connections to each owner."""
 
-    def __init__(self, driver: SocketDriver, ops: Operations, lanes: int) -> None:
-        super().__init__(driver, ops)
-        self._lanes = lanes
+    def __init__(self, ops: Operations) -> None:
+        self._ops = ops
         self._pid = os.getpid()
-        self._threads = ThreadPoolExecutor(lanes - 1, "p2pkv-lane")
+        self._threads = ThreadPoolExecutor(ops.config.lanes - 1, "p2pkv-lane")
 
     def close(self) -> None:
+        self._pid = 0
         self._threads.shutdown()
 
-    def _batch(self, call: str, columns: tuple[Any, ...], timeout: float | None) -> list[Any]:
-        usable = not self._channels.closed and os.getpid() == self._pid
-        parts = self._parts(*columns) if usable and call == "batch_get_into" else []
+    def read(self, read: Read, keys: Any, targets: Any, timeout: float | None) -> list[Any]:
+        """What ``read`` gives, which is called for each part."""
+        parts = self._parts(keys, targets) if os.getpid() == self._pid else []
         if len(parts) < 2:
-            return super()._batch(call, columns, timeout)
+            return read(keys, targets, timeout)
         wanted = self._ops.config.timeout_s if timeout is None else timeout
-        ask = (columns, time.monotonic() + nanoseconds("timeout", wanted) / 1e9)
-        others = [self._threads.submit(self._part, *ask, part) for part in parts[1:]]
+        deadline = time.monotonic() + nanoseconds("timeout", wanted) / 1e9
+
+        def read_part(part: range) -> list[Any]:
+            some, left = slice(part.start, part.stop), deadline - time.monotonic()
+            try:
+                return read(keys[some], targets[some], max(TIMEOUT_MIN_S, left))
+            except BatchError as e:
+                return list(e.results)
+
+        others = [self._threads.submit(read_part, part) for part in parts[1:]]
         try:
-            results, failed = self._part(*ask, parts[0])
+            results = read_part(parts[0])
         finally:
             wait(others)  # they write to the caller's buffers
-        for other in others:
-            more, also_failed = other.result()
-            results, failed = results + more, failed or also_failed
-        if failed:
-            raise BatchError(results)
-        return results
+        return all_of(results + [result for other in others for result in other.result()])
 
     def _parts(self, keys: Any, targets: Any) -> list[range]:
         """Nothing for arguments that are no lists, which an operation takes as they come.
@@ -79,24 +84,6 @@ class LanedReads(QuickReads):
         """
         if type(keys) is not list or type(targets) is not list or len(keys) != len(targets):
             return []
-        encode_keys(keys, self._ops.limits)
-        return cut(sizes_of([encode_target(t, self._ops.memory) for t in targets]), self._lanes)
-
-    def _part(
-        self, columns: tuple[Any, ...], deadline: float, part: range
-    ) -> tuple[list[Any], bool]:
-        """Results of some of the items, and whether one of them is an error."""
-        some = tuple([column[part.start : part.stop] for column in columns])
-        left = max(TIMEOUT_MIN_S, deadline - time.monotonic())
-        try:
-            return super()._batch("batch_get_into", some, left), False
-        except BatchError as e:
-            return list(e.results), True
-
-
-def reads_of(driver: Driver, ops: Operations) -> Reads:
-    """The reads of a client with this driver."""
-    if not isinstance(driver, SocketDriver) or ops.compares:
-        return Reads(driver, ops)
-    lanes = ops.config.lanes
-    return QuickReads(driver, ops) if lanes == 1 else LanedReads(driver, ops, lanes)
+        ops = self._ops
+        encode_keys(keys, ops.limits)
+        return cut(sizes_of([encode_target(t, ops.memory) for t in targets]), ops.config.lanes)

@@ -13,13 +13,22 @@ changing it. Nodes from before CANCEL may still run such writes late.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Effect, Exchange, Lost, Operation, Peer, Request
+from p2pkv.protocol.requests import (
+    Answer,
+    Effect,
+    Exchange,
+    Lost,
+    Operation,
+    Peer,
+    Request,
+    note_lost,
+)
 from p2pkv.protocol.wire import Fault, Kind
 
 T = TypeVar("T")
@@ -73,22 +82,15 @@ class Abandoned(dict[tuple[Peer, bytes, int], None]):
 
 
 def in_order(
-    operation: Operation[T],
-    session: bytes,
-    abandoned: Abandoned,
-    effect: Effect,
-    answers: Sequence[Answer] | None = None,
+    operation: Operation[T], session: bytes, abandoned: Abandoned, first: Effect | None = None
 ) -> Operation[T]:
-    """For drivers: an operation from this effect on, with its writes in order.
+    """For drivers: an operation with its writes in order. ``first``: what it has yielded already.
 
-    Needed once there are abandoned writes, or one of its own got no answer: then with all
-    ``answers`` to that effect. To be closed when it is not run to its end.
+    To be closed when it is not run to its end.
     """
     unsure: dict[Request, None] = {}
     try:
-        if answers is not None and type(effect) is Exchange:
-            _note(unsure, dict(zip(effect.requests, answers, strict=True)))
-            effect = operation.send(answers)
+        effect = first or operation.send(None)
         while True:
             try:
                 if type(effect) is Exchange and _changes(effect.requests):
@@ -103,11 +105,12 @@ def in_order(
         return stop.value  # type: ignore[no-any-return]
     finally:
         operation.close()
-        abandoned.add(Exchange(list(unsure), 0), session)
+        if unsure:
+            abandoned.add(Exchange(list(unsure), 0), session)
 
 
 def _changes(requests: Sequence[Request]) -> bool:
-    return any(request.kind in wire.MUTATING for request in requests)
+    return not wire.MUTATING.isdisjoint([request.kind for request in requests])
 
 
 def _write(
@@ -118,6 +121,8 @@ def _write(
     A node that would have to be told too much must have answered before it gets any more.
     """
     requests, deadline = effect.requests, effect.deadline_ns
+    if not abandoned:
+        return (yield from _send(effect, unsure))
     cancels = abandoned.cancels({request.to for request in requests})
     full = {cancel.to for cancel in cancels if _is_full(cancel)}
     answers: dict[Request, Answer] = {}
@@ -128,11 +133,8 @@ def _write(
         wave = [request for request in wave if request not in answers]
         if not wave and not cancels:
             continue
-        unsure.update(dict.fromkeys(wave))
-        got: Sequence[Answer] = yield Exchange([*cancels, *wave], deadline)
-        told = dict(zip(wave, got[len(cancels) :], strict=True))
-        _note(unsure, told)
-        answers |= told
+        got = yield from _send(Exchange([*cancels, *wave], deadline), unsure)
+        answers |= zip(wave, got[len(cancels) :], strict=True)
         deaf = abandoned.take(cancels, got[: len(cancels)])
         answers |= {r: deaf[r.to] for r in requests if r.to in deaf and r not in answers}
         cancels = []
@@ -144,14 +146,13 @@ def _is_full(cancel: Request) -> bool:
     return len(body.requests) == wire.CANCELS_MAX
 
 
-def _note(unsure: dict[Request, None], answers: Mapping[Request, Answer]) -> None:
-    """Which of them may have run, or may still run, without an answer."""
-    for request, answer in answers.items():
-        if isinstance(answer, Lost):
-            may_run = request.sent
-        else:  # what is refused now may have been sent before
-            may_run = answer.kind == Kind.ERROR and request.unsure
-        if may_run:
-            unsure[request] = None
-        else:
-            unsure.pop(request, None)
+def _send(effect: Exchange, unsure: dict[Request, None]) -> Operation[Sequence[Answer]]:
+    """The answers. Keeps in ``unsure`` what may have run, or may still run, without one."""
+    unsure.update(dict.fromkeys(effect.requests))
+    answers: Sequence[Answer] = yield effect
+    note_lost(effect.requests, answers)
+    for request, answer in zip(effect.requests, answers, strict=True):
+        # What is refused now may have been sent before.
+        if not (request.unsure and (isinstance(answer, Lost) or answer.kind == Kind.ERROR)):
+            del unsure[request]
+    return answers

@@ -12,7 +12,7 @@ from p2pkv.operations.outcomes import over_own_limit
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.scatter_gather import Parts
-from p2pkv.protocol.wire import PutOptions
+from p2pkv.protocol.wire import ONCE, PLAIN, PutOptions
 from p2pkv.types import KEY_BYTES_MAX
 
 Key = str | bytes
@@ -226,10 +226,14 @@ def put_options(
     min_replicas: int = 0,
 ) -> PutOptions:
     """Checked options of a put. Raises InvalidArgument."""
+    if ttl is None and not (if_absent or soft_pin or hard_pin or min_replicas):
+        return ONCE if write_once else PLAIN
     ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
     if not 0 <= min_replicas <= REPLICAS_MAX:
         raise InvalidArgument(
             f"min_replicas = {min_replicas}: must be from 0 to {REPLICAS_MAX}, 0 for what the "
             "cluster asks for"
         )
-    return PutOptions(if_absent, write_once, soft_pin, hard_pin, ttl_ms, min_replicas)
+    return PutOptions(
+        bool(if_absent), bool(write_once), bool(soft_pin), bool(hard_pin), ttl_ms, min_replicas
+    )

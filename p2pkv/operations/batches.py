@@ -500,6 +500,9 @@ class MatchBatch(Keyed):
         super().__init__(keys, buckets)
         self.first_miss = len(keys)
 
+    def resume(self, results: list[Any]) -> None:
+        self.first_miss = matched(results)
+
     def request(self, to: Member, items: Sequence[int]) -> Request:
         if self.of_copies:
             return _look(to, self.keys_of(items))
@@ -528,6 +531,11 @@ class MatchBatch(Keyed):
             if result is not None:
                 raise result
         return self.first_miss
+
+
+def matched(flags: list[Any]) -> int:
+    """How many come before the first key that is not there."""
+    return flags.index(False) if False in flags else len(flags)
 
 
 def _matched(reply: Reply, keys: int) -> wire.Matched:

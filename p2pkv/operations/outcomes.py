@@ -6,6 +6,9 @@ concerns.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from p2pkv import errors
 from p2pkv.config_sources import variable_of
 from p2pkv.errors import P2PKVError, ProtocolError
@@ -83,3 +86,17 @@ def out_of_reach(owner: str, reason: str, what: str) -> errors.Unreachable:
         f"{what}: its owner {owner} could not be reached ({reason}), and no other node has taken "
         "over; `p2pkv status` tells whether it runs and etcd answers"
     )
+
+
+def only(results: Sequence[Any]) -> Any:
+    """The result of a call for one key. Raises it if it is an error."""
+    if isinstance(results[0], P2PKVError):
+        raise results[0]
+    return results[0]
+
+
+def all_of(results: list[Any]) -> list[Any]:
+    """The results of a batch. Raises BatchError if an error is among them."""
+    if any(issubclass(kind, P2PKVError) for kind in set(map(type, results))):
+        raise errors.BatchError(results)
+    return results

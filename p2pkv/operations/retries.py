@@ -40,7 +40,7 @@ from p2pkv.operations.outcomes import (
 from p2pkv.operations.routing import Context, Table, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import limit_of
-from p2pkv.protocol.requests import Answer, Lost, Operation, Peer, Reply, Request
+from p2pkv.protocol.requests import Answer, Begun, Lost, Operation, Peer, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import Member
 
@@ -89,6 +89,10 @@ class Keyed:
         for i, result in zip(items, results, strict=True):
             self.results[i] = result
 
+    def resume(self, results: list[Any]) -> None:
+        """Take in the results that there are already."""
+        self.results = results
+
     def request(self, to: Member, items: Sequence[int]) -> Request:
         raise NotImplementedError
 
@@ -125,29 +129,32 @@ def keyed(
     ctx: Context,
     op: Keyed,
     items: Sequence[int] | None = None,
-    begun: tuple[Sent, Answer] | None = None,
+    begun: Begun | None = None,
 ) -> Operation[None]:
     """Run a batch until each key, or those of ``items``, has its outcome in ``op.results``.
 
-    ``begun``: a request that carried all of the items, and what came of it.
+    ``begun``: what was done before; ``items`` are among those that it has left.
     """
     table = ctx.router.table
-    if table is None or (ctx.router.silent and begun is None and not _copies_first(ctx, op, table)):
+    under_way = begun is not None and bool(begun.sent)  # their answers are claimed at once
+    if table is None or (ctx.router.silent and not under_way and not _copies_first(ctx, op, table)):
         table = yield from ctx.table()
     if not op.mutating:
         ctx.hurry(op.any_copy and op.kind == Kind.GET)
-    run = _Run(op, ctx, range(len(op.keys)) if items is None else items)
+    if items is None:
+        items = range(len(op.keys)) if begun is None else begun.left
+    run = _Run(op, ctx, items)
     if table.bucket_count != ctx.bucket_count:
         run.sort_anew(table)
+    if begun is not None:
+        run.resume(begun, table)
     if op.any_copy and table.backups:
         ctx.hedge()
-        if ctx.router.absences:
+        if ctx.router.absences and not under_way:
             run.lost = dict.fromkeys(ctx.router.resting(ctx.clock()), 1)
     while True:
         answers: list[Answer] = []
-        if begun is not None:
-            sent, answers, run.pending, begun = [begun[0]], [begun[1]], (), None
-        elif sent := run.requests(table):
+        if sent := run.requests(table):
             began, run.hedged = ctx.clock(), ctx.hedged
             answers = yield from ctx.exchange([s.request for s in sent])
             run.at_once = ctx.clock() - began < AT_ONCE_NS
@@ -190,8 +197,6 @@ class _Run:
         self.pending: Sequence[int] = items
         self.unanswered: list[Sent] = []
         self.disturbed = False
-        self.deferred = False
-        """Whether the last answers left something for the owner itself to answer."""
         self.why: dict[int, str] = {}
         self.lost: dict[Peer, int] = {}
         """Who gave no answer to a read, and how often copies are still asked instead."""
@@ -199,6 +204,13 @@ class _Run:
         self.at_once = True
         self.hedged = False
         """Whether those that were asked last had only the usual time of an answer."""
+
+    def resume(self, begun: Begun, table: Table) -> None:
+        self.op.resume(begun.results)
+        for member, items in begun.sent:
+            request = self.op.request(member, items)
+            request.id, request.sent, request.begun = begun.number, True, True
+            self.unanswered.append(Sent(request, items, self._generations(table, items)))
 
     def requests(self, table: Table) -> list[Sent]:
         """One request per owner (several where a message's limits ask for it), and the repeats."""
@@ -223,10 +235,8 @@ class _Run:
             for part in _parts(items, op.sizes, self.ctx.limits):
                 generations = self._generations(table, part) if op.mutating else []
                 request = op.request(table.members[owner], part)
-                request.direct = self.deferred
                 sent.append(Sent(request, part, generations))
         self.pending, self.unanswered, self.disturbed = list(homeless), [], bool(homeless)
-        self.deferred = False
         return sent
 
     def sort_anew(self, table: Table) -> None:
@@ -334,7 +344,6 @@ class _Run:
                 self.disturbed = True
                 self._again((i,), Status(status).name.lower())
             elif status == Status.DEFERRED:
-                self.deferred = True
                 self._again((i,), DEFERRED)
             elif status:
                 self.op.settle(i, status)
@@ -416,6 +425,8 @@ def _parts(
     items: Sequence[int], sizes: Sequence[int] | None, limits: Any
 ) -> Iterable[Sequence[int]]:
     keys_max, bytes_max = limits.batch_keys_max, limits.message_bytes_max
+    if len(items) == 1:
+        return (items,)
     of_these = sizes if sizes is None or len(sizes) == len(items) else [sizes[i] for i in items]
     if sizes is None or of_these is None or sum(of_these) <= bytes_max:
         return [items[i : i + keys_max] for i in range(0, len(items), keys_max)]

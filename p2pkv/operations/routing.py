@@ -179,6 +179,14 @@ def unknown(keys: int) -> Known:
     return [None] * keys, range(keys)
 
 
+def known_flags(there: bytes) -> tuple[list[Any], list[int]]:
+    """Whether each key is there, by its ABSENT, THERE or ASK; and the numbers of the last."""
+    if ASK not in there:
+        return memoryview(there).cast("?").tolist(), []
+    flags = [None if flag == ASK else flag == THERE for flag in there]
+    return flags, [i for i, flag in enumerate(flags) if flag is None]
+
+
 class Reads(Protocol):
     """What can be told without asking owners: of keys of nodes on this host."""
 
@@ -369,6 +377,10 @@ class Context:
         if not newer and (absence := self.cut_off(owner)):
             raise out_of_reach(str(owner), absence.reason, what)
 
+    def count_from(self, began: int) -> None:
+        """The call has its time from then on."""
+        self.began, self.deadline = began, self.deadline + began - self.began
+
     def expired(self) -> bool:
         return self.clock() >= self.deadline
 
@@ -377,7 +389,7 @@ class Context:
         spared = self._spared(requests) if self.router.absences else None
         asked = [r for r in requests if r.to not in spared] if spared else requests
         began = self.clock()
-        until = self._until(began)
+        until = min(self.deadline, began + (self.brief or self.patience))
         if failover := bool(self.router.absences) and self._await_failover(asked, began):
             until = min(until, began + PATIENCE_IN_FAILOVER_NS)
         answers: list[Answer] = yield Exchange(asked, until)
@@ -389,16 +401,7 @@ class Context:
 
     def ask(self, request: Request) -> Operation[Answer]:
         """Ask one, as ``exchange``."""
-        if self.router.absences:
-            return (yield from self.exchange((request,)))[0]
-        began = self.clock()
-        answers: list[Answer] = yield Exchange((request,), self._until(began))
-        if self.brief or type(answers[0]) is Lost:
-            self._note((request,), answers, began)
-        return answers[0]
-
-    def _until(self, now: int) -> int:
-        return min(self.deadline, now + (self.brief or self.patience))
+        return (yield from self.exchange((request,)))[0]
 
     def _await_failover(self, requests: Sequence[Request], now: int) -> bool:
         """Whether all go to nodes that copies may replace soon: healthy ones keep their time."""
@@ -412,6 +415,7 @@ class Context:
             request.to: Lost(absence.reason, unconnected=True)
             for request in requests
             if (absence := self.cut_off(request.to)) and absence.rests(self.clock())
+            if not request.begun
         }
 
     def _note(

@@ -110,7 +110,7 @@ def scan_page(ctx: Context, cursor: ScanCursor) -> Operation[list[tuple[bytes, i
 
 
 def delete_range(ctx: Context, cursor: ScanCursor) -> Operation[int]:
-    """Delete all keys with the cursor's prefix; how many were there.
+    """Delete all keys with the cursor's prefix; how many were there. Each step has the whole time.
 
     Raises Indeterminate if it ended early and some may be gone.
     """
@@ -130,6 +130,7 @@ def delete_range(ctx: Context, cursor: ScanCursor) -> Operation[int]:
                 count += deleted.count
                 cursor.finish(buckets, deleted.finished)
                 if _made_progress(ctx, deleted):
+                    ctx.count_from(ctx.clock())
                     continue
             yield from _again(ctx, answer, member, cursor)
     except P2PKVError as e:

@@ -48,7 +48,7 @@ class Request:
     """
 
     __slots__ = (
-        "body", "direct", "id", "kind", "payload", "seal", "sent", "sink", "source", "to", "unsure",
+        "begun", "body", "id", "kind", "payload", "seal", "sent", "sink", "source", "to", "unsure",
     )  # fmt: skip
 
     def __init__(
@@ -66,8 +66,8 @@ class Request:
         self.seal: Callable[[], None] | None = None
         """To be called by the driver before the payload is sent: it puts the values' checksums into
         the body. Not called where the driver finds them while it copies."""
-        self.direct = False
-        """A read that only the owner itself can answer: its published index did not."""
+        self.begun = False
+        """It is under way already (``Begun``): the driver only waits for its answer."""
         self.source: Source | None = None
         """Where the payload is to come from, as long as it is not there."""
 
@@ -109,15 +109,26 @@ class Lost(msgspec.Struct, frozen=True):
 Answer = Reply | Lost
 
 
-def note_lost(requests: Sequence[Request], answers: Sequence[Answer]) -> bool:
-    """For drivers, after each exchange: which requests may have run without our knowing. Returns
-    whether a write is among them."""
-    writes = False
+def note_lost(requests: Sequence[Request], answers: Sequence[Answer]) -> None:
+    """After an exchange: which requests may have run without our knowing."""
     for request, answer in zip(requests, answers, strict=True):
         if isinstance(answer, Lost) and request.sent:
             request.unsure = True
-            writes = writes or request.kind in wire.MUTATING
-    return writes
+
+
+class Begun(msgspec.Struct):
+    """How far a batch has come before its operation. Keys are named by their positions."""
+
+    results: list[Any]
+    """None where there is none yet."""
+    left: Sequence[int]
+    """Those that nobody was asked for."""
+    sent: Sequence[tuple[Member, list[int]]] = ()
+    """Requests that are under way, all with this ``number``."""
+    number: int = 0
+    began_ns: int = 0
+    run: Callable[[Any], Any] | None = None
+    """Runs the operation where those requests are, for a client that has several channels."""
 
 
 class Exchange(msgspec.Struct, frozen=True):

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.drivers.blocking_driver import Driver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
 from p2pkv.operations.arguments import Key, encode_keys, pairs_of, put_options
 from p2pkv.operations.calls import Operations
-from p2pkv.operations.outcomes import name_of
+from p2pkv.operations.outcomes import all_of, name_of, only
 from p2pkv.protocol.requests import Operation
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import PutOptions
@@ -151,18 +153,6 @@ def _left(ops: Operations, begin: int, timeout: float | None) -> float:
     return max(0.001, whole - (ops.clock() - begin) / 1e9)
 
 
-def _batch(results: list[Any]) -> list[Any]:
-    if any(isinstance(result, P2PKVError) for result in results):
-        raise BatchError(results)
-    return results
-
-
-def _single(results: list[Any]) -> Any:
-    if isinstance(results[0], P2PKVError):
-        raise results[0]
-    return results[0]
-
-
 class _Puts:
     """Tensors that are to be put: which go straight to their owners, and what became of each."""
 
@@ -224,27 +214,11 @@ class _Gets:
             self.results[i] = result
 
 
-class BlockingDriver(Protocol):
-    """Carries out an operation's effects in the calling thread."""
-
-    def run(self, operation: Operation[T]) -> T: ...
-
-    def close(self) -> None: ...
-
-
-class AwaitedDriver(Protocol):
-    """Carries out an operation's effects on the event loop."""
-
-    async def run(self, operation: Operation[T]) -> T: ...
-
-    async def aclose(self) -> None: ...
-
-
 class TensorCalls:
     """Tensors, for the blocking client."""
 
     _ops: Operations
-    _driver: BlockingDriver
+    _driver: Driver
 
     def _forget(self, keys: Iterable[Key]) -> None:
         raise NotImplementedError
@@ -260,7 +234,7 @@ class TensorCalls:
         ``tensor.detach()``), DeviceError.
         """
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
-        return int(_single(self._put_tensors([key], [tensor], options, timeout)))
+        return int(only(self._put_tensors([key], [tensor], options, timeout)))
 
     def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
                          if_absent: bool = False, write_once: bool = False,
@@ -274,7 +248,7 @@ class TensorCalls:
         """
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
         keys, tensors = pairs_of(items)
-        return _batch(self._put_tensors(keys, tensors, options, timeout))
+        return all_of(self._put_tensors(keys, tensors, options, timeout))
 
     def _put_tensors(
         self, keys: list[Any], tensors: list[Any], options: PutOptions, timeout: float | None
@@ -306,7 +280,7 @@ class TensorCalls:
         ConfigError for a framework that is missing, DeviceError.
         """
         outs = None if out is None else [out]
-        return _single(self._get_tensors([key], outs, device, like, framework, timeout))
+        return only(self._get_tensors([key], outs, device, like, framework, timeout))
 
     def batch_get_tensor(self, keys: Iterable[Key], *, outs: Sequence[Any] | None = None,
                          device: Any = None, like: Any = None, framework: str | None = None,
@@ -316,7 +290,7 @@ class TensorCalls:
         Tensors of GPUs that go through pinned memory come in groups of 32 MiB, and ``timeout`` is
         that of each group.
         """
-        return _batch(self._get_tensors(keys, outs, device, like, framework, timeout))
+        return all_of(self._get_tensors(keys, outs, device, like, framework, timeout))
 
     def _get_tensors(
         self,
@@ -368,7 +342,7 @@ class AsyncTensorCalls:
     """Tensors, for the asyncio client. What waits for a GPU runs on a thread."""
 
     _ops: Operations
-    _driver: AwaitedDriver
+    _driver: AsyncDriver
 
     def _forget(self, keys: Iterable[Key]) -> None:
         raise NotImplementedError
@@ -379,7 +353,7 @@ class AsyncTensorCalls:
                          timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put_tensor``."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
-        return int(_single(await self._put_tensors([key], [tensor], options, timeout)))
+        return int(only(await self._put_tensors([key], [tensor], options, timeout)))
 
     async def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
                                if_absent: bool = False, write_once: bool = False,
@@ -389,7 +363,7 @@ class AsyncTensorCalls:
         """See ``Client.batch_put_tensor``."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
         keys, tensors = pairs_of(items)
-        return _batch(await self._put_tensors(keys, tensors, options, timeout))
+        return all_of(await self._put_tensors(keys, tensors, options, timeout))
 
     async def _put_tensors(
         self, keys: list[Any], tensors: list[Any], options: PutOptions, timeout: float | None
@@ -414,13 +388,13 @@ class AsyncTensorCalls:
                          timeout: float | None = None) -> Any:  # fmt: skip
         """See ``Client.get_tensor``."""
         outs = None if out is None else [out]
-        return _single(await self._get_tensors([key], outs, device, like, framework, timeout))
+        return only(await self._get_tensors([key], outs, device, like, framework, timeout))
 
     async def batch_get_tensor(self, keys: Iterable[Key], *, outs: Sequence[Any] | None = None,
                                device: Any = None, like: Any = None, framework: str | None = None,
                                timeout: float | None = None) -> list[Any]:  # fmt: skip
         """See ``Client.batch_get_tensor``."""
-        return _batch(await self._get_tensors(keys, outs, device, like, framework, timeout))
+        return all_of(await self._get_tensors(keys, outs, device, like, framework, timeout))
 
     async def _get_tensors(
         self,

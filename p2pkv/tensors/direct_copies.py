@@ -61,7 +61,7 @@ class DeviceValues:
         sizes = [self._tensors[i].staged_bytes for i in made]
         if not reached.reach(zip(offsets, sizes, strict=True)):
             values = self.staged()
-            memory.write(offsets, [values[i] for i in made])
+            memory.write(offsets, sizes, [values[i] for i in made], False)
             return
         rooms = dict(zip(made, offsets, strict=True))
 

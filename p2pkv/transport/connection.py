@@ -1,9 +1,7 @@
-"""One end of a data connection on an event loop: messages in and out, and nothing waits.
+"""A connection on a loop: bytes in and out, and nothing waits.
 
-``stream`` has the framing. ``Connection`` is what the node's side and the client's have in common:
-payloads are received straight to where they belong and sent from where they lie, what is to be
-sent is queued and leaves with as few system calls as possible, and one wake-up does a bounded
-piece of work before others get their turn.
+Payloads are sent from where they lie; what is to be sent is queued and leaves with as few system
+calls as possible. One wake-up does a bounded piece of work before others get their turn.
 """
 
 from __future__ import annotations
@@ -61,21 +59,11 @@ class Outgoing:
             done()
 
 
-class Connection:
-    """A connection that receives messages, and sends what is queued.
-
-    A side says where a payload goes (``_place``), what a message does (``_received``, ``_filled``),
-    and what it means that the connection broke (``_broken``). ``outgoing_max``: with more bytes
-    unsent it does not read.
-    """
+class Stream:
+    """A socket on a loop. ``outgoing_max``: with more bytes unsent it does not read."""
 
     def __init__(
-        self,
-        sock: socket.socket,
-        loop: asyncio.AbstractEventLoop,
-        head_bytes_max: int,
-        payload_bytes_max: int,
-        outgoing_max: int = 1 << 62,
+        self, sock: socket.socket, loop: asyncio.AbstractEventLoop, outgoing_max: int = 1 << 62
     ) -> None:
         self.closed = False
         self.progress_ns = monotonic()
@@ -89,14 +77,7 @@ class Connection:
         self._sock = sock
         self._fd = sock.fileno()
         self._loop = loop
-        self._head_max = head_bytes_max
-        self._payload_max = payload_bytes_max
         self._outgoing_max = outgoing_max
-        self._buffer = memoryview(bytearray(BUFFER_BYTES))
-        self._start = self._end = 0
-        self._head: wire.Head | None = None
-        """Of the message whose payload is arriving."""
-        self._targets: list[memoryview] = []
         self._outgoing: deque[Outgoing] = deque()
         self._outgoing_bytes = 0
         self._turn_bytes = 0
@@ -121,16 +102,8 @@ class Connection:
 
     # -- what a side does
 
-    def _place(self, head: wire.Head, size: int) -> list[memoryview]:
-        """Where the payload of this message goes, in order."""
-        raise NotImplementedError
-
-    def _received(self, head: wire.Head) -> None:
-        """A message without payload is here."""
-        raise NotImplementedError
-
-    def _filled(self, head: wire.Head) -> None:
-        """The payload is where ``_place`` wanted it."""
+    def _step(self) -> bool:
+        """Handle one message, or receive something. False: the loop tells when there is more."""
         raise NotImplementedError
 
     def _broken(self, error: Exception) -> None:
@@ -143,8 +116,9 @@ class Connection:
         if not self._reading and not self.closed:
             self._reading = True
             self._loop.add_reader(self._fd, self._readable)
-            if self._end > self._start and self._again is None:
-                self._again = self._loop.call_soon(self._readable)
+
+    def _read_soon(self) -> None:
+        self._again = self._again or self._loop.call_soon(self._readable)
 
     def _stop_reading(self) -> None:
         if self._reading:
@@ -182,92 +156,11 @@ class Connection:
                 break
         return True
 
-    def _step(self) -> bool:
-        """Handle one message, or receive something. False: nothing is there now."""
-        if self._head is not None:
-            return self._receive_payload()
-        if self._start == self._end:
-            self._start = self._end = 0
-            if len(self._buffer) > BUFFER_BYTES:
-                self._buffer = memoryview(bytearray(BUFFER_BYTES))
-        elif self._take_message():
-            return True
-        elif self._end == len(self._buffer):
-            self._make_room()
-        room = self._buffer[self._end :]
-        try:
-            got = self._sock.recv_into(room)
-        except BlockingIOError:
-            return False
-        self._note(got)
-        self._end += got
-        took = self._take_message()
-        # What fitted with room to spare was all: another receive would only delay the answer.
-        return got == len(room) or (took and (self._head is not None or self._end > self._start))
-
     def _note(self, got: int) -> None:
         if not got:
             raise Closed("the peer closed the connection")
         self._turn_bytes += got
         self.progress_ns = monotonic()
-
-    def _make_room(self) -> None:
-        rest = bytes(self._buffer[self._start : self._end])
-        if len(rest) > len(self._buffer) // 2:
-            self._buffer = memoryview(bytearray(2 * len(self._buffer)))
-        self._buffer[: len(rest)] = rest
-        self._start, self._end = 0, len(rest)
-
-    def _take_message(self) -> bool:
-        """Begin with the next message in the buffer, if its head is there."""
-        have = self._end - self._start
-        if have < SIZES.size:
-            return False
-        head_bytes, payload_bytes = SIZES.unpack_from(self._buffer, self._start)
-        if head_bytes > self._head_max or payload_bytes > self._payload_max:
-            raise ProtocolError(f"a message of {head_bytes} + {payload_bytes} bytes")
-        if have < SIZES.size + head_bytes:
-            return False
-        begin = self._start + SIZES.size
-        self._start = begin + head_bytes
-        head = wire.decode(self._buffer[begin : self._start], self._head_max)
-        if payload_bytes:
-            self._begin_payload(head, payload_bytes)
-        else:
-            self._received(head)
-        return True
-
-    def _begin_payload(self, head: wire.Head, size: int) -> None:
-        self._head = head
-        self._targets = [view for view in self._place(head, size) if len(view)]
-        self._fill_from_buffer()
-
-    def _fill_from_buffer(self) -> None:
-        """Begin with what was received along with the head."""
-        while self._targets and self._end > self._start:
-            target = self._targets[0]
-            n = min(len(target), self._end - self._start)
-            target[:n] = self._buffer[self._start : self._start + n]
-            self._start += n
-            self._targets = advance(self._targets, n)
-        if not self._targets:
-            self._finish_payload()
-
-    def _receive_payload(self) -> bool:
-        try:
-            got = receive_some(self._sock, self._targets[:IOV_MAX])
-        except BlockingIOError:
-            return False
-        self._note(got)
-        self._targets = advance(self._targets, got)
-        if not self._targets:
-            self._finish_payload()
-        return True
-
-    def _finish_payload(self) -> None:
-        head, self._head = self._head, None
-        assert head is not None
-        self._filled(head)
 
     # -- writing
 
@@ -276,6 +169,22 @@ class Connection:
         self._outgoing.append(outgoing)
         self._outgoing_bytes += outgoing.size
         self.queued_total += outgoing.size
+
+    def _withdraw(self, outgoing: Outgoing) -> None:
+        """Nothing of it has left."""
+        self._outgoing.remove(outgoing)
+        self._outgoing_bytes -= outgoing.size
+        self.queued_total -= outgoing.size
+
+    def _send_now(self, data: bytes) -> bytes:
+        """What did not leave at once, and is to be queued: an error shows again then."""
+        try:
+            done = 0 if self._outgoing else self._sock.send(data)
+        except OSError:
+            return data
+        self.queued_total += done
+        self._left_total += done
+        return data[done:]
 
     def _writable(self) -> None:
         try:
@@ -340,11 +249,130 @@ class Connection:
             self._again = None
         self._stop_reading()
         self._want_writable(False)
-        self._head, self._targets = None, []
         for outgoing in self._outgoing:
             outgoing.finish()
         self._outgoing.clear()
         self._outgoing_bytes = 0
 
-    # a connection is told apart by identity
-    __hash__ = object.__hash__
+
+class Connection(Stream):
+    """A node's end. It says where a payload goes, and what a message does."""
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        loop: asyncio.AbstractEventLoop,
+        head_bytes_max: int,
+        payload_bytes_max: int,
+        outgoing_max: int = 1 << 62,
+    ) -> None:
+        self._head_max = head_bytes_max
+        self._payload_max = payload_bytes_max
+        self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        self._start = self._end = 0
+        self._head: wire.Head | None = None
+        """Of the message whose payload is arriving."""
+        self._targets: list[memoryview] = []
+        super().__init__(sock, loop, outgoing_max)
+
+    def _place(self, head: wire.Head, size: int) -> list[memoryview]:
+        """Where the payload of this message goes, in order."""
+        raise NotImplementedError
+
+    def _received(self, head: wire.Head) -> None:
+        """A message without payload is here."""
+        raise NotImplementedError
+
+    def _filled(self, head: wire.Head) -> None:
+        """The payload is where ``_place`` wanted it."""
+        raise NotImplementedError
+
+    def _read_on(self) -> None:
+        if not (self._reading or self.closed) and self._end > self._start:
+            self._read_soon()
+        super()._read_on()
+
+    def _step(self) -> bool:
+        """Handle one message, or receive something. False: nothing is there now."""
+        if self._head is not None:
+            return self._receive_payload()
+        if self._start == self._end:
+            self._start = self._end = 0
+            if len(self._buffer) > BUFFER_BYTES:
+                self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        elif self._take_message():
+            return True
+        elif self._end == len(self._buffer):
+            self._make_room()
+        room = self._buffer[self._end :]
+        try:
+            got = self._sock.recv_into(room)
+        except BlockingIOError:
+            return False
+        self._note(got)
+        self._end += got
+        took = self._take_message()
+        # What fitted with room to spare was all: another receive would only delay the answer.
+        return got == len(room) or (took and (self._head is not None or self._end > self._start))
+
+    def _make_room(self) -> None:
+        rest = bytes(self._buffer[self._start : self._end])
+        if len(rest) > len(self._buffer) // 2:
+            self._buffer = memoryview(bytearray(2 * len(self._buffer)))
+        self._buffer[: len(rest)] = rest
+        self._start, self._end = 0, len(rest)
+
+    def _take_message(self) -> bool:
+        """Begin with the next message in the buffer, if its head is there."""
+        have = self._end - self._start
+        if have < SIZES.size:
+            return False
+        head_bytes, payload_bytes = SIZES.unpack_from(self._buffer, self._start)
+        if head_bytes > self._head_max or payload_bytes > self._payload_max:
+            raise ProtocolError(f"a message of {head_bytes} + {payload_bytes} bytes")
+        if have < SIZES.size + head_bytes:
+            return False
+        begin = self._start + SIZES.size
+        self._start = begin + head_bytes
+        head = wire.decode(self._buffer[begin : self._start], self._head_max)
+        if payload_bytes:
+            self._begin_payload(head, payload_bytes)
+        else:
+            self._received(head)
+        return True
+
+    def _begin_payload(self, head: wire.Head, size: int) -> None:
+        self._head = head
+        self._targets = [view for view in self._place(head, size) if len(view)]
+        self._fill_from_buffer()
+
+    def _fill_from_buffer(self) -> None:
+        """Begin with what was received along with the head."""
+        while self._targets and self._end > self._start:
+            target = self._targets[0]
+            n = min(len(target), self._end - self._start)
+            target[:n] = self._buffer[self._start : self._start + n]
+            self._start += n
+            self._targets = advance(self._targets, n)
+        if not self._targets:
+            self._finish_payload()
+
+    def _receive_payload(self) -> bool:
+        try:
+            got = receive_some(self._sock, self._targets[:IOV_MAX])
+        except BlockingIOError:
+            return False
+        self._note(got)
+        self._targets = advance(self._targets, got)
+        if not self._targets:
+            self._finish_payload()
+        return True
+
+    def _finish_payload(self) -> None:
+        head, self._head = self._head, None
+        assert head is not None
+        self._filled(head)
+
+    def _stop(self) -> None:
+        self._head, self._targets = None, []
+        super()._stop()

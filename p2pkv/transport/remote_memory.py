@@ -20,16 +20,14 @@ import weakref
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from xxhash import xxh3_64_intdigest
-
 from p2pkv import _native
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import HEADER_BYTES, read_header
-from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
+from p2pkv.protocol.arena_layout import HEADER_BYTES
+from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request
-from p2pkv.protocol.scatter_gather import Parts, cut, fill, flat
-from p2pkv.transport.shared_memory import LocatedValues, SharedPut
+from p2pkv.protocol.scatter_gather import Parts, cut, flat
+from p2pkv.transport.shared_memory import LocatedValues, SharedPut, is_value
 
 PIECES_MAX = 4096
 """Pieces of one round."""
@@ -67,10 +65,12 @@ class Staging:
 class Slot:
     """A part of it, for one batch at a time."""
 
-    __slots__ = ("offset", "size", "staging")
+    __slots__ = ("in_use", "offset", "size", "staging")
 
     def __init__(self, staging: Staging, offset: int, size: int) -> None:
         self.staging = staging
+        self.in_use = False
+        """Whether UCX or a node may still be at it."""
         self.offset = offset
         self.size = size
 
@@ -147,13 +147,7 @@ class _Fetched(RemotePlace):
 
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool:
         """Whether what was read there is this value."""
-        header = read_header(memoryview(self.headers[offset]), HEADER_BYTES)
-        return (
-            header is not None
-            and header.version == version
-            and header.size == size
-            and header.key_hash == xxh3_64_intdigest(key)
-        )
+        return is_value(memoryview(self.headers[offset]), HEADER_BYTES, key, size, version)
 
 
 class RemoteValues(LocatedValues):
@@ -185,9 +179,9 @@ class RemoteValues(LocatedValues):
         targets: list[Parts] = []
         sources: list[memoryview] = []
         for span, start, _, local, length in moves:
-            which, is_value = divmod(span, 2)
+            which, of_value = divmod(span, 2)
             source = slot.view(local, length)
-            if not is_value:
+            if not of_value:
                 self._fetched.headers[self._offsets[which]][start : start + length] = source
             elif self._values is None:
                 targets.append(cut(self._targets[which], start, length))
@@ -195,7 +189,7 @@ class RemoteValues(LocatedValues):
             else:
                 self._chunks[which].append(slot.staging.load(slot.offset + local, length))
         if targets:
-            _copy(targets, sources)
+            _native.copy(flat(targets), sources)
 
     def reply(self) -> Reply:
         if self._values is not None:
@@ -215,40 +209,12 @@ class RemotePut(SharedPut):
     def __init__(
         self, place: RemotePlace, request: Request, body: wire.Allocated, room: int
     ) -> None:
+        request.prepare()  # values of a GPU go through host memory
         super().__init__(place, request, body)
-        if self._sum:
-            self._checksums = checksums_of(self.values)
         self.rounds = rounds(list(zip(self.offsets, self.sizes, strict=True)), room)
 
     def load(self, moves: Round, slot: Slot) -> None:
         """Copy a round from the caller's memory into the slot."""
         sources = flat([cut(self.values[m.span], m.start, m.length) for m in moves])
         size = sum(move.length for move in moves)
-        if _native.available:
-            _native.copy([slot.view(0, size)], sources)
-            return
-        at = 0
-        for source in sources:
-            slot.view(at, len(source))[:] = source
-            at += len(source)
-
-
-def _copy(targets: Sequence[Parts], sources: Sequence[memoryview]) -> None:
-    if _native.available:
-        _native.copy(_native.Pieces.targets(flat(targets)), sources)
-        return
-    for target, source in zip(targets, sources, strict=True):
-        fill(target, source, copy)
-
-
-__all__ = [
-    "Move",
-    "RemotePlace",
-    "RemotePut",
-    "RemoteValues",
-    "Round",
-    "Slot",
-    "Staging",
-    "rounds",
-    "runs",
-]
+        _native.copy([slot.view(0, size)], sources)

@@ -30,6 +30,7 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native
 from p2pkv._native.index import Map
+from p2pkv._native.library import lib
 from p2pkv.clock import namespace
 from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_memory
@@ -38,14 +39,13 @@ from p2pkv.protocol.arena_layout import HEADER_BYTES, PROOF_BYTES, TAKEN, read_h
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request
-from p2pkv.protocol.scatter_gather import Parts, fill, flat, size_of, sizes_of
+from p2pkv.protocol.scatter_gather import Parts, fill, flat, sizes_of
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.stream import inline_sizes, is_here
-from p2pkv.transport.zeromq import ClientSession
 
 log = logging.getLogger("p2pkv.client")
 
-SHARED_PUT_MIN = 128 << 10
+SHARED_PUT_MIN: int = lib.P2PKV_WAY_ALLOC_MIN
 """Puts of fewer bytes go over the connection: one round trip instead of two."""
 
 ON_THIS_HOST = "the node is on this host"
@@ -80,7 +80,7 @@ class SharedArena:
         self.size = len(mapping)
         self._fd = os.dup(fd)
         weakref.finalize(self, os.close, self._fd)
-        self.region = _native.Region(self.view) if _native.available else None
+        self.region = _native.Region(self.view)
         """For native code."""
         self.index: Map | None = None
         """The index that the node publishes."""
@@ -126,7 +126,7 @@ class SharedArena:
 
     def _map_index(self, fd: int, offset: int, size: int, clock_of: str) -> Map | None:
         """None: it cannot be read here, so the node is asked for everything."""
-        if not _native.available or clock_of != namespace():
+        if clock_of != namespace():
             return None
         try:
             return Map(mmap.mmap(fd, size, offset=offset), self.view)
@@ -141,14 +141,10 @@ class SharedArena:
     def holds(self, offset: int, size: int) -> bool:
         return HEADER_BYTES <= offset <= len(self.view) - size
 
-    def read(self, offsets: Sequence[int], targets: Sequence[Parts]) -> None:
-        """Copy from the arena; one native call, without the GIL."""
-        if self.region is not None:
-            sources = self.region.pieces(offsets, sizes_of(targets))
-            _native.copy(_native.Pieces.targets(flat(targets)), sources)
-            return
-        for offset, target in zip(offsets, targets, strict=True):
-            fill(target, self.view[offset : offset + size_of(target)], copy)
+    def read(self, offsets: Sequence[int], targets: Sequence[Parts], summed: bool) -> list[int]:
+        """Copy values from the arena, without the GIL; their checksums, if they are wanted."""
+        sizes = sizes_of(targets)
+        return _copy(flat(targets), self.region.pieces(offsets, sizes), sizes, summed)
 
     def load(self, offset: int, size: int) -> bytes:
         """A value as an object of its own. A large one is read from the file: without the GIL."""
@@ -157,49 +153,33 @@ class SharedArena:
         value = os.pread(self._fd, size, offset)
         return value if len(value) == size else bytes(self.view[offset : offset + size])
 
-    def write(self, offsets: Sequence[int], sources: Sequence[Parts]) -> None:
-        """Copy into the arena; one native call, without the GIL."""
-        if self.region is not None:
-            targets = self.region.pieces(offsets, sizes_of(sources))
-            _native.copy(targets, _native.Pieces.sources(flat(sources)))
-            return
-        for offset, source in zip(offsets, sources, strict=True):
-            at = offset
-            for part in flat([source]):
-                self.view[at : at + len(part)] = part
-                at += len(part)
+    def write(
+        self, offsets: Sequence[int], sizes: Sequence[int], pieces: Sequence[Any], summed: bool
+    ) -> list[int]:
+        """As ``read``, into the arena. The pieces hold the values one after the other."""
+        return _copy(self.region.pieces(offsets, sizes), pieces, sizes, summed)
 
     def sums(self, offsets: Sequence[int], sizes: Sequence[int]) -> list[int]:
         """The checksums of values that are here."""
         return checksums_of([self.view[a : a + n] for a, n in zip(offsets, sizes, strict=True)])
 
-    def read_summed(self, offsets: Sequence[int], targets: Sequence[Parts]) -> list[int]:
-        """As ``read``; the checksum of each value."""
-        if self.region is None:
-            self.read(offsets, targets)
-            return checksums_of(targets)
-        sizes = sizes_of(targets)
-        sources = self.region.pieces(offsets, sizes)
-        return _native.copy_checksums(_native.Pieces.targets(flat(targets)), sources, sizes)
-
-    def write_summed(self, offsets: Sequence[int], sources: Sequence[Parts]) -> list[int]:
-        """As ``write``; the checksum of each value."""
-        if self.region is None:
-            self.write(offsets, sources)
-            return checksums_of(sources)
-        sizes = sizes_of(sources)
-        targets = self.region.pieces(offsets, sizes)
-        return _native.copy_checksums(targets, _native.Pieces.sources(flat(sources)), sizes)
-
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool:
         """Whether what was copied from there was this value all the time."""
-        header = read_header(self.view, offset)
-        return (
-            header is not None
-            and header.version == version
-            and header.size == size
-            and header.key_hash == xxh3_64_intdigest(key)
-        )
+        return is_value(self.view, offset, key, size, version)
+
+
+def is_value(view: memoryview, offset: int, key: bytes, size: int, version: int) -> bool:
+    """Whether the header before ``offset`` is that of this value."""
+    header = read_header(view, offset)
+    wanted = version, size, xxh3_64_intdigest(key)
+    return header is not None and (header.version, header.size, header.key_hash) == wanted
+
+
+def _copy(targets: Any, sources: Any, sizes: Sequence[int], summed: bool) -> list[int]:
+    if summed:
+        return _native.copy_checksums(targets, sources, sizes)
+    _native.copy(targets, sources)
+    return []
 
 
 def arena_of(welcome: wire.Welcome) -> SharedArena | None:
@@ -259,48 +239,6 @@ _mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, int], Sh
 """What this process has mapped, by class, device, inode and bytes."""
 
 
-def message_for(request: Request, session: ClientSession, arena: Memory | None) -> Request:
-    """The message that carries a request: itself, or what asks for the memory's places.
-
-    Gives the request its number; not so a put that is to be committed, as the node forgets the
-    answers of old numbers. A put that may have run is repeated as it is: the node knows its number,
-    and would make room in vain.
-    """
-    if arena is not None and request.kind == Kind.PUT and _is_shared(arena, request):
-        put: Any = request.body
-        remote = not isinstance(arena, SharedArena)
-        if remote and request.source is not None:
-            request.prepare()  # it goes through host memory
-        alloc = wire.Alloc(put.keys, put.sizes, put.options, True, remote)
-        return in_other_words(request, Kind.ALLOC, alloc, session.next_number())
-    request.prepare()
-    if not request.id:
-        request.id = session.next_number()
-    body: Any = request.body
-    if not isinstance(arena, SharedArena) and isinstance(body, wire.Open) and body.view:
-        body = wire.Get(body.keys)
-    if arena is not None and isinstance(body, wire.Get):
-        hold = not isinstance(arena, SharedArena)
-        body = msgspec.structs.replace(body, locate=True, hold=hold)
-    if body is request.body:
-        return request
-    return in_other_words(request, Kind.GET, body, request.id)
-
-
-def _is_shared(arena: Memory, put: Request) -> bool:
-    """Small puts take one round trip less without; very large ones evict as they come."""
-    body: Any = put.body
-    total: int = sum(body.sizes)
-    return not put.unsure and SHARED_PUT_MIN <= total <= arena.size // 4
-
-
-def in_other_words(request: Request, kind: Kind, body: wire.Body, id: int) -> Request:
-    """The request as another message, without its payload."""
-    message = Request(request.to, kind, body)
-    message.id = id
-    return message
-
-
 class SharedPut:
     """A put whose values the client writes to where the node made room. ``run`` writes them.
 
@@ -328,29 +266,19 @@ class SharedPut:
         if not all(map(arena.holds, self.offsets, self.sizes)):
             raise ProtocolError("an allocation outside of the arena")
 
-    @property
-    def waits(self) -> bool:
-        """Whether ``run`` may wait for a GPU. It raises DeviceError then, too."""
-        return self._source is not None
-
     def run(self) -> None:
         assert isinstance(self._arena, SharedArena)
         if self._source is not None:
             self._source.write(self._arena, self.made, self.offsets)
             if self._sum:
                 self._checksums = self._arena.sums(self.offsets, self.sizes)
-        elif self._sum:
-            self._checksums = self._arena.write_summed(self.offsets, self.values)
         else:
-            self._arena.write(self.offsets, self.values)
+            sums = self._arena.write(self.offsets, self.sizes, flat(self.values), self._sum)
+            self._checksums = sums or self._checksums
 
-    def commit(self, request: Request, session: ClientSession) -> Request:
-        """The message that makes the values visible, under the number of the put itself."""
-        if not request.id:
-            request.id = session.next_number()
-        return in_other_words(
-            request, Kind.COMMIT, wire.Commit(self.ids, True, self._checksums), request.id
-        )
+    def commit(self) -> wire.Commit:
+        """What makes the values visible."""
+        return wire.Commit(self.ids, True, self._checksums)
 
     def reply(self, answer: Reply | None = None) -> Reply:
         """What became of each key, by the answer to the commit, if there was any to commit."""
@@ -382,9 +310,6 @@ class LocatedValues:
 
     Raises ProtocolError for an answer that makes no sense.
     """
-
-    waits = False
-    """Not for a GPU."""
 
     def __init__(self, arena: Checked, request: Request, reply: Reply) -> None:
         body: wire.Values = reply.body
@@ -421,10 +346,7 @@ class LocatedValues:
     def run(self) -> None:
         assert isinstance(self._arena, SharedArena)
         if self._values is None:
-            if self._sum:
-                self._sums = self._arena.read_summed(self._places, self._targets)
-            else:
-                self._arena.read(self._places, self._targets)
+            self._sums = self._arena.read(self._places, self._targets, self._sum)
             return
         loaded = [self._arena.load(*at) for at in zip(self._places, self._sizes, strict=True)]
         for i, value in zip(self._located, loaded, strict=True):

@@ -14,13 +14,17 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
+from p2pkv.transport.client_connection import ClientConnection
 from p2pkv.transport.shared_memory import SharedArena
-from p2pkv.transport.stream import Closed, DataLink, Late, wait_for_ever
+from p2pkv.transport.stream import open_data
 
+WAIT_MIN_S: Final = 0.05
 RELEASE_BATCH: Final = 64
 """So many views that are gone are told of at once, fewer with the next request or the last view."""
 
@@ -31,10 +35,13 @@ class Lessor:
     For any thread. ``Lessor.end`` lets it live until its last view is gone.
     """
 
-    def __init__(self, arena: SharedArena, link: DataLink) -> None:
+    def __init__(
+        self, arena: SharedArena, welcome: wire.Welcome, session: bytes, limits: Limits
+    ) -> None:
+        """Raises OSError."""
         self._arena = arena
-        self._link = link
-        wait_for_ever(link.socket)
+        self._socket, self._preface = open_data(welcome, session, local=True, patient=True)
+        self._protocol = ClientConnection(limits)
         self._lock = threading.Lock()
         self._number = 0
         self._live: dict[int, weakref.ref[Any] | None] = {}
@@ -51,42 +58,50 @@ class Lessor:
         return len(self._live) - len(self._gone)
 
     def call(self, keys: list[bytes], deadline_ns: int) -> Answer:
-        """Views of the values; ``Reply.values`` has them, with None where a status says why."""
-        with self._lock:
-            if self.broken or self._ended:
-                return Lost("the connection of the views was lost")
-            try:
+        """Views of the values; ``Reply.values`` has them, with None where a status says why.
+
+        Raises OSError: the node has gone, or does not know the session.
+        """
+        try:
+            with self._lock:
+                if self.broken or self._ended:
+                    return Lost("the connection of the views was lost")
                 self._give_back(deadline_ns)
-                return self._views(
-                    len(keys), self._ask(Kind.OPEN, wire.Open(keys, True), deadline_ns)
-                )
-            except (Closed, Late, ProtocolError) as e:
-                self.broken = True
-                return Lost(str(e) or "no answer", isinstance(e, Late))
-            finally:
-                self._end_if_unused()
+                return self._views(len(keys), self._open(keys, deadline_ns))
+        except (TimeoutError, ProtocolError) as e:
+            self.broken = True
+            return Lost(str(e), deadline=isinstance(e, TimeoutError))
+        finally:
+            if self.broken or self._ended:
+                self._flush()
 
     def end(self) -> None:
         """No more views are asked for. Those that there are stay."""
-        with self._lock:
-            self._ended = True
-            self._end_if_unused()
+        self._ended = True
+        self._flush()
 
     # -- asking; with the lock
 
-    def _ask(self, kind: Kind, body: wire.Body, deadline_ns: int) -> Reply:
-        number = self._send(kind, body, deadline_ns)
-        while True:
-            id, reply = self._link.receive(deadline_ns)
-            if id == number:
-                return reply
+    def _open(self, keys: list[bytes], deadline_ns: int) -> Reply:
+        self._send(Kind.OPEN, wire.Open(keys, True), deadline_ns)
+        while (answer := self._protocol.next_answer()) is None or answer[0] != self._number:
+            if answer is None:
+                self._wait_until(deadline_ns)
+                count = self._socket.recv_into(self._protocol.buffers()[0])
+                if not count:
+                    raise ConnectionError("the node closed the connection of the views")
+                self._protocol.received(count)
+        return answer[1]
 
-    def _send(self, kind: Kind, body: wire.Body, deadline_ns: int) -> int:
+    def _send(self, kind: Kind, body: wire.Body, deadline_ns: int) -> None:
         request = Request("", kind, body)
-        self._number += 1
-        request.id = self._number
-        self._link.send(request, deadline_ns)
-        return request.id
+        self._number = request.id = self._number + 1
+        preface, self._preface = self._preface, b""
+        self._wait_until(deadline_ns)
+        self._socket.sendall(preface + self._protocol.send(request))
+
+    def _wait_until(self, deadline_ns: int) -> None:
+        self._socket.settimeout(max((deadline_ns - monotonic()) / SECOND_NS, WAIT_MIN_S))
 
     def _give_back(self, deadline_ns: int) -> None:
         tokens = [self._gone.popleft() for _ in range(len(self._gone))]
@@ -97,7 +112,7 @@ class Lessor:
 
     def _end_if_unused(self) -> None:
         if (self._ended or self.broken) and not self.views:
-            self._link.close()
+            self._socket.close()
 
     # -- views
 
@@ -141,7 +156,7 @@ class Lessor:
         try:
             if not (self.broken or self._ended):
                 self._give_back(0)
-        except (Closed, Late):
+        except OSError:
             self.broken = True
         finally:
             self._end_if_unused()

@@ -44,8 +44,6 @@ from p2pkv.transport.stream import (
 
 CLIENT_ID_BYTES = 9
 SESSION_BYTES = 16
-IDLE_NS = MILLISECOND_NS
-"""A connection that was not used for so long is looked at before it is used again."""
 LEAVE_MS = 100
 """How long a closed socket may go on to send its good-bye."""
 HANDSHAKE_MS = 5_000
@@ -243,13 +241,6 @@ class Link:
             self.send(request)
         return {old: request.id for old, request in again.items()}
 
-    def fresh_welcome(self) -> wire.Welcome | None:
-        """The peer's welcome, if the session that it speaks of is certainly still there."""
-        if self.closed or self.welcome is None:
-            return None
-        age_ns = monotonic() - self.heard_ns
-        return self.welcome if age_ns * 2 < self.welcome.session_ttl_ms * MILLISECOND_NS else None
-
     def leave(self) -> None:
         """End the session, so that the peer need not keep it until it has been silent for long."""
         if not self.closed and self.connected:
@@ -337,12 +328,6 @@ class Link:
             return Lost(f"{to}: what listens there {stranger}, or turns us away")
         return Lost(f"{to}: what listens there stands still, or {stranger}", stands_still=True)
 
-    def left(self) -> bool:
-        """Whether the peer has gone while the link was idle. Of what is sent then, nobody can tell
-        whether it was done."""
-        idle = not self.closed and monotonic() - self.heard_ns > IDLE_NS
-        return idle and self.lost() is not None
-
     def close_idle(self) -> None:
         """The connection has ended while nothing waited on it."""
         self._untold = self.lost() if self.session.of_client else None
@@ -403,8 +388,13 @@ class Waiter:
     (it returns True if it stopped earlier, to be called again).
     """
 
-    def __init__(self, socket: zmq.Socket[bytes], callback: Callable[[], bool]) -> None:
-        self._loop = asyncio.get_running_loop()
+    def __init__(
+        self,
+        socket: zmq.Socket[bytes],
+        callback: Callable[[], bool | None],
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        self._loop = loop or asyncio.get_running_loop()
         self._callback = callback
         self._fd = int(socket.getsockopt(zmq.FD))
         self._handle: asyncio.Handle | None = None

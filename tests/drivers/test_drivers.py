@@ -618,19 +618,19 @@ async def test_closing_waits_for_no_call_and_the_last_one_closes_the_sockets() -
         running = asyncio.create_task(driver.ask(ping(), timeout_s=0.5))
         await until(lambda: peer.heads, "the call")
         driver.driver.close()
-        assert not driver.driver._context.closed
+        assert not driver.driver._shared.context.closed
         assert (await running)[0].deadline
-        assert driver.driver._context.closed
+        assert driver.driver._shared.context.closed
 
 
 @pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 async def test_a_fork_cannot_use_the_parents_driver(kind: str) -> None:
     driver = Driver(kind)
-    driver.driver._pid += 1  # what a forked process sees
+    driver.driver._shared.pid += 1  # what a forked process sees
     with pytest.raises(ForkedClient, match="after the fork"):
         await driver.ask(ping())
     driver.driver.close()
-    driver.driver._pid -= 1
+    driver.driver._shared.pid -= 1
     driver.driver.close()
 
 
@@ -654,7 +654,7 @@ async def test_a_cancelled_call_leaves_nothing_behind(async_driver: Driver) -> N
         calls[0].cancel()
         with pytest.raises(asyncio.CancelledError):
             await calls[0]
-        (link,) = async_driver.driver._peers.values()
+        (link,) = async_driver.driver._channel.peers.values()
         assert (len(link.waiting), len(link.backlog), link.link.closed) == (0, 0, False)
         peer.script = echo
         assert kinds(await async_driver.ask(ping())) == [Kind.PONG]
@@ -670,7 +670,7 @@ async def test_a_given_up_payload_leaves_with_its_connection(async_driver: Drive
         (answer,) = await async_driver.ask(put(), timeout_s=0.1)
         assert answer.deadline
         assert all_lost(await other, "ended early")
-        (link,) = async_driver.driver._peers.values()
+        (link,) = async_driver.driver._channel.peers.values()
         assert link.link.closed
         peer.script = echo
         assert kinds(await async_driver.ask(ping())) == [Kind.PONG]
@@ -683,7 +683,7 @@ async def test_a_peer_that_takes_nothing_more_does_not_stop_the_loop(
     with RawPeer() as peer:
         async_driver.ring(peer.endpoint)
         await async_driver.ask(ping())
-        (link,) = async_driver.driver._peers.values()
+        (link,) = async_driver.driver._channel.peers.values()
         peer.paused.set()
         while link.link.send(Request(PEER, Kind.PING, wire.Empty(), [bytes(MIB)])):
             pass
@@ -709,7 +709,7 @@ async def test_a_dead_peer_costs_nothing_while_nobody_asks_it(async_driver: Driv
     with RawPeer() as peer:
         async_driver.ring(peer.endpoint)
         await async_driver.ask(ping())
-    (link,) = async_driver.driver._peers.values()
+    (link,) = async_driver.driver._channel.peers.values()
     await until(lambda: link.link.closed, "the loss")
     opened = 0
     before = link.link.open

@@ -16,12 +16,10 @@ import pytest
 from support import KINDS, RawPeer, client_of, figure
 
 from p2pkv import AsyncClient, Client, ClosedClient, ConfigError, DeadlineExceeded, Unreachable
-from p2pkv.drivers.blocking_path import DataPath
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
-from p2pkv.transport.zeromq import Link
 
 AT_REST = 2 * 3
 """Sessions of two nodes: each has its own, that of the other, and that of who asks."""
@@ -258,28 +256,3 @@ def test_the_near_cache_serves_write_once_values_and_nothing_else(
         kv.delete("once")
         assert kv.get("once") is None
         plain.delete_range("")
-
-
-@pytest.mark.parametrize(("path", "what"), [("tcp", DataPath), ("zmq", Link)])
-def test_whether_a_node_has_gone_is_asked_before_a_call_and_not_in_the_middle(
-    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, path: str, what: type
-) -> None:
-    """What was sent already would have to be given up with the connection."""
-    limits = {"message_bytes_max": 1 << 20, "value_bytes_max": 1 << 20}
-    with (
-        Cluster(1, etcd=etcd, limits=limits) as cluster,
-        Client.from_config(cluster.client_config(path=path, limits=limits)) as kv,
-    ):
-        values = {f"k{i}": bytes(700_000) for i in range(4)}  # a message each
-        for _ in range(2):  # data connections are made when there was an answer
-            assert kv.batch_put(values) == [1] * 4
-        asked: list[object] = []
-
-        def left(connection: object) -> bool:
-            asked.append(connection)
-            return asked.count(connection) > 1
-
-        monkeypatch.setattr(what, "left", left)
-        assert kv.batch_put(values) == [1] * 4
-        assert asked
-        assert all(asked.count(connection) == 1 for connection in asked)

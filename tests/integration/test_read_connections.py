@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from p2pkv.transport.read_connection import ReadLink
 
 from p2pkv import BatchError, Client, P2PKVError, Unreachable, _native
 from p2pkv._native import reads
 from p2pkv.clock import monotonic
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import FAST, Cluster, wait_for
-from p2pkv.transport.read_connection import ReadLink
 
 pytestmark = pytest.mark.skipif(not _native.available, reason="the native module was not built")
 

@@ -11,18 +11,15 @@ from collections.abc import Iterator
 import pytest
 from support import figure
 
-from p2pkv import Client, _native
+from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
-
-pytestmark = pytest.mark.skipif(not _native.available, reason="the native extension is not built")
 
 KIB, MIB = 1 << 10, 1 << 20
 
 WRITER = """
 import sys
 from p2pkv import Client
-from p2pkv.drivers.preallocation import Ahead
 from p2pkv.transport.shared_memory import SharedArena
 
 endpoint, cluster = sys.argv[1:]
@@ -31,16 +28,14 @@ with Client([endpoint], cluster=cluster, timeout=60.0) as kv:
         kv.put("before", bytes([i]) * (1 << 20))
     write = SharedArena.write
 
-    def in_two_steps(arena, offsets, sources):
-        (offset,), (source,) = offsets, sources
-        write(arena, [offset], [source[: len(source) // 2]])
+    def in_two_steps(arena, offsets, sizes, pieces, summed):
+        write(arena, offsets, [1000], [pieces[0][:1000]], summed)
         print("half", flush=True)
         sys.stdin.readline()
-        write(arena, [offset], [source])
+        return write(arena, offsets, sizes, pieces, summed)
 
-    Ahead.fill = lambda *_: None  # native code would not stop in the middle
     SharedArena.write = in_two_steps
-    kv.put("mine", b"m" * (1 << 20))
+    kv.put_from("mine", [b"m" * (1 << 20)])  # a direct call would not stop in the middle
     print("whole", flush=True)
 """
 

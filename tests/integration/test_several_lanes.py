@@ -10,12 +10,10 @@ from typing import Any
 import pytest
 from support import figure
 
-from p2pkv import BatchError, Client, ClosedClient, InvalidArgument, TooLarge, _native
+from p2pkv import BatchError, Client, ClosedClient, InvalidArgument, TooLarge
 from p2pkv.errors import ForkedClient
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
-
-pytestmark = pytest.mark.skipif(not _native.available, reason="the native module was not built")
 
 MIB = 1 << 20
 LANES = 3
@@ -41,7 +39,7 @@ def test_each_value_is_in_its_buffer_and_came_by_several_connections(kv: Client)
         buffers = [bytearray(len(value)) for value in VALUES]
         assert kv.batch_get_into(KEYS, buffers) == [len(value) for value in VALUES]
         assert buffers == VALUES
-        return figure(kv, "read_connections") >= 2 * LANES
+        return figure(kv, "data_connections") >= 2 * LANES
 
     wait_for(read, "as many connections as lanes to both nodes", 20)
 

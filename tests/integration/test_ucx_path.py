@@ -18,9 +18,9 @@ import pytest
 from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
 
 from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
-from p2pkv.drivers import blocking_ucx
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
+from p2pkv.transport.remote_memory import RemotePut
 from p2pkv.transport.ucx_library import doctor
 
 FACTS = doctor({"TLS": "tcp"})
@@ -119,15 +119,6 @@ def test_what_would_be_viewed_on_the_nodes_host_comes_as_a_copy(cluster: Cluster
         views = kv.batch_get(list(values), zero_copy=True)
         assert [bytes(view) for view in views] == list(values.values())
         assert figure(kv, "ucx_values_held_total") - held == 2
-
-
-def test_a_client_whose_path_is_ucx_has_no_read_connections(cluster: Cluster) -> None:
-    with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
-        connected(kv, cluster)
-        before = figure(kv, "read_requests_total")
-        kv.put("small", b"here")
-        assert kv.get("small") == b"here"
-        assert figure(kv, "read_requests_total") == before
 
 
 def test_nothing_is_held_once_a_call_has_ended(kv: Any) -> None:
@@ -287,14 +278,14 @@ def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
     ):
         connected(kv, cluster)
         kv.put("before", b"b" * MiB)
-        node, store = cluster["n0"], blocking_ucx.RemoteArena.store
+        node, store = cluster["n0"], RemotePut.load
 
         def stopped_store(*arguments: Any) -> None:
             node.pause()
             store(*arguments)
 
         with monkeypatch.context() as patch:
-            patch.setattr(blocking_ucx.RemoteArena, "store", stopped_store)
+            patch.setattr(RemotePut, "load", stopped_store)
             with pytest.raises(DeadlineExceeded):
                 kv.put("late", b"l" * (4 * MiB), timeout=0.5)
         node.resume()
@@ -312,14 +303,15 @@ def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
 
 CHILD = """
 import sys, time
-from p2pkv import Client; from p2pkv.drivers import blocking_ucx as ucx_client
+from p2pkv import Client
+from p2pkv.transport.remote_memory import RemotePut
 from p2pkv.config import ClientConfig, build
 
 def never(*arguments):
     print("between", flush=True)
     time.sleep(600)
 
-ucx_client.RemoteArena.store = never
+RemotePut.load = never
 kv = Client.from_config(build(ClientConfig, {
     "cluster": sys.argv[1], "path": "ucx", "timeout_s": 60.0,
     "etcd": {"endpoints": sys.argv[2:]},

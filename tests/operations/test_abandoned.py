@@ -10,7 +10,7 @@ from p2pkv.errors import Unreachable
 from p2pkv.operations.abandoned_writes import Abandoned, in_order
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Exchange, Lost, Operation, Reply, Request, note_lost
+from p2pkv.protocol.requests import Exchange, Lost, Operation, Reply, Request
 from p2pkv.protocol.wire import CANCELS_MAX, Fault, Kind
 from p2pkv.types import BootId, Member, NodeId
 
@@ -126,11 +126,9 @@ def test_a_write_that_was_repeated_until_it_had_its_answer_is_not_abandoned() ->
         yield Exchange([request], 5)
 
     for last, left in ((DONE, 0), (refused(Fault.NOT_READY), 1)):
-        operation = twice()
-        effect = operation.send(None)
-        assert note_lost([request], [LATE])
-        operation = in_order(operation, SESSION, abandoned, effect, [LATE])
-        assert operation.send(None) == Exchange([request], 5)
+        operation = in_order(twice(), SESSION, abandoned)
+        operation.send(None)
+        assert operation.send([LATE]) == Exchange([request], 5)
         end(operation, last)
         assert len(abandoned) == left, "what is refused now may still run as it was sent first"
 

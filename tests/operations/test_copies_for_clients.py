@@ -23,6 +23,7 @@ from clientside import (
 
 from p2pkv import Indeterminate, ProtocolError, Unreachable
 from p2pkv.clock import SECOND_NS
+from p2pkv.operations.retries import ROUNDS_WITHOUT
 from p2pkv.operations.routing import Table
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
@@ -269,7 +270,9 @@ def test_a_copy_is_asked_after_the_usual_time_and_by_the_next_call_at_once(
 
 def test_an_owner_that_was_only_slow_is_asked_again_with_more_time(desk: Desk) -> None:
     desk.start(desk.ops.get(K0)).pass_time(0.001).answer(values(b"v"))
-    script = desk.start(desk.ops.get(K0)).answer(LATE).answer(values(NOT_PRIMARY)).pause().routes()
+    script = desk.start(desk.ops.get(K0)).answer(LATE)
+    for _ in range(ROUNDS_WITHOUT):
+        script.answer(values(NOT_PRIMARY)).pause().routes()
     assert (script.request.to, script.effect.deadline_ns - desk.now) == (A, SECOND_NS)
 
 

@@ -229,7 +229,7 @@ def test_what_is_too_large_is_told_from_what_is_wrong() -> None:
 
 def test_a_get_is_one_message(desk: Desk) -> None:
     script = desk.start(desk.ops.get(K0))
-    assert (script.request.to, script.request.body) == (A, wire.Get([K0]))
+    assert (script.request.to, script.request.body) == (A, wire.Get([K0], any_copy=True))
     assert script.answer(values(b"v")).result == b"v"
 
 
@@ -239,20 +239,18 @@ def test_a_get_of_a_missing_key_is_none(desk: Desk) -> None:
 
 
 def test_a_get_of_an_empty_value(desk: Desk) -> None:
-    script = desk.start(desk.ops.get(K0)).answer(values(b""))
+    script = desk.start(desk.ops.get(K0))
     assert script.answer(values(b"")).result == b""
 
 
-@pytest.mark.parametrize(
-    "answer", [values(Status.MOVING), refused(Fault.NOT_READY), values(b"a", b"b")]
-)
-def test_a_get_with_an_unusual_answer_goes_the_usual_way(desk: Desk, answer: Any) -> None:
-    script = desk.start(desk.ops.get(K0)).answer(answer)
+@pytest.mark.parametrize("answer", [values(Status.MOVING), refused(Fault.NOT_READY)])
+def test_a_get_that_is_put_off_asks_again(desk: Desk, answer: Any) -> None:
+    script = desk.start(desk.ops.get(K0)).answer(answer).pause().routes()
     assert script.answer(values(b"v")).result == b"v"
 
 
-def test_a_get_without_an_answer_looks_at_the_ring_and_goes_the_usual_way(desk: Desk) -> None:
-    script = desk.start(desk.ops.get(K0)).answer(BROKEN)
+def test_a_get_without_an_answer_looks_at_the_ring(desk: Desk) -> None:
+    script = desk.start(desk.ops.get(K0)).answer(BROKEN).pause()
     script.routes(table([B] * BUCKETS, members=[A, B], revision=2))
     assert script.request.to == B
     assert script.answer(values(b"v")).result == b"v"
@@ -731,8 +729,6 @@ def pieces(*contents: bytes) -> list[Reply]:
 def start_get(desk: Desk, buffer: Any = None) -> Script:
     operation = desk.ops.get(K0) if buffer is None else desk.ops.get_into(K0, buffer)
     script = desk.start(operation).answer(values(Status.LARGE))
-    if buffer is None:
-        script.answer(values(Status.LARGE))
     assert script.request.body == wire.Open([K0])
     return script
 
@@ -1025,3 +1021,11 @@ def test_stats_are_those_of_the_members_that_answer(halves: Desk) -> None:
 def test_conflicts_are_not_hidden(desk: Desk) -> None:
     script = desk.start(desk.ops.put(K0, b"", PLAIN)).answer(statuses(Status.CONFLICT))
     assert isinstance(script.error, Conflict)
+
+
+def test_a_range_is_deleted_for_as_long_as_that_makes_progress(desk: Desk) -> None:
+    script = desk.start(desk.ops.delete_range("k", 1.0))
+    for _ in range(10):
+        script.pass_time(0.9).answer(reply(wire.Deleted(5, 0, Status.OK)))
+        assert script.effect.deadline_ns == desk.now + 10**9
+    assert "50 keys were deleted" in str(script.give_up().error)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -12,7 +11,7 @@ from clientside import LATE, SMALL, A, B, Desk, Script, key_in, reply, statuses,
 from nodeside import MIB, PLAIN, Host, answered, flat, make_store, owned
 from xxhash import xxh3_64_intdigest
 
-from p2pkv import _native, ring
+from p2pkv import ring
 from p2pkv.errors import BatchError, CorruptValue, P2PKVError, ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import read_header
@@ -40,35 +39,21 @@ def parts(*pieces: bytes) -> Parts:
 # --- the function
 
 
-@pytest.mark.parametrize("native", [True, False])
-def test_a_value_in_parts_has_the_checksum_of_its_bytes_with_and_without_the_extension(
-    native: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if native and not _native.available:
-        pytest.skip("the native module was not built")
-    monkeypatch.setattr(_native, "available", native)
+def test_a_value_in_parts_has_the_checksum_of_its_bytes() -> None:
     values = [parts(b"ab", b"", b"c"), memoryview(b"abc"), parts(), memoryview(b"x" * 1000)]
     wanted = [xxh3_64_intdigest(v) for v in (b"abc", b"abc", b"", b"x" * 1000)]
     assert checksums_of(values) == wanted
 
 
-@pytest.mark.parametrize("native", [True, False])
-def test_copies_from_and_to_shared_memory_tell_checksums(
-    native: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if native and not _native.available:
-        pytest.skip("the native module was not built")
-    monkeypatch.setattr(_native, "available", native)
+def test_copies_from_and_to_shared_memory_tell_checksums() -> None:
     with Arena.create(MIB, "sums") as made:
         arena = SharedArena.open(str(made.path), made.size, made.proof)
         assert arena is not None
         wanted = [xxh3_64_intdigest(b"abc"), xxh3_64_intdigest(b"d" * 500)]
-        assert (
-            arena.write_summed([64, 1024], [parts(b"a", b"bc"), memoryview(b"d" * 500)]) == wanted
-        )
+        assert arena.write([64, 1024], [3, 500], [b"a", b"bc", b"d" * 500], True) == wanted
         room = bytearray(503)
         targets = [memoryview(room)[:3], memoryview(room)[3:]]
-        assert arena.read_summed([64, 1024], targets) == wanted
+        assert arena.read([64, 1024], targets, True) == wanted
         assert room == b"abc" + b"d" * 500
 
 
@@ -199,13 +184,6 @@ def test_a_check_with_a_status_that_it_cannot_have_ends_with_another_reading() -
     script = desk.start(desk.ops.batch_get([K0])).answer(sent(b"zero", wrong=[0]))
     script.answer(checked(Status.QUOTA))
     assert script.answer(sent(b"zero")).result == [b"zero"]
-
-
-def test_a_single_get_that_differs_is_asked_for_again_before_the_owner_is() -> None:
-    desk = careful()
-    script = desk.start(desk.ops.get(K0)).answer(sent(b"zero", wrong=[0]))
-    assert script.request.kind == Kind.GET
-    assert script.answer(sent(b"zero")).result == b"zero"
 
 
 def test_a_value_without_a_checksum_is_taken_as_it_is() -> None:

@@ -28,8 +28,6 @@ from p2pkv.transport.remote_memory import (
     rounds,
     runs,
 )
-from p2pkv.transport.shared_memory import message_for
-from p2pkv.transport.zeromq import ClientSession, new_client_id
 
 KiB, MiB = 1 << 10, 1 << 20
 
@@ -229,8 +227,6 @@ def test_a_put_from_a_device_goes_through_host_memory() -> None:
     request = Request("", Kind.PUT, wire.Put([b"k"], [len(value)], PutOptions()))
     request.source = OnDevice(value)
     place = RemotePlace(4 * MiB, 10**9, True)
-    message = message_for(request, ClientSession(new_client_id(b"t")), place)
-    assert (message.kind, message.body.remote) == (Kind.ALLOC, True)  # type: ignore[attr-defined]
     put = RemotePut(place, request, wire.Allocated(b"", [1], [4096]), MiB)
     slot = Staging(1, MiB).slots[0]
     put.load(put.rounds[0], slot)

@@ -16,9 +16,9 @@ from rawpeer import echo, table_of
 
 from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig, Limits
-from p2pkv.drivers import async_path
+from p2pkv.drivers import data_connection
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.async_path import AsyncPath
+from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
@@ -55,10 +55,10 @@ class Setting:
         return list(await self.driver.exchange(requests, deadline))
 
     @property
-    def path(self) -> AsyncPath | None:
-        return self.driver._peers[PEER].path
+    def path(self) -> DataConnection | None:
+        return self.driver._channel.peers[PEER].connection
 
-    async def ready(self) -> AsyncPath:
+    async def ready(self) -> DataConnection:
         """Asks over ZeroMQ until there is a data connection."""
         await self.ask(ping())
         await until(lambda: self.path is not None and self.path.ready, "the data connection")
@@ -87,11 +87,6 @@ def echoes(peer: Wire) -> None:
             peer.send(Kind.VALUES, head.request, wire.Values(b"", [len(payload)], []), payload)
         else:
             peer.send(Kind.PONG, head.request, wire.Empty())
-
-
-def over_data(setting: Setting) -> int:
-    """Requests that did not come over ZeroMQ."""
-    return setting.driver._session.used - len(setting.peer.heads)
 
 
 async def test_the_first_request_goes_over_zeromq_and_those_after_the_welcome_do_not() -> None:
@@ -310,7 +305,9 @@ async def test_a_call_that_ends_in_the_middle_of_its_answer_is_written_to_no_mor
         request = get(b"a", b"b", into=halves_ if sink else None)
         timeout = 20.0 if cancel else 0.3
         task = asyncio.create_task(s.ask(request, timeout_s=timeout))
-        await until(lambda: s.path is not None and s.path._head is not None, "half an answer")
+        await until(
+            lambda: s.path is not None and s.path._protocol.arriving is not None, "half an answer"
+        )
         await asyncio.sleep(0.05)
         if cancel:
             task.cancel()
@@ -511,7 +508,7 @@ async def test_a_lost_connection_is_made_again_by_later_calls() -> None:
 async def test_a_silent_peer_ends_calls_at_their_deadline_and_is_given_up_in_the_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(async_path, "SILENCE_NS", 300 * MS)
+    monkeypatch.setattr(data_connection, "SILENCE_NS", 300 * MS)
     stay = threading.Event()
     async with setting(lambda peer: stay.wait(20) and None) as s:
         path, began = s.path, time.monotonic()
@@ -606,7 +603,7 @@ async def test_a_write_that_may_have_run_is_not_run_again_in_a_new_session() -> 
 
     async with setting(forgets) as s:
         unsure, fresh = put(b"1"), put(b"2")
-        unsure.id = s.driver._session.next_number()
+        unsure.id = s.driver._channel.session.next_number()
         unsure.sent = unsure.unsure = True
         number = unsure.id
         first, second = await s.ask(unsure, fresh)
@@ -647,7 +644,7 @@ async def test_a_node_that_never_knows_the_session_is_not_asked_for_ever() -> No
             peer.send(Kind.ERROR, head.request, wire.Error(Fault.NO_SESSION, "never"))
 
     async with setting(refuses) as s:
-        s.driver._peers[PEER].link.begin_again()
+        s.driver._channel.peers[PEER].link.begin_again()
         (answer,) = await s.ask(ping())
         assert answer.body.fault == Fault.NO_SESSION
 
@@ -675,8 +672,8 @@ def test_a_node_that_is_killed_and_started_again_is_used_again(
     async def main(cluster: Cluster) -> None:
         async with cluster.async_client(path=path, timeout=30.0) as kv:
             await calls(kv)
-            (peer,) = [p for m, p in kv._driver._peers.items() if not isinstance(m, str)]
-            assert (peer.path is not None and peer.path.ready) is (path != "zmq")
+            (peer,) = [p for m, p in kv._driver._channel.peers.items() if not isinstance(m, str)]
+            assert peer.path == ("shm" if path == "auto" else path)
             gets = [
                 asyncio.create_task(kv.batch_get([f"k{j}" for j in range(4)])) for _ in range(20)
             ]
@@ -697,14 +694,14 @@ def test_a_paused_node_ends_calls_at_their_deadline_and_serves_again_when_it_wak
 ) -> None:
     async def main(cluster: Cluster) -> None:
         async with cluster.async_client(path=path, timeout=30.0) as kv:
-            value, asked_for = os.urandom(300 * KIB), "long" * 50  # the index has no long keys
+            value = os.urandom(300 * KIB)
             for _ in range(10):
                 await kv.put("k", value)
                 await asyncio.sleep(0.01)
             cluster["n0"].pause()
             began = time.monotonic()
             results = await asyncio.gather(
-                *[kv.get(asked_for, timeout=0.3) for _ in range(50)],
+                *[kv.get_range("k", 1, timeout=0.3) for _ in range(50)],
                 *[kv.put("k", value, timeout=0.3) for _ in range(50)],
                 return_exceptions=True,
             )

@@ -1,0 +1,251 @@
+/* See call.h. */
+#include "call.h"
+
+#include <errno.h>
+#include <poll.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+
+#include "clock.h"
+#include "index.h"
+
+enum {
+    IDLE_NS = 1000000,
+    SPIN_HOPE = 8,   /* so often in a row polling may be in vain; */
+    SPIN_RETRY = 64, /* then it is tried once in so many waits */
+    SPIN_KEY_NS = 1000,
+    SPIN_KEYS_MAX = 256
+};
+
+static uint64_t extent_of(uint64_t size) {
+    return (size + 2 * EXTENT_HEADER - 1) & ~(uint64_t)(EXTENT_HEADER - 1);
+}
+
+/* -- routing */
+
+static struct share *share_of(struct call *call, const struct item *item) {
+    const p2pkv_client_routes *routes = call->routes;
+    int32_t member = routes->owners[p2pkv_bucket_of(item->key, item->key_bytes, routes->buckets)];
+    p2pkv_client_connection *connection = member < 0 ? NULL : routes->connections[member];
+    /* Where the node's memory is within reach, values are read from there. */
+    if (!connection || connection->busy || (call->kind == CALL_GET && connection->arena_bytes))
+        return NULL;
+    if (connection->share >= call->shares ||
+        call->share[connection->share].connection != connection) {
+        connection->share = (uint32_t)call->shares++;
+        call->share[connection->share] = (struct share){.connection = connection, .member = member};
+    }
+    return &call->share[connection->share];
+}
+
+static void divide(struct call *call) {
+    for (struct item *item = call->items; item < call->items + call->count; item++) {
+        struct share *share = item->share = share_of(call, item);
+        if (!share)
+            continue;
+        share->count++;
+        share->key_bytes += item->key_bytes;
+        share->bytes += item->value.iov_len;
+        share->extents += extent_of(item->value.iov_len);
+    }
+}
+
+/* Gives each share its items, pieces and buffer. Whether there is memory for them. */
+static int lay_out(struct call *call) {
+    size_t buffers = 0;
+    for (struct share *share = call->share; share < call->share + call->shares; share++) {
+        buffers += share->buffer_bytes = call_buffer_bytes(call, share);
+        call->pieces += 1 + share->count;
+    }
+    call->iov = malloc(call->pieces * (sizeof(struct iovec) + sizeof(struct item *)) + buffers);
+    if (!call->iov)
+        return 0;
+    struct iovec *iov = memset(call->iov, 0, call->pieces * sizeof *iov);
+    struct item **items = (void *)(iov + call->pieces);
+    uint8_t *buffer = (void *)(items + call->pieces);
+    for (struct share *share = call->share; share < call->share + call->shares; share++) {
+        share->iov = iov, share->items = items, share->buffer = buffer;
+        iov += 1 + share->count, items += share->count, buffer += share->buffer_bytes;
+        share->count = 0;
+    }
+    for (struct item *item = call->items; item < call->items + call->count; item++)
+        if (item->share)
+            item->share->items[item->share->count++] = item;
+    return 1;
+}
+
+/* Whether the node closed it while it was idle: of a put on it nobody could tell whether it ran. */
+static int was_left(const p2pkv_client_connection *connection, int64_t now) {
+    struct pollfd ready = {.fd = connection->fd, .events = POLLIN};
+    return now - connection->used_ns > IDLE_NS && poll(&ready, 1, 0) != 0;
+}
+
+/* Whether one message is all that it takes. */
+static int begin_put(struct call *call, struct share *share) {
+    p2pkv_client_connection *connection = share->connection;
+    share->way = p2pkv_client_way(connection, share->bytes, share->extents);
+    int filled = share->way == P2PKV_WAY_FILL;
+    uint64_t *total = filled ? &call->copied : &call->sent;
+    uint64_t allowed = (filled ? call->routes->copied_max : call->routes->sent_max) - *total;
+    if ((!filled && share->way != P2PKV_WAY_SEND) ||
+        share->bytes > least(allowed, call->routes->message_bytes_max) ||
+        was_left(connection, call->began))
+        return 0;
+    *total += share->bytes;
+    share->room_start = connection->room.start;
+    share->room_size = p2pkv_client_note_put(connection, share->bytes, share->extents);
+    connection->unanswered = call->request;
+    if (filled)
+        connection->room.request = call->request;
+    return 1;
+}
+
+int call_route(struct call *call) {
+    int any = 0;
+    divide(call);
+    if (!call->shares || !lay_out(call))
+        return 0;
+    for (struct share *share = call->share; share < call->share + call->shares; share++) {
+        if (share->count > call->routes->keys_max ||
+            (call->kind == CALL_PUT && !begin_put(call, share)))
+            continue;
+        call_write_request(call, share);
+        share->stage = SENDING;
+        share->connection->used_ns = call->began;
+        share->connection->busy = any = 1;
+    }
+    return any;
+}
+
+/* -- moving bytes */
+
+/* Whether the socket became ready. Once one has not, or a signal has come, none is waited for. */
+static int wait_for(struct call *call, int fd, short events, int64_t spin_ns) {
+    int64_t now = p2pkv_now_ns(), until = now + spin_ns + call->routes->sleep_ns;
+    if (p2pkv_wait(fd, events, until < call->until ? until : call->until, spin_ns) == 0)
+        return 1;
+    call->until = 0;
+    return 0;
+}
+
+/* Polling spares the wake-up of an idle core. Where cores are busy it only takes others' time. */
+static int wait_for_answer(struct call *call, struct share *share) {
+    p2pkv_client_connection *connection = share->connection;
+    uint32_t vain = connection->vain_spins++;
+    int64_t spin_ns = call->routes->spin_ns + SPIN_KEY_NS * least(share->count, SPIN_KEYS_MAX);
+    if (vain >= SPIN_HOPE && vain % SPIN_RETRY)
+        spin_ns = 0;
+    int64_t began = p2pkv_now_ns();
+    int came = wait_for(call, connection->fd, POLLIN, spin_ns);
+    if (came && p2pkv_now_ns() - began < spin_ns)
+        connection->vain_spins = 0;
+    return came;
+}
+
+/* Sends or receives up to the end of `pieces`. Whether it came so far. */
+static int move(struct call *call, struct share *share, const struct p2pkv_pieces *pieces) {
+    int fd = share->connection->fd, sending = share->stage == SENDING;
+    int64_t spin_ns = call->routes->sleep_ns ? 0 : call->routes->spin_ns;
+    while (share->moved < pieces->bytes && !share->stopped) {
+        int64_t n = (sending ? p2pkv_send_some : p2pkv_recv_some)(fd, (uintptr_t)pieces, share->moved);
+        if (n > 0)
+            share->moved += (uint64_t)n;
+        else if (n != -EAGAIN || !wait_for(call, fd, sending ? POLLOUT : POLLIN, spin_ns))
+            share->stopped = 1;
+    }
+    return !share->stopped;
+}
+
+static void fill_room(const struct call *call, const struct share *share) {
+    int streaming = call->copied >= call->routes->streaming_min;
+    char *to = (char *)share->connection->arena + share->room_start;
+    p2pkv_touch(to, share->extents);
+    for (size_t i = 0; i < share->count; i++) {
+        struct iovec value = share->items[i]->value;
+        if (value.iov_len)
+            p2pkv_copy_run(to + EXTENT_HEADER, value.iov_base, value.iov_len, streaming);
+        to += extent_of(value.iov_len);
+    }
+    if (streaming)
+        p2pkv_copy_fence();
+}
+
+static void send_request(struct call *call, struct share *share) {
+    if (share->way == P2PKV_WAY_FILL)
+        fill_room(call, share);
+    if (!move(call, share, &share->message))
+        return;
+    share->stage = AWAITING;
+    share->moved = 0;
+    share->iov[0].iov_len = share->buffer_bytes;
+}
+
+static void finish(struct share *share) {
+    p2pkv_client_connection *connection = share->connection;
+    if (share->way == P2PKV_WAY_FILL)
+        p2pkv_client_take_room(connection, share->room_start, share->room_size);
+    share->stage = ANSWERED;
+    connection->unanswered = 0;
+    connection->busy = 0;
+}
+
+static void receive_head(struct call *call, struct share *share) {
+    int taken = 0;
+    while (!taken && wait_for_answer(call, share)) {
+        ssize_t n = recv(share->connection->fd, share->buffer + share->moved,
+                         share->buffer_bytes - share->moved, MSG_DONTWAIT);
+        if (n <= 0)
+            return;
+        share->moved += (uint64_t)n;
+        taken = call_read_answer(call, share);
+    }
+    if (taken > 0 && call->kind != CALL_GET) {
+        finish(share);
+    } else if (taken > 0) {
+        share->stage = RECEIVING;
+        call->sent += share->message.bytes - share->iov[0].iov_len;
+    }
+}
+
+void call_ask(struct call *call) {
+    for (struct share *share = call->share; share < call->share + call->shares; share++)
+        if (share->stage == SENDING)
+            send_request(call, share);
+    for (struct share *share = call->share; share < call->share + call->shares; share++)
+        if (share->stage == AWAITING)
+            receive_head(call, share);
+}
+
+uint64_t call_place(struct call *call) {
+    uint64_t missing = 0;
+    for (struct share *share = call->share; share < call->share + call->shares; share++) {
+        if (share->stage != RECEIVING)
+            continue;
+        uint64_t at = share->iov[0].iov_len;
+        for (size_t i = 0; i < share->count; i++) {
+            const struct item *item = share->items[i];
+            share->iov[1 + i] = (struct iovec){item->value.iov_base, item->told};
+            if (at < share->moved && item->told)
+                memcpy(item->value.iov_base, share->buffer + at,
+                       least(item->told, share->moved - at));
+            at += item->told;
+        }
+        missing += at - share->moved;
+        if (at == share->moved)
+            finish(share);
+    }
+    return missing;
+}
+
+void call_receive(struct call *call, size_t end) {
+    for (struct share *share = call->share; share < call->share + call->shares; share++) {
+        if (share->stage != RECEIVING)
+            continue;
+        struct p2pkv_pieces part = {.iov = share->iov};
+        while (part.count < share->message.count && part.iov + part.count < call->iov + end)
+            part.bytes += part.iov[part.count++].iov_len;
+        if (move(call, share, &part) && share->moved == share->message.bytes)
+            finish(share);
+    }
+}

@@ -1,0 +1,146 @@
+/* The requests of direct calls, and their plain answers. protocol/wire.py defines both. */
+#include "call.h"
+#include "msgpack.h"
+
+enum { VERSION = 1, FILLED = 29, VALUES = 50, STATUSES = 51, MATCHED = 52 };
+enum { OK = 0, MISS = 1, EXISTS = 5 };
+enum { HEAD_AT = 12, KIND_AT = 13, REQUEST_AT = 16, BODY_AT = 32 };
+enum { FIELDS_BYTES = 128, READ_AHEAD = 16 << 10 };
+
+static void put_number(uint8_t *to, uint64_t value, int bytes) {
+    for (int i = 0; i < bytes; i++, value >>= 8)
+        to[i] = (uint8_t)value;
+}
+
+static uint64_t number_at(const uint8_t *from, int bytes) {
+    uint64_t value = 0;
+    while (bytes-- > 0)
+        value = value << 8 | from[bytes];
+    return value;
+}
+
+size_t call_buffer_bytes(const struct call *call, const struct share *share) {
+    return BODY_AT + FIELDS_BYTES + call->options.iov_len + share->key_bytes +
+           2 * P2PKV_PACKED_MAX * share->count + (call->kind == CALL_GET ? READ_AHEAD : 0);
+}
+
+/* -- requests */
+
+static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct share *share) {
+    at = p2pkv_pack_array(at, share->count);
+    for (size_t i = 0; i < share->count; i++)
+        at = p2pkv_pack_uint(at, share->items[i]->value.iov_len);
+    at = mempcpy(at, call->options.iov_base, call->options.iov_len);
+    if (share->way == P2PKV_WAY_FILL)
+        at = p2pkv_pack_uint(p2pkv_pack_uint(at, share->room_start), share->room_size);
+    return p2pkv_pack_array(at, 0); /* no checksums */
+}
+
+void call_write_request(const struct call *call, struct share *share) {
+    int put = call->kind == CALL_PUT, filled = share->way == P2PKV_WAY_FILL;
+    uint8_t *begin = memset(share->buffer, 0, BODY_AT);
+    uint8_t *at = p2pkv_pack_array(begin + BODY_AT, filled ? 6 : put ? 4 : 1);
+    at = p2pkv_pack_array(at, share->count);
+    for (size_t i = 0; i < share->count; i++)
+        at = p2pkv_pack_bytes(at, share->items[i]->key, share->items[i]->key_bytes);
+    if (put)
+        at = pack_put(at, call, share);
+    size_t head = (size_t)(at - begin), following = put && !filled ? share->count : 0;
+    uint64_t payload = following ? share->bytes : 0;
+    put_number(begin, head - HEAD_AT, 4);
+    put_number(begin + 4, payload, 8);
+    begin[HEAD_AT] = VERSION;
+    begin[KIND_AT] = (uint8_t)(filled ? FILLED : call->kind);
+    put_number(begin + REQUEST_AT, call->request, 8);
+    share->iov[0] = (struct iovec){begin, head};
+    for (size_t i = 0; i < following; i++)
+        share->iov[1 + i] = share->items[i]->value;
+    share->message = (struct p2pkv_pieces){1 + following, head + payload, NULL, share->iov};
+}
+
+/* -- answers. Fields at the end of a body may be left out. */
+
+/* A byte for each key; NULL: they are left out. */
+static const uint8_t *unpack_each(struct p2pkv_unpacker *in, const struct share *share) {
+    size_t length;
+    const uint8_t *bytes = p2pkv_unpack_bytes(in, &length);
+    in->failed |= length != 0 && length != share->count;
+    return length == share->count ? bytes : NULL;
+}
+
+/* Each is OK, or the `other` one that is a result, too. */
+static void unpack_statuses(struct p2pkv_unpacker *in, struct share *share, uint8_t other) {
+    const uint8_t *statuses = unpack_each(in, share);
+    for (size_t i = 0; i < share->count; i++) {
+        share->items[i]->found = !statuses || statuses[i] == OK;
+        in->failed |= !share->items[i]->found && statuses[i] != other;
+    }
+}
+
+static void unpack_stored(struct p2pkv_unpacker *in, struct share *share, size_t fields) {
+    unpack_statuses(in, share, EXISTS);
+    const uint8_t *copies = fields > 1 ? unpack_each(in, share) : NULL;
+    for (size_t i = 0; i < share->count; i++)
+        share->items[i]->told = !share->items[i]->found ? 0 : copies ? copies[i] : 1;
+    in->failed |= fields > 2 && p2pkv_unpack_array(in) != 2;
+    share->room_start = fields > 2 ? p2pkv_unpack_uint(in) : 0;
+    share->room_size = fields > 2 ? p2pkv_unpack_uint(in) : 0;
+}
+
+/* Returns the bytes of all. Each has to fit, and to follow the one before without a gap. */
+static uint64_t unpack_values(struct p2pkv_unpacker *in, struct share *share) {
+    uint64_t bytes = 0;
+    unpack_statuses(in, share, MISS);
+    in->failed |= p2pkv_unpack_array(in) != share->count;
+    for (size_t i = 0; i < share->count; i++) {
+        struct item *item = share->items[i];
+        item->told = p2pkv_unpack_uint(in);
+        in->failed |= item->told > (item->found ? item->value.iov_len : 0);
+        in->failed |= __builtin_add_overflow(bytes, item->told, &bytes);
+    }
+    in->failed |= p2pkv_unpack_array(in) != 0;
+    return bytes;
+}
+
+static void unpack_matched(struct p2pkv_unpacker *in, struct share *share) {
+    uint64_t there = p2pkv_unpack_uint(in), status = p2pkv_unpack_uint(in);
+    in->failed |= there > share->count || (there < share->count && status != MISS);
+    for (size_t i = 0; i < share->count; i++)
+        share->items[i]->found = i < there;
+}
+
+/* Returns the bytes of the payload that it announces. */
+static uint64_t unpack_body(struct p2pkv_unpacker *in, int asked, int kind, struct share *share) {
+    size_t fields = p2pkv_unpack_array(in);
+    if (asked == CALL_GET && kind == VALUES && fields >= 3)
+        return unpack_values(in, share);
+    if (asked == CALL_PUT && kind == STATUSES && fields >= 1)
+        unpack_stored(in, share, fields);
+    else if (asked == CALL_EXISTS && kind == STATUSES && fields >= 1)
+        unpack_statuses(in, share, MISS);
+    else if (asked == CALL_MATCH && kind == MATCHED && fields == 2)
+        unpack_matched(in, share);
+    else
+        in->failed = 1;
+    return 0;
+}
+
+int call_read_answer(const struct call *call, struct share *share) {
+    const uint8_t *begin = share->buffer;
+    if (share->moved < HEAD_AT)
+        return 0;
+    uint64_t head = HEAD_AT + number_at(begin, 4), payload = number_at(begin + 4, 8);
+    if (head < BODY_AT || head > share->buffer_bytes ||
+        payload > least(call->routes->message_bytes_max, call->routes->sent_max - call->sent))
+        return -1;
+    if (share->moved < head)
+        return 0;
+    struct p2pkv_unpacker in = {begin + BODY_AT, begin + head, 0};
+    if (begin[HEAD_AT] != VERSION || number_at(begin + REQUEST_AT, 8) != call->request ||
+        unpack_body(&in, call->kind, begin[KIND_AT], share) != payload || in.failed ||
+        share->moved > head + payload)
+        return -1;
+    share->iov[0].iov_len = head;
+    share->message = (struct p2pkv_pieces){1 + share->count, head + payload, NULL, share->iov};
+    return 1;
+}

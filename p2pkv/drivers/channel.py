@@ -1,0 +1,220 @@
+"""A session with each node, and the connections to them, on one loop.
+
+An asyncio client has one channel for all its calls. A blocking client has one for each thread that
+is in a call, with a ``Reactor`` for a loop.
+"""
+
+from __future__ import annotations
+
+import os
+from asyncio import AbstractEventLoop
+from collections.abc import Sequence
+from concurrent.futures import Executor
+from typing import Any
+
+import zmq
+
+from p2pkv.config import ClientConfig
+from p2pkv.drivers.calls import LATE, Call
+from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.drivers.direct import Outcome, Routes, native_call
+from p2pkv.drivers.peer import NodePeer
+from p2pkv.drivers.shared_index import Published
+from p2pkv.drivers.transfers import SharedTransfers
+from p2pkv.drivers.ucx_transfers import Slots
+from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
+from p2pkv.operations.abandoned_writes import Abandoned
+from p2pkv.operations.routing import Router
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Lost, Peer
+from p2pkv.transport import ucx_library
+from p2pkv.transport.zeromq import NODE, ClientSession, Link, new_client_id, new_context
+from p2pkv.types import Member
+from p2pkv.ucx_transfer import UcxConfig, UcxEngine
+
+SLOTS, BLOCKING_SLOTS = 8, 4
+
+
+class Shared:
+    """What all channels of a client have in common. ``member``, ``engine``: of a node."""
+
+    def __init__(
+        self,
+        config: ClientConfig,
+        router: Router,
+        published: Published,
+        context: zmq.Context[Any] | None = None,
+        member: Member | None = None,
+        engine: UcxEngine | None = None,
+    ) -> None:
+        self.config = config
+        self.router = router
+        self.published = router.published = published
+        self.context = context or new_context()
+        self.member = member
+        self.engine = engine
+        self.abandoned = Abandoned(router)
+        self.id = new_client_id(NODE if member else b"c")
+        self.pid = os.getpid()
+
+    def check_process(self, kind: str) -> None:
+        if os.getpid() != self.pid:
+            raise ForkedClient(
+                "this client was made in another process, and its sockets cannot be shared: "
+                f"make a new {kind} after the fork"
+            )
+
+
+class Channel:
+    """``threads`` do what would hold up an event loop; a blocking client has none.
+
+    ``former``: the closed one whose place it takes. Nodes may still be busy with its connections,
+    so the sessions are others; the numbers go on.
+    """
+
+    def __init__(
+        self,
+        shared: Shared,
+        loop: Any,
+        threads: Executor | None = None,
+        former: Channel | None = None,
+    ) -> None:
+        self.config = shared.config
+        self.loop: AbstractEventLoop = loop
+        self.threads = threads
+        self.blocking = threads is None
+        self.peers: dict[Peer, NodePeer] = {}
+        self.session: ClientSession = former.session.anew() if former else ClientSession(shared.id)
+        self._seed_session = ClientSession(shared.id)
+        """A node may be asked as a seed and as a member: one link must not take over the other."""
+        self._shared = shared
+        self._router = shared.router
+        self._table = shared.router.table
+        self._routes: Routes | None = None
+        self._slots: Slots | None = None
+
+    # -- calls
+
+    def call_directly(
+        self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
+    ) -> Outcome:
+        """See ``direct``. After an exception the channel is to be closed."""
+        routes = self._routes
+        if routes is None or self._table is not self._router.table:
+            routes = self._new_routes()
+            if routes is None:
+                return None
+        number = self.session.used = self.session.used + 1
+        outcome = native_call(routes.address, kind, keys, buffers, options, number, wait_ns)
+        return routes.adopt(number, *outcome) if type(outcome) is tuple else outcome
+
+    def submit(self, calls: Sequence[Call]) -> None:
+        """Send them, credit permitting. Raises TooManyOpenFiles, and then nothing was sent."""
+        if self._table is not self._router.table:
+            self._follow_ring()
+        for call, peer in [(call, self._peer_for(call, calls)) for call in calls]:
+            if peer is not None:
+                peer.submit(call)
+
+    def give_up(self, calls: Sequence[Call]) -> None:
+        """End those that have no answer."""
+        for to in {call.request.to for call in calls if not call.ended} & self.peers.keys():
+            self.peers[to].give_up([c for c in calls if c.request.to == to and not c.ended])
+        for call in calls:
+            call.answer(LATE)
+
+    # -- peers
+
+    def _peer_for(self, call: Call, calls: Sequence[Call]) -> NodePeer | None:
+        """None: there is none, and the call has its answer."""
+        to = call.request.to
+        try:
+            peer = self.peers.get(to) or self._new_peer(to, {c.request.to for c in calls})
+            if peer.connection is None:
+                peer.open()
+            return peer
+        except TooManyOpenFiles as e:
+            if self._shared.member is None and not any(c.request.sent for c in calls):
+                raise
+            call.answer(Lost(str(e)))
+        except (ConfigError, Unreachable) as e:
+            call.answer(Lost(str(e)))
+        return None
+
+    def _new_peer(self, to: Peer, needed: set[Peer]) -> NodePeer:
+        endpoint, shared, table = self._router.endpoint(to), self._shared, self._router.table
+        if endpoint is None:
+            raise Unreachable(f"no address of {to} is known")
+        for other in self.peers.keys() - needed:
+            if (table is None or other not in table.endpoints) and self.peers[other].idle:
+                self.peers.pop(other).close()
+        session = self._seed_session if isinstance(to, str) else self.session
+        hello = wire.Hello(self.config.cluster, shared.member)
+        link = Link(
+            shared.context, endpoint, session, hello, self.config.limits, self._router.welcomed
+        )
+        peer = self.peers[to] = NodePeer(to, link, self)
+        return peer
+
+    def _follow_ring(self) -> None:
+        self._table, self._routes = self._router.table, None
+        for to, peer in list(self.peers.items()):
+            if self._router.moved(to, peer.link.endpoint):
+                self.peers.pop(to).close()
+
+    def _new_routes(self) -> Routes | None:
+        self._follow_ring()
+        if self._table is not None:
+            connections = {to: peer.connection for to, peer in self.peers.items()}
+            limits = self._router.welcomes.within(self.config.limits)
+            self._routes = Routes(self._table, connections, limits, self.blocking, self._shared.pid)
+        return self._routes
+
+    def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:
+        self._routes = None
+        if connection is None:
+            self._shared.published.prune()
+        elif isinstance(connection.transfers, SharedTransfers):
+            self._shared.published.add(to, connection.transfers.arena)
+
+    # -- UCX
+
+    def slots(self) -> Slots:
+        engine = self._shared.engine
+        if self._slots is not None and not self._slots.left:
+            if engine is not None:
+                raise Unreachable("no memory is left for UCX after failures")
+            self._close_ucx()
+        if self._slots is None:
+            if engine is None and self._shared.member is not None:
+                raise ucx_library.UcxUnavailable("this node does without (its configuration: ucx)")
+            options = ucx_library.options_for(self.config.path)
+            engine = engine or UcxEngine(UcxConfig(options=options), self.loop)
+            self._slots = Slots(engine, BLOCKING_SLOTS if self.blocking else SLOTS, self.loop)
+        return self._slots
+
+    def _close_ucx(self) -> None:
+        slots, self._slots = self._slots, None
+        if slots is not None:
+            if slots.engine is not self._shared.engine:
+                slots.engine.abort()
+            slots.close()
+
+    # -- ending
+
+    def _leave_peers(self) -> None:
+        while self.peers:
+            to, peer = self.peers.popitem()
+            if peer.connection is not None and (number := peer.connection.native.unanswered):
+                self._shared.abandoned[to, self.session.id, number] = None
+            peer.close()
+
+    def close(self) -> None:
+        self._close_ucx()  # before the nodes hear of the end
+        self._leave_peers()
+
+    async def drain(self) -> None:
+        """Before ``close``: wait until UCX has let go of all memory, while the loop goes on."""
+        self._leave_peers()
+        if self._slots is not None and self._slots.engine is not self._shared.engine:
+            await self._slots.engine.close()

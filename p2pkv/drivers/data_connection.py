@@ -1,0 +1,359 @@
+"""A client's data connection to one node: its socket, and the calls that are under way on it.
+
+A call may end before its answer is here. Then the answer is still received, but not into the call's
+memory; what has not left of its payload is copied, or the connection is given up; and what the node
+holds for it is given back.
+"""
+
+from __future__ import annotations
+
+import socket
+from asyncio import AbstractEventLoop, Future, Handle
+from functools import partial
+from typing import Any, Protocol
+
+from p2pkv import _native
+from p2pkv._native.library import ffi, lib
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.config import Limits
+from p2pkv.drivers.calls import LATE, Call
+from p2pkv.drivers.transfers import Transfers
+from p2pkv.errors import DeviceError, P2PKVError, ProtocolError
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Reply, Request
+from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.transport.client_connection import ClientConnection
+from p2pkv.transport.connection import Outgoing, Stream
+from p2pkv.transport.stream import Closed, open_data, receive_some
+from p2pkv.transport.zeromq import ClientSession
+
+CONNECT_TIMEOUT_S = 1.0
+SILENCE_NS = 5 * SECOND_NS
+"""A node that was asked and has sent nothing for so long is given up when a call ends in vain."""
+RESCUE_BYTES_MAX = 1 << 20
+"""So much of an ended call's payload is copied to be sent to its end; for more the connection is
+given up."""
+STAY_NS = 20 * MILLISECOND_NS
+"""So long a blocking caller stays in native code for a long payload: each time that it comes back
+it may have to wait for the GIL."""
+
+_CHANGE_ROOM = frozenset({Kind.LEASE, Kind.FILLED})
+
+
+class Owner(Protocol):
+    """Who uses a connection."""
+
+    def connection_ready(self) -> None: ...
+
+    def connection_freed(self) -> None: ...
+
+    def connection_lost(self, connection: DataConnection) -> None: ...
+
+
+class _Message(Outgoing):
+    """A request with a payload: it counts as sent once its first bytes have left."""
+
+    __slots__ = ("request",)
+
+    def __init__(self, head: bytes, request: Request) -> None:
+        super().__init__(head, request.payload)
+        self.request = request
+
+    def begin(self) -> None:
+        self.request.sent = True
+
+
+class DataConnection(Stream):
+    """Raises OSError, ValueError if there is no way to the node's data endpoint."""
+
+    def __init__(
+        self,
+        welcome: wire.Welcome,
+        session: ClientSession,
+        limits: Limits,
+        transfers: Transfers,
+        owner: Owner,
+        loop: AbstractEventLoop,
+        blocking: bool,
+    ) -> None:
+        local = bool(transfers.address) and session.of_client
+        sock, preface = open_data(
+            welcome, session.id, local=local, patient=bool(transfers.size), hasty=session.of_client
+        )
+        self.session = session
+        self.transfers = transfers
+        self.native = ffi.new(
+            "p2pkv_client_connection *", (sock.fileno(), 1, transfers.address, transfers.size)
+        )
+        self.ready = self.proven = False
+        """The node has answered on it and knows the session; it did so once."""
+        self.unreachable = False
+        """It did not come about."""
+        self.refused: list[tuple[Call, Reply]] = []
+        """Calls that have not run, as the node has forgotten the session."""
+        self.heard_ns = self._asked_ns = 0
+        self._endpoint = welcome.data[0]
+        self._owner = owner
+        self._blocking = blocking
+        self._protocol = ClientConnection(limits)
+        self._calls: dict[int, Call] = {}
+        self._working = 0
+        """Calls that wait for a thread or for UCX, which may be using the node's memory."""
+        self._flush: Handle | None = None
+        super().__init__(sock, loop)
+        self._timer = loop.call_later(CONNECT_TIMEOUT_S, self._too_late)
+        self._queue(Outgoing(preface))
+        self.tell(Kind.PING, wire.Empty())  # a wrong token is not refused in words
+
+    def _too_late(self) -> None:
+        self.unreachable = True
+        self.lose(f"no answer within {CONNECT_TIMEOUT_S:g} s")
+
+    @property
+    def under_way(self) -> int:
+        return len(self._protocol.awaited) + self._working
+
+    def hold_open(self) -> socket.socket:
+        return self._sock.dup()
+
+    # -- calls
+
+    def submit(self, call: Call) -> None:
+        self.native.busy = 1
+        call.steps = self.transfers.steps(self, call)
+        if call.steps is None:
+            self._ask(call, call.request)
+        else:
+            self._go_on(call, None)
+
+    def adopt(self, id: int, unsent: bytes, unread: bytes) -> None:
+        """Go on with the request of a direct call. Its answer is nobody's until it is claimed."""
+        self._asked_ns = monotonic()
+        self._protocol.adopt(id, unread)
+        if unsent:
+            self._queue(Outgoing(unsent))
+            self._send()
+        if unread:
+            self._read_soon()
+
+    def claim(self, call: Call) -> bool:
+        """Whether its request is under way here already: then that answer is waited for."""
+        id, protocol = call.request.id, self._protocol
+        if id not in protocol.awaited or (protocol.arriving and protocol.arriving[0] == id):
+            return False
+        protocol.awaited[id], self._calls[id] = call.request.sink, call
+        self.native.unanswered = 0
+        return True
+
+    def _go_on(self, call: Call, reply: Reply | None) -> None:
+        assert call.steps is not None
+        try:
+            step = call.steps.send(reply)
+        except StopIteration as stop:
+            self._finish(call, stop.value)
+        except (P2PKVError, OSError) as e:
+            self._finish(call, Lost(str(e)))
+            self.lose(str(e))
+        else:
+            if isinstance(step, Request):
+                self._ask(call, step)
+            else:
+                self._working += 1
+                call.awaits = step
+                step.add_done_callback(partial(self._worked, call))
+
+    def _worked(self, call: Call, _: Future[Any]) -> None:
+        call.awaits = None
+        self._go_on(call, None)
+        self._working -= 1
+        self._settle()
+
+    def _finish(self, call: Call, answer: Answer) -> None:
+        call.stop_steps()
+        if isinstance(answer, Reply) and _has_no_session(answer) and not self.closed:
+            self.ready = False
+            self.refused.append((call, answer))
+        else:
+            call.answer(answer)
+        self._settle()
+
+    def _settle(self) -> None:
+        """Something is no longer under way."""
+        if self.closed:
+            if not self._working:  # until then the node must not take its memory back
+                self._sock.close()
+        elif self.ready:
+            self.native.busy = bool(self._working or self._outgoing) or not self._protocol.idle
+            self._owner.connection_freed()
+        elif self.refused and not self.under_way:  # so none of those sent before can still run
+            self.lose("the node has forgotten the session")
+
+    # -- sending
+
+    def tell(self, kind: Kind, body: wire.Body) -> None:
+        if not self.closed:
+            self._transmit(Request("", kind, body), at_once=True)
+
+    def _ask(self, call: Call, message: Request) -> None:
+        if self.closed:
+            self._finish(call, Lost("the data connection was lost"))
+            return
+        try:
+            message.prepare()
+        except DeviceError as e:
+            self._finish(call, Lost(str(e)))
+            return
+        self._transmit(message, at_once=self._blocking or not call.deadline_ns)
+        self._calls[message.id], call.message = call, message
+        if message.id == call.request.id and not message.payload:
+            call.request.sent = True
+
+    def _transmit(self, message: Request, at_once: bool) -> None:
+        message.id = message.id or self.session.next_number()
+        if message.kind in _CHANGE_ROOM:
+            self.native.room.request = message.id
+        first = not self._protocol.awaited
+        head = self._protocol.send(message)
+        if first:
+            self._asked_ns = monotonic()
+        if message.payload:
+            self._queue(_Message(head, message))
+        elif rest := self._send_now(head) if first or at_once else head:
+            self._queue(Outgoing(rest))
+        else:
+            return
+        if first or at_once:
+            self._send()
+        elif self._flush is None:  # the others of this moment leave together
+            self._flush = self._loop.call_soon(self._send)
+
+    def _send(self) -> None:
+        self._flush = None
+        if not (self._writing or self.closed):
+            try:
+                self._write()
+            except OSError as e:
+                self._loop.call_soon(self._broken, e)
+
+    def _writable(self) -> None:
+        if self._blocking and self.proven and self._outgoing:
+            self._has_left(self._stay(_native.send_all, self._outgoing[0].views))
+        super()._writable()
+
+    def _stay(self, move: Any, views: list[memoryview]) -> int:
+        """Bytes that were moved. A connection that has failed says so again when it is used."""
+        count: int = move(self._fd, views, monotonic() + STAY_NS)[0]
+        return count
+
+    # -- receiving
+
+    def _step(self) -> bool:
+        protocol = self._protocol
+        answer = protocol.next_answer() or self._receive()
+        while answer is not None:
+            self._take(*answer)
+            answer = None if self.closed else protocol.next_answer()
+        return False
+
+    def _receive(self) -> tuple[int, Reply] | None:
+        protocol = self._protocol
+        buffers = protocol.buffers()
+        try:
+            if protocol.arriving is None:
+                count = self._sock.recv_into(buffers[0])
+            else:
+                count = self._stay(_native.recv_all, buffers) if self._blocking else 0
+                count = count or receive_some(self._sock, buffers)
+        except BlockingIOError:
+            return None
+        self._note(count)
+        self.heard_ns = self.progress_ns
+        self.native.busy = 1
+        protocol.received(count)
+        return protocol.next_answer()
+
+    def _take(self, id: int, reply: Reply) -> None:
+        if id == self.native.room.request:
+            room = reply.body.room if reply.kind == Kind.STATUSES else (0, 0)
+            lib.p2pkv_client_take_room(self.native, *room)
+        call = self._calls.pop(id, None)
+        if call is None:
+            self._take_unwanted(reply)
+            self._settle()
+        elif call.steps is None or _has_no_session(reply):
+            self._finish(call, reply)
+        else:
+            self._go_on(call, reply)
+
+    def _take_unwanted(self, reply: Reply) -> None:
+        if not self.proven:
+            if reply.kind != Kind.PONG:
+                raise Closed("the node does not know the session")
+            self._timer.cancel()
+            self.ready = self.proven = True
+            self._owner.connection_ready()
+        elif reply.kind == Kind.VALUES and reply.body.token:
+            self.tell(Kind.RELEASE, wire.Release([reply.body.token]))
+        elif reply.kind == Kind.ALLOCATED:
+            self.tell(Kind.ABORT, wire.Abort([id for id in reply.body.ids if id]))
+        elif reply.kind == Kind.OPENED:
+            self.tell(Kind.RELEASE, wire.Release([id for id in reply.body.tokens if id]))
+
+    # -- ending
+
+    def give_up(self, call: Call) -> None:
+        """It has ended without its answer, and its memory is its caller's again."""
+        message = call.message
+        # The answer to a PUSH tells that a slot is free again, and touches nothing of the caller's.
+        if self._calls.get(message.id) is call and message.kind != Kind.PUSH:
+            del self._calls[message.id]
+            self._protocol.abandon(message.id)
+            self._stop_sending(message)
+            self._finish(call, LATE)
+        if not self.closed and self._protocol.awaited and self._silent(monotonic()):
+            self.lose(f"the node has sent nothing for {SILENCE_NS // SECOND_NS} s")
+
+    def _silent(self, now: int) -> bool:
+        """Whether the node has said nothing for long, although it has what it was sent."""
+        if now - max(self.heard_ns, self._asked_ns) <= SILENCE_NS:
+            return False
+        return not self._outgoing or self.stands_still(now, SILENCE_NS)
+
+    def _stop_sending(self, message: Request) -> None:
+        for outgoing in self._outgoing:
+            if isinstance(outgoing, _Message) and outgoing.request is message:
+                if outgoing.left == outgoing.size:
+                    self._withdraw(outgoing)
+                    del self._protocol.awaited[message.id]
+                elif outgoing.left <= RESCUE_BYTES_MAX:
+                    outgoing.views = [memoryview(b"".join(outgoing.views))]
+                else:
+                    self.lose("a call ended while its payload was being sent")
+                return
+
+    def _broken(self, error: Exception) -> None:
+        if self._blocking and not isinstance(error, (Closed, OSError, ProtocolError)):
+            raise error  # as of a signal's handler
+        refused = isinstance(error, (ConnectionResetError, BrokenPipeError))
+        self.unreachable = isinstance(error, OSError) and not refused
+        self.lose(f"data connection to {self._endpoint} lost: {error}")
+
+    def lose(self, reason: str) -> None:
+        """Close it; what waits has no answer."""
+        if self.closed:
+            return
+        self._stop()
+        self.ready, self.native.busy = False, 1
+        self.unreachable |= not self._left_total
+        self._timer.cancel()
+        self._protocol.close()
+        self.transfers.stop()
+        self._settle()
+        calls, self._calls = self._calls, {}
+        for call in calls.values():
+            self._finish(call, Lost(reason))
+        self._owner.connection_lost(self)
+
+
+def _has_no_session(reply: Reply) -> bool:
+    return bool(reply.kind == Kind.ERROR and reply.body.fault == Fault.NO_SESSION)

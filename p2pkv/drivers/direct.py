@@ -1,0 +1,175 @@
+"""The beginning of each put and get, which as a rule is all of it.
+
+Reads look into the indexes of the nodes on this host first. Then one native call routes the keys,
+copies, sends and takes the answers (``_native/client/call.h``): Python would take longer than node
+and kernel together. Whatever needs a decision, and all that is wrong with arguments, is left to the
+call's operation, which goes on from where this has come (``Begun``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from p2pkv import _native
+from p2pkv._native.library import ffi
+from p2pkv.clock import MILLISECOND_NS
+from p2pkv.config import ClientConfig, Limits
+from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.drivers.shared_index import ANY_BYTES, Published
+from p2pkv.drivers.transfers import OFF_LOOP_MIN
+from p2pkv.operations.abandoned_writes import Abandoned
+from p2pkv.operations.arguments import nanoseconds
+from p2pkv.operations.routing import Router, Table, known_flags
+from p2pkv.protocol.checksums import READING
+from p2pkv.protocol.requests import Begun, Peer
+from p2pkv.protocol.wire import Kind, PutOptions
+
+GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Kind.MATCH)
+
+TIME_PARTS: Final = 4
+"""The native call has one part in so many of a call's time."""
+BLOCKING: Final = {
+    "spin_ns": 100_000,
+    "sleep_ns": 50 * MILLISECOND_NS,
+    "copied_max": ANY_BYTES,
+    "sent_max": ANY_BYTES,
+}
+ON_A_LOOP: Final = {"spin_ns": 50_000, "copied_max": OFF_LOOP_MIN - 1, "sent_max": 1 << 20}
+"""It never sleeps there, and polls about as long as the way around the loop would take."""
+
+Outcome = list[Any] | Begun | None
+"""The result for each key; or how far it has come; or nothing was done."""
+Ask = Callable[[int, list[Any], list[Any] | None, bytes, int], Outcome]
+"""``Channel.call_directly``, on a channel that is free."""
+
+native_call: Final = _native.builtin("p2pkv_client_call")
+_pack: Final = msgspec.msgpack.Encoder().encode
+
+
+class Direct:
+    """Those of one client. Keys and buffers are taken from lists only."""
+
+    def __init__(
+        self,
+        config: ClientConfig,
+        router: Router,
+        published: Published,
+        abandoned: Abandoned,
+        ask: Ask,
+    ) -> None:
+        self._router = router
+        self._published = published
+        self._abandoned = abandoned
+        self._ask = ask
+        self._wait_ns = _wait_ns(config.timeout_s)
+        self._checksums = config.checksums in READING
+
+    @classmethod
+    def none(cls, config: ClientConfig, router: Router) -> Direct:
+        """One that leaves everything to operations."""
+        return cls(config, router, Published(), Abandoned(router), lambda *_: None)
+
+    def put(self, keys: Any, values: Any, options: PutOptions, timeout: float | None) -> Outcome:
+        """Not while a node has to be told something first, or the ring is in doubt."""
+        if self._abandoned or self._router.silent or self._checksums:
+            return None
+        if type(keys) is not list or type(values) is not list or len(keys) != len(values):
+            return None
+        wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
+        return self._ask(PUT, keys, values, _pack(options), wait_ns)
+
+    def read(self, kind: int, keys: Any, targets: Any, timeout: float | None) -> Outcome:
+        """Values, or with ``targets`` their sizes; of EXISTS and MATCH whether each is there."""
+        if type(keys) is not list or self._checksums:
+            return None
+        if targets is not None and (type(targets) is not list or len(targets) != len(keys)):
+            return None
+        wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
+        published = self._published
+        reader = published.reader
+        if reader is None:
+            return self._ask(kind, keys, targets, b"", wait_ns)
+        results: list[Any]
+        if kind != GET:
+            results, left = known_flags(reader.exists(keys))
+        elif targets is None:
+            results, left = reader.get(keys, published.bytes_max)
+        else:
+            results, left = reader.get_into(keys, targets, published.bytes_max)
+        if not left:
+            return results
+        if len(left) == len(keys):
+            return self._ask(kind, keys, targets, b"", wait_ns)
+        if kind == MATCH and False in results[: left[0]]:  # nobody needs to be asked
+            return None
+        some = None if targets is None else [targets[i] for i in left]
+        rest = self._ask(kind, [keys[i] for i in left], some, b"", wait_ns)
+        return _merged(results, left, rest)
+
+
+def _wait_ns(timeout: float) -> int:
+    return nanoseconds("timeout", timeout) // TIME_PARTS
+
+
+def _merged(results: list[Any], left: list[int], rest: Outcome) -> Outcome:
+    """The outcome of a whole batch, by that of the keys that were ``left``."""
+    if rest is None:
+        return Begun(results, left)
+    for i, result in zip(left, rest if isinstance(rest, list) else rest.results, strict=True):
+        results[i] = result
+    if isinstance(rest, list):
+        return results
+    rest.results, rest.left = results, [left[i] for i in rest.left]
+    rest.sent = [(to, [left[i] for i in items]) for to, items in rest.sent]
+    return rest
+
+
+class Routes:
+    """A channel's connections by bucket, for native code. An old ring does no harm: a node that no
+    longer serves a bucket says so."""
+
+    def __init__(
+        self,
+        table: Table,
+        connections: Mapping[Peer, DataConnection | None],
+        limits: Limits,
+        blocking: bool,
+        process: int,
+    ) -> None:
+        self._members = table.members
+        self._connections = [connections.get(member) for member in table.members]
+        natives = [each.native if each else ffi.NULL for each in self._connections]
+        self._fields = (BLOCKING if blocking else ON_A_LOOP) | {
+            "owners": ffi.new("int32_t[]", table.owners),
+            "connections": ffi.new("p2pkv_client_connection *[]", natives),
+            "buckets": table.bucket_count,
+            "members": len(natives),
+            "key_bytes_max": limits.key_bytes_max,
+            "value_bytes_max": min(limits.value_bytes_max, ANY_BYTES),
+            "keys_max": limits.batch_keys_max,
+            "message_bytes_max": min(limits.message_bytes_max, ANY_BYTES),
+            "streaming_min": _native.STREAMING_MIN,
+            "process": process,
+        }
+        self._native = ffi.new("p2pkv_client_routes *", self._fields)
+        self.address = int(ffi.cast("uintptr_t", self._native))
+
+    def adopt(
+        self,
+        number: int,
+        results: list[Any],
+        left: list[int],
+        under_way: list[tuple[int, list[int], bytes, bytes]],
+        began_ns: int,
+    ) -> Begun:
+        """Let the connections go on with what a native call has left on them."""
+        sent = []
+        for member, items, unsent, unread in under_way:
+            connection = self._connections[member]
+            assert connection is not None
+            connection.adopt(number, unsent, unread)
+            sent.append((self._members[member], items))
+        return Begun(results, left, sent, number, began_ns)

@@ -1,0 +1,379 @@
+"""One node as a client has it: by which path requests go, and when a path is given up.
+
+A session begins over the control link, which also serves as long as there is no data connection,
+or where none can be had. That is made once the node has welcomed us, with the best way for values
+that both sides have: shared memory, UCX, or the connection itself (``paths.choose``).
+"""
+
+from __future__ import annotations
+
+import logging
+from asyncio import AbstractEventLoop
+from collections import deque
+from concurrent.futures import Executor
+from functools import partial
+from typing import Protocol
+
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.config import ClientConfig
+from p2pkv.drivers.calls import CLOSED, LATE, Call
+from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.drivers.transfers import SharedTransfers, Transfers
+from p2pkv.drivers.ucx_transfers import Slots, UcxTransfers
+from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
+from p2pkv.protocol import wire
+from p2pkv.protocol.node_limits import for_answers
+from p2pkv.protocol.requests import Answer, Lost, Peer, Reply, Request
+from p2pkv.protocol.wire import Kind
+from p2pkv.transport import paths, ucx_library
+from p2pkv.transport.shared_memory import arena_of
+from p2pkv.transport.views import Lessor
+from p2pkv.transport.zeromq import Link, Waiter
+
+log = logging.getLogger("p2pkv.client")
+
+NO_DATA_NS = 5 * SECOND_NS
+"""After a data connection could not be made, so long everything goes over the control link."""
+NO_UCX_NS = 30 * SECOND_NS
+"""After UCX failed UCX_FAILURES_MAX times, so long bytes go another way, if the path is free."""
+UCX_FAILURES_MAX = 3
+
+
+class Home(Protocol):
+    """What the peers of a channel share."""
+
+    config: ClientConfig
+    loop: AbstractEventLoop
+    blocking: bool
+    """Whether the loop runs only while a call waits, so that nothing is done in the background."""
+    threads: Executor | None
+
+    def slots(self) -> Slots:
+        """Raises P2PKVError where there is no UCX."""
+
+    def connection_changed(self, to: Peer, connection: DataConnection | None) -> None: ...
+
+
+class NodePeer:
+    """``waiting`` for an answer on the control link; ``backlog``: for credit, or for a path."""
+
+    def __init__(self, to: Peer, link: Link, home: Home) -> None:
+        self.link = link
+        self.connection: DataConnection | None = None
+        self.waiting: dict[int, Call] = {}
+        self.backlog: deque[Call] = deque()
+        self._to = to
+        self._home = home
+        self._wanted = "zmq" if isinstance(to, str) else home.config.path
+        self._no_data_before = self._no_ucx_before = self._ucx_failures = 0
+        self._closed = self._attaching = self._sending = False
+        self._cancel: Call | None = None
+        """The last CANCEL that was sent."""
+        self._watch()
+
+    @property
+    def idle(self) -> bool:
+        return not (self.backlog or self._under_way)
+
+    @property
+    def _under_way(self) -> int:
+        return len(self.waiting) + (self.connection.under_way if self.connection else 0)
+
+    @property
+    def path(self) -> str:
+        """How values travel now: shm, ucx, tcp, or zmq."""
+        connection = self.connection
+        return connection.transfers.name if connection and connection.ready else "zmq"
+
+    @property
+    def path_broken(self) -> bool:
+        """Whether making a data connection failed, and will be tried again."""
+        return self.connection is None and self._no_data_before > 0
+
+    # -- sending
+
+    def submit(self, call: Call) -> None:
+        """Send it, now or in its turn."""
+        request = call.request
+        begun, request.begun = request.begun, False
+        if request.id and self.connection is not None and self.connection.claim(call):
+            return
+        if begun:
+            call.answer(Lost("the data connection was lost"))
+            return
+        self.backlog.append(call)
+        self._send_backlog()
+
+    def _send_backlog(self) -> None:
+        if self._sending:  # whatever a call sets off may come back here
+            return
+        self._sending = True
+        try:
+            while self.backlog and not self._closed:
+                call = self.backlog.popleft()
+                if not (call.ended or self._send(call)):
+                    self.backlog.appendleft(call)
+                    break
+        finally:
+            self._sending = False
+
+    def _send(self, call: Call) -> bool:
+        """False: it has to wait."""
+        if self._under_way >= self.link.credit:
+            return False
+        if call.request.kind == Kind.CANCEL:
+            self._cancel = call
+        try:
+            if self._cancel is not None and not self._cancel.ended:  # nothing may overtake it
+                return self._send_control(call)
+            if self.connection is None:
+                self._connect()
+            if self.connection is not None and self.connection.ready:
+                self.connection.submit(call)
+                return True
+            coming = self._attaching or self.connection is not None
+            if coming and (self._home.blocking or self._wanted == "ucx"):
+                return False
+            return self._send_control(call)
+        except (ConfigError, DeviceError, TooManyOpenFiles, _NoUcx) as e:
+            call.error = e if type(e) is ConfigError else None
+            call.answer(Lost(str(e)))
+            return True
+
+    # -- the control link
+
+    def open(self) -> None:
+        """Connect it, if it is not. Raises TooManyOpenFiles."""
+        if self.link.closed:
+            self._unwatch()
+            self.link.open()
+            self._watch()
+
+    def _send_control(self, call: Call) -> bool:
+        if (lost := self.link.untold(call.request)) is not None:
+            call.answer(lost)
+            return True
+        self.open()
+        if self._wanted == "ucx" and self.link.welcome is None:  # which tells whether it can be had
+            return False
+        sent = self.link.send(call.request)
+        if sent:
+            self.waiting[call.request.id] = call
+        self._poke()
+        return sent
+
+    def _watch(self) -> None:
+        sockets = self.link.socket, self.link.monitor
+        self._waiters = [Waiter(socket, self._readable, self._home.loop) for socket in sockets]
+
+    def _unwatch(self) -> None:
+        while self._waiters:
+            self._waiters.pop().close()
+
+    def _poke(self) -> None:
+        if self._waiters:
+            self._waiters[0].poke()
+
+    def _readable(self) -> None:
+        if self.link.closed:
+            return
+        try:
+            lost = self.link.lost()
+            for id, reply in self.link.receive():
+                self._take(id, reply)
+        except ProtocolError as e:
+            self._lose_link(Lost(str(e)))
+            return
+        if lost is None:
+            self._connect_ahead()
+            self._send_backlog()
+            return
+        if self.idle and not self.link.closed:
+            self._unwatch()
+            self.link.close_idle()
+        self._lose_link(lost)
+        # An idle link ends by one lost packet; a client's data connection is watched by itself.
+        if self.connection is not None and not self.link.session.of_client:
+            self.connection.lose(lost.reason)
+
+    def _take(self, id: int, reply: Reply) -> None:
+        if reply.kind == Kind.ERROR:
+            if reply.body.fault == wire.Fault.NO_SESSION and self._renewed(id):
+                return
+            if id == 0:
+                self._end_all(reply)
+        if (call := self.waiting.pop(id, None)) is not None:
+            call.answer(reply)
+
+    def _renewed(self, id: int) -> bool:
+        """The node has forgotten the session. True: that is dealt with."""
+        if id not in self.waiting:  # of a request that was sent again under another number
+            return True
+        if self.waiting[id].request.unsure:
+            return False
+        numbers = self.link.renew({i: call.request for i, call in self.waiting.items()})
+        for old, new in numbers.items():
+            self.waiting[new] = self.waiting.pop(old)
+        self._poke()
+        return bool(numbers)
+
+    def _end_all(self, answer: Answer) -> None:
+        calls = [*self.waiting.values(), *self.backlog]
+        self.waiting.clear()
+        self.backlog.clear()
+        for call in calls:
+            call.answer(answer)
+
+    def _lose_link(self, lost: Lost) -> None:
+        """The next request that needs it connects anew."""
+        self._unwatch()
+        self.link.close()
+        self._end_all(lost)
+
+    # -- the data connection
+
+    def _connect_ahead(self) -> None:
+        """Where nobody has to wait for it, and nothing can be wrong that a call must be told."""
+        if self.connection is None and not self._home.blocking and self._wanted != "ucx":
+            self._connect()
+
+    def _connect(self) -> None:
+        """Begin to make one, if it is time. Where the path must be UCX, raises why it is not."""
+        welcome, home, wanted, now = self.link.welcome, self._home, self._wanted, monotonic()
+        if wanted == "zmq" or welcome is None or self.link.closed:
+            return
+        if self._attaching or now < self._no_data_before:
+            return
+        arena = arena_of(welcome) if wanted == "auto" else None
+        if arena is not None:
+            lessor = partial(Lessor, arena, welcome, self.link.session.id, home.config.limits)
+            self._open_data(welcome, SharedTransfers(arena, lessor, home.loop, home.threads))
+            return
+        choice = paths.choose(
+            wanted, False, ucx_library.ability(wanted), paths.Ability(welcome.ucx)
+        )
+        if not choice.path:
+            raise ConfigError(f"{self._to}: {choice.why}")
+        if choice.path == "ucx" and now >= self._no_ucx_before:
+            self._attach(welcome)
+        else:
+            self._open_data(welcome, Transfers())
+
+    def _open_data(self, welcome: wire.Welcome, transfers: Transfers) -> None:
+        home = self._home
+        limits = for_answers(welcome, home.config.limits)
+        try:
+            self.connection = DataConnection(
+                welcome, self.link.session, limits, transfers, self, home.loop, home.blocking
+            )
+        except (OSError, ValueError):
+            transfers.stop()
+            self._no_data_before = monotonic() + NO_DATA_NS
+
+    def connection_ready(self) -> None:
+        self._no_data_before = 0
+        self._home.connection_changed(self._to, self.connection)
+
+    def connection_freed(self) -> None:
+        if self.backlog:
+            self._send_backlog()
+
+    def connection_lost(self, connection: DataConnection) -> None:
+        self.connection = None
+        self._home.connection_changed(self._to, None)
+        again = not self._closed
+        if again and (connection.refused or not connection.proven):
+            again = not connection.unreachable and self._begin_again()
+            if not again:
+                self._no_data_before = monotonic() + NO_DATA_NS
+        for call, reply in connection.refused:
+            if again and not (call.request.unsure or call.ended):
+                call.request.sent, call.request.id = False, 0
+                self.backlog.append(call)
+            else:
+                call.answer(reply)
+        self._send_backlog()
+
+    def _begin_again(self) -> bool:
+        """The node does not know the session, or not the token that we have."""
+        if self.link.closed:  # it greets when it is opened
+            return True
+        self._poke()
+        return self.link.begin_again()
+
+    # -- UCX
+
+    def _attach(self, welcome: wire.Welcome) -> None:
+        """Exchange addresses and keys over the control link; then the connection is made."""
+        try:
+            slots = self._home.slots()
+        except P2PKVError as e:
+            self._without_ucx(str(e))
+            return
+        request = Request("", Kind.ATTACH, wire.Attach(slots.engine.address, slots.region.handle))
+        self._attaching = self._send_control(Call(request, partial(self._attached, welcome, slots)))
+
+    def _attached(self, welcome: wire.Welcome, slots: Slots, answer: Answer) -> None:
+        self._attaching = False
+        if isinstance(answer, Lost):  # with the link, and all that waited
+            return
+        try:
+            if answer.kind != Kind.ATTACHED:
+                raise ProtocolError(getattr(answer.body, "message", "no answer to ATTACH"))
+            reads = self._home.config.ucx_reads
+            transfers = UcxTransfers(slots, str(self._to), answer.body, reads, self._worn)
+        except P2PKVError as e:
+            try:
+                self._without_ucx(str(e))
+            except _NoUcx as forced:
+                self._end_all(Lost(str(forced)))
+        else:
+            self._open_data(self.link.welcome or welcome, transfers)
+
+    def _worn(self, failed: bool) -> bool:
+        self._ucx_failures = self._ucx_failures + 1 if failed else 0
+        worn = self._ucx_failures >= UCX_FAILURES_MAX and self._wanted != "ucx"
+        if worn:
+            self._without_ucx(f"{self._ucx_failures} failures, one after the other")
+        return worn
+
+    def _without_ucx(self, why: str) -> None:
+        if self._wanted == "ucx":
+            raise _NoUcx(f"{self._to}: path = 'ucx': {why}")
+        log.warning("%s: no UCX for now: %s", self._to, why)
+        self._no_ucx_before = monotonic() + NO_UCX_NS
+
+    # -- ending
+
+    def give_up(self, calls: list[Call]) -> None:
+        """They end without their answers, and their memory is their callers' again."""
+        sent = [call for call in calls if self.waiting.get(call.request.id) is call]
+        by_link = bool(sent) or self.connection is None
+        silence = self.link.silence() if by_link else LATE
+        self._poke()
+        for call in sent:
+            del self.waiting[call.request.id]
+        for call in calls:
+            call.answer(silence)
+        self.backlog = deque(call for call in self.backlog if not call.ended)
+        blocking = self._home.blocking  # then nobody would take what comes late
+        if any(call.request.payload for call in sent) or (blocking and by_link):
+            self._lose_link(Lost("a request with a payload ended early"))
+        if blocking and self.connection is not None and self.connection.under_way:
+            self.connection.lose(LATE.reason)
+        for call in calls:
+            if self.connection is not None:
+                self.connection.give_up(call)
+        self._send_backlog()
+
+    def close(self) -> None:
+        self._closed = True
+        if self.connection is not None:  # first: so the node knows that its memory is let alone
+            self.connection.lose(CLOSED.reason)
+        self._unwatch()
+        self.link.leave()
+        self._end_all(CLOSED)
+
+
+class _NoUcx(Exception):
+    """The path must be UCX, which does not work at the moment."""

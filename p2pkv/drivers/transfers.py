@@ -1,0 +1,209 @@
+"""How the values of a request travel on each path, step by step.
+
+A put leaves in one of two ways: its bytes follow the message; or memory of the node is reserved,
+filled and committed. That memory is the connection's room, reserved ahead (LEASE, FILLED), or
+extents for this put alone (ALLOC, COMMIT). ``_native/client/ways.c`` chooses.
+
+The message that makes the values visible has the number of the put itself, given as late as can
+be: the node knows a repeated write by it, and forgets old numbers.
+"""
+
+from __future__ import annotations
+
+import socket
+from asyncio import AbstractEventLoop
+from collections.abc import Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
+from functools import partial
+from itertools import accumulate
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from p2pkv._native.library import lib
+from p2pkv.drivers.calls import LATE, Call, Steps
+from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
+from p2pkv.protocol.requests import Answer, Reply, Request
+from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut
+from p2pkv.transport.views import Lessor
+from p2pkv.transport.zeromq import ClientSession
+
+T = TypeVar("T")
+
+OFF_LOOP_MIN = 4 << 20
+"""Copies from here on leave an event loop for a thread. That costs some 100 microseconds more, and
+pays where the loop would stand still for about as long (see benchmarks/async_micro.py)."""
+
+_BEING_FILLED = (1 << 64) - 1
+"""In the place of the request that has the room, until that has a number."""
+
+
+class Carrier(Protocol):
+    """What transfers need of their data connection."""
+
+    native: Any
+    """Its ``p2pkv_client_connection``."""
+    session: ClientSession
+    closed: bool
+
+    def tell(self, kind: Kind, body: wire.Body) -> None:
+        """Send a request whose answer nobody wants."""
+
+    def hold_open(self) -> socket.socket:
+        """The node does not see the connection end before this is closed, too."""
+
+
+class Transfers:
+    """Over TCP: all bytes follow their messages."""
+
+    name = "tcp"
+    address = size = 0
+    """Of the node's memory: where it is mapped, and its bytes if it is within reach."""
+
+    def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+        """None: the request is sent as it is."""
+        request = call.request
+        body = request.body
+        if type(body) is wire.Open and body.view:
+            return self._view(carrier, call, body.keys)
+        if self.size and type(body) is wire.Get:
+            return self._get(carrier, call, body)
+        # One that may have run is repeated as it is: the node would reserve memory in vain.
+        if self.size and type(body) is wire.Put and not request.unsure:
+            return self._put(carrier, call, body)
+        return None
+
+    def stop(self) -> None:
+        """The connection is lost."""
+
+    def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[Answer]:
+        return self._get(carrier, call, wire.Get(keys))
+
+    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
+        return ask(in_place_of(call.request, carrier, Kind.GET, get))
+
+    def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[Answer]:
+        """Into extents of its own, where that pays."""
+        request = call.request
+        if lib.p2pkv_client_way(carrier.native, sum(put.sizes), 0) == lib.P2PKV_WAY_SEND:
+            return (yield from ask(request))
+        alloc = wire.Alloc(put.keys, put.sizes, put.options, shared=True, remote=not self.address)
+        reply = yield from ask(Request(request.to, Kind.ALLOC, alloc))
+        if reply.kind == Kind.ERROR and reply.body.fault == Fault.NOT_READY:
+            return (yield from ask(request))  # it reserves nothing for other hosts at the moment
+        if reply.kind != Kind.ALLOCATED:
+            return reply
+        filled = yield from self._fill(carrier, call, reply.body)
+        if filled is None:
+            return call.outcome
+        if not filled.made:
+            return filled.reply()
+        if call.ended:
+            carrier.tell(Kind.ABORT, wire.Abort(filled.ids))
+            return LATE
+        reply = yield from ask(in_place_of(request, carrier, Kind.COMMIT, filled.commit()))
+        return filled.reply(reply) if reply.kind == Kind.STATUSES else reply
+
+    def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
+        """Write the values there. None: that failed, and the call has its answer."""
+        raise NotImplementedError
+
+
+class SharedTransfers(Transfers):
+    """Through the memory of a node on this host. Without ``threads`` the caller does all itself."""
+
+    name = "shm"
+
+    def __init__(
+        self,
+        arena: SharedArena,
+        new_lessor: Callable[[], Lessor],
+        loop: AbstractEventLoop,
+        threads: Executor | None,
+    ) -> None:
+        self.arena = arena
+        self.address, self.size = arena.address, arena.size
+        self._new_lessor = new_lessor
+        self._lessor: Lessor | None = None
+        self._loop = loop
+        self._threads = threads
+        self._view_thread = threads and ThreadPoolExecutor(1, "p2pkv-views")
+        """A node that does not answer holds up this one only."""
+
+    def stop(self) -> None:
+        if self._lessor is not None:
+            self._lessor.end()
+        if self._view_thread is not None:
+            self._view_thread.shutdown(wait=False)
+
+    def _run(self, threads: Executor | None, job: Callable[[], T]) -> Steps[T]:
+        if threads is None:
+            return job()
+        running = self._loop.run_in_executor(threads, job)
+        yield running
+        return running.result()
+
+    def _copy(self, call: Call, job: Callable[[], T], size: int) -> Steps[T]:
+        call.copying = size >= OFF_LOOP_MIN or call.request.source is not None  # waits for a GPU
+        return self._run(self._threads if call.copying else None, job)
+
+    def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[Answer]:
+        if self._lessor is None or self._lessor.broken:
+            self._lessor = self._new_lessor()
+        take = partial(self._lessor.call, keys, call.deadline_ns)
+        return (yield from self._run(self._view_thread, take))
+
+    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
+        get = msgspec.structs.replace(get, locate=True)
+        reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, get))
+        if reply.kind != Kind.VALUES or not reply.body.offsets:
+            return reply
+        located = LocatedValues(self.arena, call.request, reply)
+        yield from self._copy(call, located.run, located.nbytes)
+        return located.reply()
+
+    def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[Answer]:
+        native, request = carrier.native, call.request
+        extents = [(size + HEADER_BYTES + GRANULE - 1) & -GRANULE for size in put.sizes]
+        size, needed = sum(put.sizes), sum(extents) if request.source is None else 0
+        way = lib.p2pkv_client_way(native, size, needed)
+        wanted = lib.p2pkv_client_note_put(native, size, needed)
+        if way == lib.P2PKV_WAY_LEASE:
+            yield Request(request.to, Kind.LEASE, wire.Lease(wanted))
+            way = lib.p2pkv_client_way(native, size, needed)
+            if wanted and way != lib.P2PKV_WAY_FILL:
+                native.room.passes = lib.P2PKV_WAY_PASSES
+        if way != lib.P2PKV_WAY_FILL:
+            return (yield from super()._put(carrier, call, put))
+        start = native.room.start
+        offsets = list(accumulate(extents[:-1], initial=start + HEADER_BYTES))
+        write = partial(self.arena.write, offsets, put.sizes, request.payload, bool(request.seal))
+        native.room.request = _BEING_FILLED
+        sums = yield from self._copy(call, write, size)
+        native.room.request = 0
+        if call.ended:
+            return LATE
+        filled = wire.Filled(put.keys, put.sizes, put.options, start, wanted, sums or put.checksums)
+        return (yield from ask(in_place_of(request, carrier, Kind.FILLED, filled)))
+
+    def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
+        put = SharedPut(self.arena, call.request, made)
+        if put.made:
+            yield from self._copy(call, put.run, put.nbytes)
+        return put
+
+
+def ask(message: Request) -> Steps[Reply]:
+    """Send it, and wait for its reply."""
+    reply: Reply = yield message
+    return reply
+
+
+def in_place_of(request: Request, carrier: Carrier, kind: Kind, body: wire.Body) -> Request:
+    """The request as another message, with its number but without its payload."""
+    message = Request(request.to, kind, body)
+    message.id = request.id = request.id or carrier.session.next_number()
+    message.sink = request.sink
+    return message

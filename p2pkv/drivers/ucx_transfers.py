@@ -1,0 +1,189 @@
+"""Transfers by UCX, to and from the memory of a node on another host.
+
+The calls of a channel share one engine and a few slots of registered memory. A batch goes round by
+round: between its slot and the node by UCX, between the slot and the caller's memory by a copy,
+which is short enough for an event loop.
+"""
+
+from __future__ import annotations
+
+import socket
+from asyncio import AbstractEventLoop, Future
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from p2pkv.clock import MILLISECOND_NS, monotonic
+from p2pkv.drivers.calls import LATE, Call, Steps
+from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
+from p2pkv.errors import ClosedClient, Conflict, P2PKVError, Unreachable
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.transport.remote_memory import (
+    RemotePlace,
+    RemotePut,
+    RemoteValues,
+    Round,
+    Slot,
+    Staging,
+    runs,
+)
+from p2pkv.transport.shared_memory import SharedPut
+from p2pkv.transport.ucx_errors import TransferTimeout
+from p2pkv.ucx_transfer import UcxEngine
+
+SLOT_BYTES: Final = 4 << 20
+
+
+class Slots:
+    """An engine and its registered memory. Raises what ``UcxEngine.register`` raises."""
+
+    def __init__(self, engine: UcxEngine, count: int, loop: AbstractEventLoop) -> None:
+        self.engine = engine
+        self.left = count
+        """Those that are not lost for good."""
+        self.sockets: list[socket.socket] = []
+        """Connections whose end would say that we write no more: kept open until that is so."""
+        self._loop = loop
+        self._staging = Staging(count, SLOT_BYTES)
+        self.region = engine.register((self._staging.address, self._staging.size, "host"))
+        self._free = list(self._staging.slots)
+        self._wanted: deque[Future[Slot | None]] = deque()
+
+    def borrow(self) -> Steps[Slot]:
+        """One, now or when one is free. Raises Unreachable."""
+        slot = self._free.pop() if self._free else None
+        if slot is None and self.left:
+            wanted: Future[Slot | None] = Future(loop=self._loop)
+            self._wanted.append(wanted)
+            yield wanted
+            slot = wanted.result()
+        if slot is None:
+            raise Unreachable("no memory is left for UCX after failures")
+        return slot
+
+    def give_back(self, slot: Slot) -> None:
+        if slot.in_use:
+            self.left -= 1
+            while self._wanted and not self.left:
+                self._wanted.popleft().set_result(None)
+        elif self._wanted:
+            self._wanted.popleft().set_result(slot)
+        else:
+            self._free.append(slot)
+
+    def close(self) -> None:
+        """Memory that is in use goes with its engine."""
+        with suppress(Conflict):
+            self.region.close()
+            self._staging.close()
+            for sock in self.sockets:
+                sock.close()
+
+
+class UcxTransfers(Transfers):
+    """With one node. ``worn`` is told whether each round failed, and says whether to do without.
+
+    Raises ProtocolError, TooLarge.
+    """
+
+    name = "ucx"
+
+    def __init__(
+        self, slots: Slots, node: str, body: wire.Attached, reads: str, worn: Callable[[bool], bool]
+    ) -> None:
+        self._slots = slots
+        self._worn = worn
+        self._peer = slots.engine.connect(body.address, node)
+        try:
+            self._remote = self._peer.attach(body.region)
+        except BaseException:
+            self._peer.close()
+            raise
+        self.size = self._remote.length
+        pull = body.pull if reads == "auto" else reads == "read"
+        self._place = RemotePlace(self.size, body.hold_ms * MILLISECOND_NS, pull)
+
+    def stop(self) -> None:
+        with suppress(ClosedClient):
+            self._peer.close()
+
+    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
+        held_until = monotonic() + self._place.hold_ns
+        get = msgspec.structs.replace(get, locate=bool(self.size), hold=bool(self.size))
+        reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, get))
+        if reply.kind != Kind.VALUES or not reply.body.offsets:
+            return reply
+        values = RemoteValues(self._place, call.request, reply, SLOT_BYTES)
+        slot = yield from self._slots.borrow()
+        try:
+            for moves in values.rounds:
+                if self._place.pull:
+                    lost = yield from self._move(False, slot, moves)
+                else:
+                    lost = yield from self._have_pushed(slot, values.pushes(moves, slot))
+                if lost is None and monotonic() > held_until:
+                    lost = Lost("the values were not held for so long")
+                if self._failed(carrier, lost) or call.ended:
+                    return lost or LATE
+                values.land(moves, slot)
+            return values.reply()
+        finally:
+            self._slots.give_back(slot)
+            carrier.tell(Kind.RELEASE, wire.Release([values.token]))
+
+    def _have_pushed(self, slot: Slot, push: wire.Push) -> Steps[Lost | None]:
+        """A node that has begun, and does not say that it is done, may still be writing."""
+        slot.in_use = True
+        reply = yield from ask(Request("", Kind.PUSH, push))
+        if reply.kind != Kind.STATUSES or Status.CONFLICT in reply.body.statuses[:1]:
+            slot.in_use = False
+            raise Unreachable("the node does not know our UCX engine: it is introduced again")
+        slot.in_use = any(reply.body.statuses)
+        return Lost("the node could not write the values to here") if slot.in_use else None
+
+    def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
+        put = RemotePut(self._place, call.request, made, SLOT_BYTES)
+        slot = yield from self._slots.borrow()
+        lost = None
+        for moves in put.rounds:
+            if call.ended or carrier.closed:
+                break
+            put.load(moves, slot)
+            lost = yield from self._move(True, slot, moves)
+            if self._failed(carrier, lost):
+                break
+        self._slots.give_back(slot)
+        if lost is None:
+            return put
+        if slot.in_use:  # nothing is said, and the connection stays: both would mean it is over
+            self._slots.sockets.append(carrier.hold_open())
+        else:
+            carrier.tell(Kind.ABORT, wire.Abort(put.ids, late=True))
+        call.answer(lost)
+        return None
+
+    def _move(self, write: bool, slot: Slot, moves: Round) -> Steps[Lost | None]:
+        engine, remote = self._slots.engine, self._remote
+        here = slot.staging.address + slot.offset
+        pieces = [(here + at, remote.key, remote.address + to, n) for at, to, n in runs(moves)]
+        try:
+            transfer = (engine.write if write else engine.read)(self._peer, pieces)
+            yield transfer
+            transfer.result()
+        except TransferTimeout as e:
+            slot.in_use = e.memory_in_use
+            return Lost(str(e), deadline=True)
+        except P2PKVError as e:
+            return Lost(str(e))
+        return None
+
+    def _failed(self, carrier: Carrier, lost: Lost | None) -> bool:
+        if self._worn(lost is not None):  # from now on all bytes follow their messages
+            self.name = Transfers.name
+            self.size = carrier.native.arena_bytes = 0
+        return lost is not None

@@ -1,0 +1,147 @@
+"""A client's end of a data connection, without I/O: requests to bytes, bytes to answers. Pure.
+
+Many requests may be under way, told apart by their numbers. Whoever has the socket sends what
+``send`` returns, receives into ``buffers``, says how much came, and takes ``next_answer`` until
+there is none. So values arrive straight where they will stay. ``stream`` has the framing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from p2pkv import _native
+from p2pkv.config import Limits
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply, Request, Sink
+from p2pkv.protocol.scatter_gather import flat
+from p2pkv.transport.stream import SIZES, advance, inline_sizes, message, room
+
+BUFFER_BYTES = 32 << 10
+OWN_OBJECT_MIN = 16 << 10
+"""Values from here on are received into objects of their own, smaller ones together."""
+
+_blank_bytes: Callable[[int], tuple[bytes, memoryview]] = _native.builtin("p2pkv_blank_bytes")
+_scratch = memoryview(bytearray(64 << 10))
+
+
+class ClientConnection:
+    """After a ProtocolError it is of no more use."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.awaited: dict[int, Sink | None] = {}
+        """Numbers of the requests that have no answer yet, and where their values go."""
+        self.arriving: tuple[int, Reply] | None = None
+        """The answer whose payload is not all here."""
+        self._head_max = limits.head_bytes_max
+        self._payload_max = 2 * limits.message_bytes_max
+        self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        self._start = self._end = 0
+        self._targets: list[memoryview] = []
+
+    @property
+    def idle(self) -> bool:
+        """Whether the next byte to come can only begin the answer to the next request."""
+        return not self.awaited and self._start == self._end
+
+    def send(self, request: Request) -> bytes:
+        """What is to be sent before its payload."""
+        self.awaited[request.id] = request.sink
+        return message(request.kind, request.id, 0, request.body, sum(map(len, request.payload)))
+
+    def adopt(self, id: int, unread: bytes) -> None:
+        """While this was idle another sent a request, and received so much of its answer."""
+        self.awaited[id] = None
+        self._begin_buffer(unread, max(BUFFER_BYTES, len(unread)))
+
+    def abandon(self, id: int) -> None:
+        """Its answer is still received, but nothing more is written to its caller's memory."""
+        self.awaited[id] = None
+        if self.arriving is not None and self.arriving[0] == id:
+            whole, rest = divmod(sum(map(len, self._targets)), len(_scratch))
+            self._targets = [_scratch] * whole + ([_scratch[:rest]] if rest else [])
+
+    def close(self) -> None:
+        """Let go of the callers' memory."""
+        self.awaited, self.arriving, self._targets = {}, None, []
+
+    def buffers(self) -> list[memoryview]:
+        """Where the next bytes go. To be asked when there is no ``next_answer``."""
+        if self._targets:
+            return self._targets
+        if self._start == self._end or self._end == len(self._buffer):
+            rest = bytes(self._buffer[self._start : self._end])
+            self._begin_buffer(rest, max(BUFFER_BYTES, 2 * len(rest)))
+        return [self._buffer[self._end :]]
+
+    def _begin_buffer(self, data: bytes, size: int) -> None:
+        if size != len(self._buffer):
+            self._buffer = memoryview(bytearray(size))
+        self._buffer[: len(data)] = data
+        self._start, self._end = 0, len(data)
+
+    def received(self, count: int) -> None:
+        """So many bytes are in the ``buffers`` now."""
+        if self._targets:
+            self._targets = advance(self._targets, count)
+        else:
+            self._end += count
+
+    def next_answer(self) -> tuple[int, Reply] | None:
+        """One that is whole, and its request's number. Raises ProtocolError."""
+        answer = self.arriving = self.arriving or self._take_head()
+        if answer is None or self._targets:
+            return None
+        self.arriving = None
+        del self.awaited[answer[0]]
+        return answer
+
+    def _take_head(self) -> tuple[int, Reply] | None:
+        begin = self._start + SIZES.size
+        if self._end < begin:
+            return None
+        head_bytes, payload_bytes = SIZES.unpack_from(self._buffer, self._start)
+        if head_bytes > self._head_max or payload_bytes > self._payload_max:
+            raise ProtocolError(f"a message of {head_bytes} + {payload_bytes} bytes")
+        if self._end < begin + head_bytes:
+            return None
+        self._start = begin + head_bytes
+        head = wire.decode(self._buffer[begin : self._start], self._head_max)
+        if head.request not in self.awaited:
+            raise ProtocolError(f"an answer to request {head.request}, which waits for none")
+        if not payload_bytes:
+            return head.request, Reply(head.kind, head.body, (), head.revision)
+        reply, targets = _place(head, payload_bytes, self.awaited[head.request])
+        self._targets = advance(targets, self._copy_ahead(targets))
+        return head.request, reply
+
+    def _copy_ahead(self, targets: list[memoryview]) -> int:
+        """What came along with the head; how many bytes."""
+        begin = self._start
+        for target in targets:
+            if self._start == self._end:
+                break
+            count = min(len(target), self._end - self._start)
+            target[:count] = self._buffer[self._start : self._start + count]
+            self._start += count
+        return self._start - begin
+
+
+def _place(head: wire.Head, size: int, sink: Sink | None) -> tuple[Reply, list[memoryview]]:
+    """The answer as it is once the payload has come, and where that goes."""
+    body = head.body
+    if isinstance(body, wire.Values) and not body.starts:
+        sizes = inline_sizes(body)
+        if sum(sizes) != size:
+            raise ProtocolError(f"a payload of {size} bytes for other values")
+        if sink is not None and not body.offsets:  # those with offsets are all placed later
+            targets = flat(sink(body))
+            if sum(map(len, targets)) != size:
+                raise ProtocolError(f"a payload of {size} bytes for other buffers")
+            return Reply(head.kind, body, (), head.revision, None, True), targets
+        if sink is None and (len(sizes) == 1 or size >= OWN_OBJECT_MIN * len(sizes)):
+            values, views = zip(*map(_blank_bytes, sizes), strict=True)
+            frames = [value for value in values if value]
+            return Reply(head.kind, body, frames, head.revision, values), list(views)
+    frame = room(size)
+    return Reply(head.kind, body, [frame], head.revision), [frame]

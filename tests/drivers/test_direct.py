@@ -1,0 +1,274 @@
+"""Direct calls, and how operations go on with them: both clients, two owners that do as told."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from dataside import DataPeer, Wire, wait_until
+from rawpeer import table_of
+from ways import KIB, MIB, Blocking
+
+from p2pkv import BatchError, Client, ClientConfig, errors, ring
+from p2pkv.drivers import direct
+from p2pkv.operations.calls import Operations
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Begun
+from p2pkv.protocol.wire import Fault, Kind, Status
+from p2pkv.transport.stream import configure, message
+
+A, B = ([k for i in range(9000) if ring.bucket_of(k := b"%d" % i, 2) == b] for b in (0, 1))
+"""Keys of each owner."""
+PAUSE_S = 0.01
+"""Longer than a direct call waits, where it is ``impatient``."""
+
+
+class Owner(DataPeer):
+    """Keeps values. Each of ``trouble`` takes the place of sending one answer."""
+
+    def __init__(self) -> None:
+        self.values: dict[bytes, bytes] = {}
+        self.asked: list[wire.Head] = []
+        self.trouble: list[Callable[[Wire, bytes], object]] = []
+        self.table: Any = None
+        super().__init__(self._run_request, self._serve_data, receive_buffer=64 * KIB)
+
+    def _run_request(self, head: wire.Head, frames: list[bytes]) -> Any:
+        if head.kind == Kind.ROUTES:
+            return Kind.TABLE, self.table, ()
+        self.asked.append(head)
+        if head.kind == Kind.CANCEL:
+            return Kind.PONG, wire.Empty(), ()
+        keys = head.body.keys
+        if head.kind == Kind.PUT:
+            values = wire.packed([b"".join(frames)], head.body.sizes)
+            self.values.update(zip(keys, map(bytes, values), strict=True))
+            return Kind.STATUSES, wire.Statuses(b"", b"\2" * len(keys)), ()
+        statuses = bytes([key not in self.values for key in keys])
+        if head.kind == Kind.MATCH:
+            return Kind.MATCHED, wire.Matched((statuses + b"\1").index(1), max(statuses)), ()
+        if head.kind == Kind.EXISTS:
+            return Kind.STATUSES, wire.Statuses(statuses), ()
+        found = [self.values.get(key, b"") for key in keys]
+        return Kind.VALUES, wire.Values(statuses, list(map(len, found)), []), [*filter(len, found)]
+
+    def _serve_data(self, peer: Wire) -> None:
+        configure(peer.sock)
+        while True:
+            head, payload = peer.receive()
+            kind, body, frames = self._run_request(head, [payload])
+            data = b"".join([message(kind, head.request, 1, body, sum(map(len, frames))), *frames])
+            self.trouble.pop(0)(peer, data) if self.trouble else peer.sock.sendall(data)
+
+    def pauses(self, at: int, pause_s: float = PAUSE_S) -> None:
+        def in_two(peer: Wire, data: bytes) -> None:
+            peer.sock.sendall(data[:at])
+            time.sleep(pause_s)
+            peer.sock.sendall(data[at:])
+
+        self.trouble.append(in_two)
+
+    def says(self, kind: Kind, body: wire.Body) -> None:
+        self.trouble.append(lambda peer, _: peer.send(kind, self.asked[-1].request, body))
+
+
+@pytest.fixture
+def a() -> Iterator[Owner]:
+    with Owner() as owner:
+        yield owner
+
+
+@pytest.fixture
+def b() -> Iterator[Owner]:
+    with Owner() as owner:
+        yield owner
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def kv(request: pytest.FixtureRequest, a: Owner, b: Owner) -> Iterator[Any]:
+    a.table = b.table = table = table_of(a.endpoint, b.endpoint)
+    config = ClientConfig(seeds=(a.endpoint,), timeout_s=20.0)
+    kv: Any = Client.from_config(config) if request.param == "blocking" else Blocking(config)
+    driver = getattr(kv, "_client", kv)._driver
+
+    def connected() -> bool:
+        kv.batch_exists([A[0], B[0]])
+        return all(driver.path_to(member) == "tcp" for member in table.members)
+
+    wait_until(connected, "data connections")
+    a.asked.clear()
+    b.asked.clear()
+    yield kv
+    kv.close()
+
+
+blocking = pytest.mark.parametrize("kv", ["blocking"], indirect=True)
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(direct.BLOCKING, "sleep_ns", 3_000_000)
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(direct.BLOCKING, "sleep_ns", 5_000_000_000)
+
+
+def all_calls(kv: Any, before: Callable[[], object] = lambda: None, size: int = 40_000) -> None:
+    values = {A[0]: os.urandom(size), B[0]: b"b", A[1]: b"", A[2].decode(): os.urandom(size)}
+    keys, found = [*values, A[3], B[0]], [*values.values(), None, b"b"]
+    targets = [bytearray(size) for _ in keys]
+    for call, arguments, result in (
+        (kv.batch_put, [values], [2] * 4),
+        (kv.batch_get, [keys], found),
+        (kv.batch_get_into, [keys, targets], [size, 1, 0, size, None, 1]),
+        (kv.batch_exists, [keys], [value is not None for value in found]),
+        (kv.match_prefix, [keys], 4),
+        (kv.match_prefix, [[A[0], B[1], A[1]]], 1),
+        (kv.get, [A[0]], found[0]),
+        (kv.put, [A[0], b"new"], 2),
+    ):
+        before()
+        assert call(*arguments) == result
+    assert targets == [(value or b"").ljust(size, b"\0") for value in found]
+
+
+@blocking
+def test_plain_answers_need_no_operation(
+    patient: None, kv: Any, a: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Operations, "context")
+    all_calls(kv)
+    assert kv.batch_put({key: key for key in A + B}, ttl=2, soft_pin=True) == [2] * 9000
+    assert a.asked[-1].body.options == wire.PutOptions(soft_pin=True, ttl_ms=2000)
+    assert kv.batch_get(B + A) == B + A
+
+
+@pytest.mark.parametrize("at", [0, 5, 33, 1000, 50_000, -1])
+def test_a_slow_answer_is_taken_up_at_any_byte_and_nothing_is_asked_twice(
+    impatient: None, kv: Any, a: Owner, b: Owner, at: int
+) -> None:
+    all_calls(kv, lambda: a.pauses(at))
+    assert (len(a.asked), len(b.asked), a.data.connections) == (8, 6, 1)
+
+
+def test_a_put_that_does_not_leave_at_once_is_sent_to_its_end(
+    impatient: None, kv: Any, a: Owner
+) -> None:
+    a.pauses(1000, 0.1)  # after its answer
+    kv.get(A[0])
+    value = os.urandom(8 * MIB)
+    assert kv.batch_put({A[0]: value, A[1]: b"behind"}) == [2, 2]
+    assert (a.values, len(a.asked)) == ({A[0]: value, A[1]: b"behind"}, 2)
+
+
+def test_a_put_whose_answer_is_lost_is_repeated_under_its_number(kv: Any, a: Owner) -> None:
+    a.trouble.append(lambda peer, data: (peer.sock.sendall(data[:20]), peer.sock.close()))
+    assert kv.batch_put({A[0]: b"a", B[0]: b"b"}) == [2, 2]
+    first, second = a.asked
+    assert first == second
+
+
+@blocking
+def test_no_put_is_sent_on_a_connection_that_ended_while_it_was_idle(kv: Any, a: Owner) -> None:
+    """It would be Indeterminate."""
+    a.stop()
+    time.sleep(0.05)
+    with pytest.raises(errors.Unreachable):
+        kv.put(A[0], b"v", timeout=0.1)
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        (Kind.STATUSES, wire.Statuses(bytes([Status.NOT_PRIMARY]))),
+        (Kind.ERROR, wire.Error(Fault.NO_SESSION, "forgotten")),
+    ],
+)
+def test_a_put_that_has_not_run_is_made_anew(kv: Any, a: Owner, b: Owner, answer: Any) -> None:
+    a.says(*answer)
+    assert kv.batch_put({A[0]: b"a", B[0]: b"b"}) == [2, 2]
+    assert (len({head.request for head in a.asked}), len(b.asked)) == (2, 1)
+
+
+def test_errors_stand_in_their_places(kv: Any, a: Owner) -> None:
+    a.says(Kind.STATUSES, wire.Statuses(bytes([Status.EXISTS, Status.OUT_OF_MEMORY])))
+    with pytest.raises(BatchError) as caught:
+        kv.batch_put({A[0]: b"long", B[0]: b"b", A[1]: b"a"})
+    assert caught.value.results[:2] == [0, 2]
+    assert isinstance(caught.value.results[2], errors.OutOfMemory)
+    targets = [bytearray(1) for _ in range(3)]
+    with pytest.raises(BatchError) as caught:
+        kv.batch_get_into([A[0], B[0], A[1]], targets)
+    assert isinstance(caught.value.results[0], errors.TooLarge)
+    assert targets == [b"\0", b"b", b"a"]
+
+
+def test_a_put_that_is_late_is_cancelled_before_the_next(kv: Any, a: Owner) -> None:
+    a.trouble.append(lambda *_: None)
+    with pytest.raises(errors.Indeterminate):
+        kv.put(A[0], b"late", timeout=0.1)
+    assert kv.put(A[0], b"next") == 2
+    late, cancel, _ = a.asked
+    assert cancel.body.requests == [late.request]
+
+
+@blocking
+def test_so_is_one_that_is_interrupted(patient: None, kv: Any, a: Owner) -> None:
+    main = threading.get_ident()
+    a.trouble.append(lambda *_: (time.sleep(0.02), signal.pthread_kill(main, signal.SIGUSR1)))
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            kv.put(A[0], b"interrupted")
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert kv.put(A[0], b"next") == 2
+    interrupted, cancel, _ = a.asked
+    assert cancel.body.requests == [interrupted.request]
+
+
+def test_what_is_wrong_with_arguments_is_told_and_nothing_is_sent(kv: Any, a: Owner) -> None:
+    wrong = [(kv.batch_get, [A[0], key]) for key in ("", b"k" * 1025, None, 1, "\ud800")]
+    wrong += [(kv.put, A[0], value) for value in ("text", None, memoryview(bytes(8))[::2])]
+    wrong += [(kv.batch_get_into, [A[0]], targets) for targets in ([], [b"fixed"], [None])]
+    for call, *arguments in wrong:
+        with pytest.raises(errors.InvalidArgument):
+            call(*arguments)
+    for timeout in (0, -1, "1", True, float("nan")):
+        with pytest.raises(errors.InvalidArgument, match="timeout"):
+            kv.get(A[0], timeout=timeout)
+    assert a.asked == []
+
+
+@blocking
+def test_a_busy_thread_beside_them_changes_no_byte(patient: None, kv: Any) -> None:
+    """The end of a long answer is then received while the GIL is waited for."""
+    values = {key: os.urandom(MIB) for key in A[:5] + B[:5]}
+    kv.batch_put(values)
+    done = threading.Event()
+
+    def keep_the_gil() -> None:
+        while not done.is_set():
+            pass
+
+    threading.Thread(target=keep_the_gil).start()
+    try:
+        for _ in range(3):
+            assert kv.batch_get(list(values)) == list(values.values())
+    finally:
+        done.set()
+
+
+def test_what_an_index_left_is_merged_by_its_places() -> None:
+    rest = Begun([None, b"c", None], [0], [("owner", [2])])
+    assert direct._merged([None, b"b", None, None], [0, 2, 3], rest) == Begun(
+        [None, b"b", b"c", None], [0], [("owner", [3])]
+    )
+    assert direct._merged([b"a", None], [1], [b"b"]) == [b"a", b"b"]

@@ -1,0 +1,309 @@
+"""Values through the memory of a real node, for both clients.
+
+``put_from`` and ranges are operations from the start, so each of their messages can be seen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from dataside import new_seed, put, until, wait_until
+from ways import KIB, MIB, a_client, a_node
+
+from p2pkv import AsyncClient, NodeThread
+from p2pkv._native.library import ffi, lib
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.config import Limits
+from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Request
+from p2pkv.protocol.wire import Kind
+from p2pkv.transport.shared_memory import SharedArena
+
+MEMORY = 128 * MIB
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[NodeThread]:
+    with a_node(Limits(), MEMORY) as node:
+        yield node
+
+
+@pytest.fixture
+def other(node: NodeThread) -> Iterator[Any]:
+    """Another client. Nothing may stay behind when those of the test have gone."""
+    with a_client(node, "hosted") as other:
+        yield other
+        other.delete_range("")
+        wait_until(lambda: not figure(other, "memory_used_bytes"), "all memory is free")
+
+
+def figure(kv: Any, name: str) -> float:
+    return sum(stats.figures[name] for stats in kv.stats().values())
+
+
+def mapped(kv: Any) -> bool:
+    return getattr(kv, "_client", kv)._driver.path_to(kv.locate(["k"])[0].member) == "shm"
+
+
+@pytest.fixture(params=["auto", "asyncio"])
+def kv(request: pytest.FixtureRequest, node: NodeThread, other: Any) -> Iterator[Any]:
+    with a_client(node, request.param) as kv:
+        wait_until(lambda: kv.put("warm", b"up") and mapped(kv), "the data connection")
+        yield kv
+
+
+class Sent(list[str]):
+    def take(self) -> str:
+        names, self[:] = " ".join(self), []
+        return names
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
+    """The kinds of the messages that Python sends."""
+    sent, transmit = Sent(), DataConnection._transmit
+
+    def noting(self: DataConnection, message: Request, at_once: bool) -> None:
+        sent.append(message.kind.name)
+        transmit(self, message, at_once)
+
+    monkeypatch.setattr(DataConnection, "_transmit", noting)
+    return sent
+
+
+def test_the_way_of_each_put(kv: Any, sent: Sent) -> None:
+    for size, messages in (
+        (100, "PUT"),
+        (4 * KIB, "PUT"),
+        (4 * KIB, "LEASE FILLED"),
+        (4 * KIB, "FILLED"),
+        (3 * MIB, "ALLOC COMMIT"),
+        (3 * MIB, "LEASE FILLED"),
+        (100, "PUT"),
+        (3 * MIB, "FILLED"),  # the small one has not cost it its room
+        (MEMORY // 8, "LEASE ALLOC COMMIT"),  # gives back the room, which may lie in its way
+        (MEMORY // 4 + 1, "PUT"),
+        (3 * MIB, "LEASE FILLED"),
+    ):
+        value = os.urandom(50) * (size // 50) + bytes(size % 50)
+        assert kv.put_from("k", [value[:7], b"", value[7:]]) == 1
+        assert sent.take() == messages, size
+        assert kv.get("k") == value
+        sent.clear()
+
+
+@pytest.mark.parametrize("size", [10, 4 * KIB, MIB])
+def test_a_direct_put_has_all_options(kv: Any, sent: Sent, size: int) -> None:
+    a, b = b"a" * size, b"b" * size
+    for _ in range(3):
+        kv.batch_put({"k": a, "l": a})
+    sent.clear()
+    assert kv.batch_put({"k": b, "new": b}, if_absent=True, soft_pin=True) == [0, 1]
+    assert kv.put("once", a, write_once=True, hard_pin=True, min_replicas=1) == 1
+    assert kv.put("once", b) == 0
+    assert kv.put("brief", a, ttl=0.01) == 1
+    assert sent.take() == ""
+    assert kv.batch_get(["k", "new", "once"]) == [a, b, a]
+    wait_until(lambda: not kv.exists("brief"), "it expires")
+
+
+def test_each_key_of_a_put_into_extents_has_its_own_outcome(kv: Any, sent: Sent) -> None:
+    values = {"warm": bytes(5 * MIB), "new": bytes(5 * MIB)}
+    assert kv.batch_put(values, if_absent=True) == [0, 1]
+    assert kv.batch_put(values, if_absent=True) == [0, 0]
+    assert sent.take().startswith("ALLOC COMMIT ALLOC")
+
+
+def test_direct_puts_and_operations_of_all_sizes_share_one_room(kv: Any) -> None:
+    chance, stored = new_seed(), {}
+    for _ in range(150):
+        sizes = chance.choices((0, 1, 5000, 40_000, 200_000), k=chance.randint(1, 4))
+        values = {f"k{chance.randrange(30)}": chance.randbytes(size) for size in sizes}
+        if chance.random() < 0.5:
+            kv.batch_put(values)
+        else:
+            kv.batch_put_from(values, [[v[:9], v[9:]] for v in values.values()])
+        stored |= values
+        assert kv.batch_get(list(stored)) == list(stored.values())
+    assert kv.batch_get_range(stored, [(0, None)] * len(stored)) == list(stored.values())
+
+
+def test_a_client_that_got_no_room_does_not_ask_with_every_put(
+    kv: Any, sent: Sent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(wire, "Lease", lambda _, lease=wire.Lease: lease(2 * MEMORY))
+        for _ in range(lib.P2PKV_WAY_PASSES):
+            assert kv.put("k", bytes(4 * KIB)) == 1
+    assert sent.take() == "LEASE PUT"
+    for _ in range(8):
+        kv.put("k", bytes(4 * KIB))
+    assert sent.take() == "LEASE FILLED"
+
+
+@pytest.mark.parametrize("room", [(64, 1 << 40), (1, 1000), (1 << 40, 64), (64, (1 << 64) - 1)])
+def test_room_at_an_impossible_place_is_none(room: tuple[int, int]) -> None:
+    connection = ffi.new("p2pkv_client_connection *", {"arena_bytes": MEMORY})
+    lib.p2pkv_client_take_room(connection, *room)
+    assert connection.room.size == 0
+
+
+@pytest.mark.parametrize("copy", ["read", "load"])
+@pytest.mark.parametrize("after", [b"b", None])
+def test_a_value_that_leaves_during_the_copy_is_asked_for_again(
+    kv: Any, other: Any, monkeypatch: pytest.MonkeyPatch, copy: str, after: bytes | None
+) -> None:
+    def meddled(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        other.put("k", after * size) if after else other.delete("k")
+        other.put("in its place", b"x" * size)
+        return getattr(SharedArena, copy)(*arguments)
+
+    size = 5 * MIB
+    other.put("k", b"a" * size)
+    monkeypatch.setattr(SharedArena, copy, meddled)
+    target = bytearray(size)
+    if copy == "load":
+        assert kv.get_range("k", 0) == (after and after * size)
+    else:
+        assert (kv.get_into("k", target, length=size) and target) == (after and after * size)
+
+
+# -- many calls on one connection
+
+
+@pytest.fixture
+async def akv(node: NodeThread, other: Any) -> AsyncIterator[Any]:
+    async with AsyncClient(seeds=node.node.endpoint, cluster="ways", timeout=20) as kv:
+        await kv.put("warm", b"up")
+        await until(lambda: mapped(kv), "the data connection")
+        yield kv
+
+
+def connection_of(kv: Any) -> Any:
+    return kv._driver._channel.peers[kv.locate(["k"])[0].member].connection
+
+
+class Held:
+    """Copies wait until they are let go."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+        self.begun, self.go = threading.Event(), threading.Event()
+        copy = getattr(SharedArena, name)
+
+        def held(*arguments: Any) -> Any:
+            self.begun.set()
+            self.go.wait(20)
+            return copy(*arguments)
+
+        monkeypatch.setattr(SharedArena, name, held)
+
+
+async def test_of_puts_that_leave_together_one_has_the_room(akv: Any, sent: Sent) -> None:
+    for size in (50_000, 60_000, 200_000, 200_000):
+        values = {f"k{i}": os.urandom(size) for i in range(80)}
+        await asyncio.gather(*[akv.put_from(key, value) for key, value in values.items()])
+        found = await asyncio.gather(*[akv.get_range(key, 0) for key in values])
+        assert found == list(values.values())
+    assert {"FILLED", "PUT", "COMMIT"} <= set(sent)
+
+
+@pytest.mark.parametrize("before", [0, 2], ids=["extents", "room"])
+async def test_a_put_that_may_have_run_is_not_run_twice(akv: Any, other: Any, before: int) -> None:
+    for _ in range(before):
+        await akv.put("k", bytes(MIB))
+    request = put(b"v" * MIB)
+    request.to = akv.locate(["k"])[0].member
+    for there in (b"v" * MIB, b"other"):
+        (answer,) = await akv._driver.exchange([request], monotonic() + 20 * SECOND_NS)
+        assert (answer.body.statuses, other.get("k")) == (b"", there)
+        other.put("k", b"other")
+        request.unsure = True
+
+
+@pytest.mark.parametrize("what", ["get", "extents", "room"])
+async def test_a_call_whose_copy_is_under_way_ends_when_the_copy_does(
+    akv: Any, other: Any, monkeypatch: pytest.MonkeyPatch, what: str
+) -> None:
+    """However often it is cancelled: the buffer is its caller's only then."""
+    buffer = bytearray(5 * MIB)
+    other.put("k", buffer)
+    for _ in range(2 * (what == "room")):
+        await akv.put("k", buffer)
+    held = Held(monkeypatch, "read" if what == "get" else "write")
+    call = asyncio.create_task(akv.get_into("k", buffer) if what == "get" else akv.put("n", buffer))
+    await until(held.begun.is_set, "the copy")
+    for _ in range(3):
+        call.cancel()
+        await asyncio.sleep(0.005)
+    assert not call.done()
+    held.go.set()
+    with pytest.raises(asyncio.CancelledError):
+        await call
+    await until(lambda: not connection_of(akv).under_way, "the abort")
+    assert (other.get("n"), figure(other, "allocations")) == (None, 0)
+    assert await akv.put("n", buffer) == 1
+
+
+async def test_what_the_node_holds_for_a_call_that_ended_is_given_back(
+    akv: Any, other: Any, sent: Sent
+) -> None:
+    for request in (put(bytes(MIB)), Request("", Kind.OPEN, wire.Open([b"warm"]))):
+        request.to = akv.locate(["k"])[0].member
+        akv._driver.give_up(akv._driver.post(request, lambda _: None))
+        await until(lambda: not connection_of(akv).under_way, "the answers")
+    assert (sent.take(), figure(other, "allocations")) == ("ALLOC ABORT OPEN RELEASE", 0)
+
+
+async def test_a_lost_connection_stays_open_as_long_as_a_thread_writes_to_the_memory(
+    akv: Any, other: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the node would give the memory to others while it is still written to."""
+    held = Held(monkeypatch, "write")
+    call = asyncio.create_task(akv.put("k", b"x" * (5 * MIB)))
+    await until(held.begun.is_set, "the copy")
+    connection_of(akv).lose("a test")
+    await asyncio.sleep(0.05)
+    assert figure(other, "allocations") == 1
+    held.go.set()
+    assert await call == 1
+    await until(lambda: not figure(other, "allocations"), "the end of the connection")
+
+
+async def test_a_storm_of_cancelled_puts_and_gets_harms_no_byte(akv: Any) -> None:
+    chance = new_seed()
+
+    async def caller(key: str) -> None:
+        buffer = bytearray(4 * MIB)
+        for byte in range(1, 25):
+            view = memoryview(buffer)[: chance.choice((9 * KIB, 300 * KIB, 4 * MIB))]
+            view[:] = bytes([byte]) * len(view)
+            writing = chance.random() < 0.6
+            call = asyncio.create_task(akv.put(key, view) if writing else akv.get_into(key, buffer))
+            if chance.random() < 0.5:
+                await asyncio.sleep(chance.choice((0, 0.001)))
+                call.cancel()
+            with suppress(asyncio.CancelledError):
+                await call
+            buffer[:] = mine = b"\xff" * len(buffer)
+            value = await akv.get(key)
+            assert buffer == mine, "written to after its end"
+            assert value is None or (value == value[:1] * len(value) and value[0] <= byte)
+
+    await asyncio.gather(*[caller(f"k{n}") for n in range(4)])
+
+
+async def test_calls_that_need_not_wait_let_the_loop_turn(akv: Any) -> None:
+    turned = asyncio.create_task(asyncio.sleep(0))
+    for _ in range(100_000):
+        await akv.get("warm")
+        if turned.done():
+            break
+    assert turned.done()
