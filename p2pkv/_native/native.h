@@ -11,8 +11,6 @@
 
 #pragma GCC visibility push(default)
 #include "api.h"
-#include "put_api.h"
-#include "read_api.h"
 #pragma GCC visibility pop
 
 /* Pieces of memory taken as one run of bytes. */

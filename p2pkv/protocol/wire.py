@@ -213,7 +213,7 @@ class Welcome(Body, frozen=True):
     index: tuple[Size, Size, Name] | None = None
     """Offset and bytes of the published index in that file, and whose clock its times are of."""
     reads: tuple[Name, Annotated[bytes, Limit(max_length=64)]] | None = None
-    """Endpoint and token of the node's read connections."""
+    """Of older nodes: endpoint and token of connections for reads alone."""
     ucx: Annotated[int, Limit(ge=0, le=2)] = 0
     """What the node's UCX can do: a ``paths.Ability``."""
 

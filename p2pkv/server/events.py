@@ -96,5 +96,6 @@ class Tally(msgspec.Struct, array_like=True, frozen=True):
     keys: int
     misses: int
     value_bytes: int
+    duration_ns: int
     durations: list[int]
     """``durations[i]`` took 2**i to 2**(i + 1) ns, from the head's arrival to the answer."""

@@ -520,11 +520,11 @@ def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None
     for name, first in (("n1", 17400), ("n2", 17405)):
         sockets = psutil.Process(pids[name]).net_connections()
         listening = {s.laddr.port for s in sockets if s.status == psutil.CONN_LISTEN}
-        assert listening == set(range(first, first + 5))
+        assert listening == {first, first + 1, first + 3, first + 4}, "all but read_port"
     assert command.said("node_id = 'x' (from P2PKV_NODE_ID) is not taken")
     third = Command("node", environ=environ)
     assert third.end() == 2
-    assert third.said(f"already in use: correct read_port = 17402 (from {file})")
+    assert third.said(f"already in use: correct control_port = 17400 (from {file})")
     assert invoke("down", "--config", str(file)).exit_code == 0
     assert command.end() == 0
 

@@ -19,6 +19,7 @@ from p2pkv.replication import Settings
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
+from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
@@ -46,6 +47,33 @@ def make_store(arena: Arena, buckets: Iterable[int] = (), **limits: Any) -> Stor
     for bucket in buckets:
         store.open_bucket(bucket)
     return store
+
+
+def stored(store: Store, key: bytes, value: bytes = b"v", checksum: int = 0) -> Object:
+    """An object that is put into bucket 0."""
+    (item,) = store.allocate_batch([0], [key], [len(value)], 1)
+    store.write(item.offset, value)
+    item.checksum = checksum
+    assert store.commit_batch([item], 1) == [Status.OK]
+    return store.find(0, key, 1)
+
+
+def holds_of(store: Store, item: Object) -> int:
+    """How often a committed object is held."""
+    try:
+        store.release_batch([item])
+    except ValueError:
+        return 0
+    others = holds_of(store, item)
+    store.hold_batch([item])
+    return 1 + others
+
+
+def leaked_bytes(store: Store) -> int:
+    """What stays in use when all buckets are dropped."""
+    for bucket in list(store.buckets):
+        store.drop_bucket(bucket)
+    return store.stats().used_bytes
 
 
 def make_replicas(
@@ -126,15 +154,23 @@ class Host:
         self.fenced = False
         self.journal, self.replicas = make_replicas(self.store, self.sessions, lease_ns=3600 * S)
         self.replicas.adopt({BucketId(b): owned(A) for b in range(self.BUCKETS)}, 1)
+        self.limits = limits
+        self.compare(arriving)
+        self.session = self.open_session(b"c", b"1")
+        self.requests = 0
+        self.now = 1
+
+    def compare(self, arriving: Checksums) -> None:
+        """New handlers, which compare such values with their checksums."""
         self.handlers = Handlers(
-            self.journal, self.sessions, limits, self.BUCKETS,
+            self.journal, self.sessions, self.limits, self.BUCKETS,
             lambda now: not self.fenced,
             {Kind.STATS: lambda *_: (Kind.NODE_STATS, wire.NodeStats(A, {}, {"x": 1.0}), ())},
             arriving,
         )  # fmt: skip
-        self.session = self.open_session(b"c", b"1")
-        self.requests = 0
-        self.now = 1
+
+    def find(self, key: bytes) -> Object | None:
+        return self.store.find(ring.bucket_of(key, self.BUCKETS), key, self.now)
 
     def share(self, *buckets: int, now: int = S) -> None:
         """B has a copy of these in sync, and grants their reads for an hour. To be called once."""

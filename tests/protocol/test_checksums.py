@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from clientside import LATE, SMALL, A, B, Desk, Script, key_in, reply, statuses, table
-from nodeside import MIB, PLAIN, Host, answered, flat, make_store, owned
+from nodeside import MIB, PLAIN, Host, answered, flat, make_store, owned, stored
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import ring
@@ -351,12 +351,8 @@ def get(host: Host, *keys: bytes, **changes: Any) -> wire.Values:
     return body
 
 
-def find(host: Host, key: bytes) -> Object:
-    return next(b.objects[key] for b in host.store.buckets.values() if key in b.objects)
-
-
 def rot(host: Host, key: bytes) -> None:
-    host.store.value(find(host, key))[0] ^= 1
+    host.store.value(host.find(key))[0] ^= 1
 
 
 @pytest.mark.parametrize("locate", [False, True])
@@ -377,20 +373,20 @@ def test_a_node_tells_the_checksums_that_are_asked_for(
 def test_a_put_that_is_not_what_its_checksum_says_is_not_stored_where_the_policy_looks(
     host: Host, arriving: Checksums
 ) -> None:
-    host.handlers.arrivals.policy = arriving
+    host.compare(arriving)
     bad = Status.CORRUPT if arriving else Status.OK
     assert put_all(host, wrong=[b"large"]) == [Status.OK, bad, Status.OK]
     there = host.statuses(Kind.EXISTS, wire.Exists(list(VALUES))) or [Status.OK] * 3
     assert there == [Status.OK, Status.MISS if arriving else Status.OK, Status.OK]
-    assert host.handlers.arrivals.corrupt_total == bool(arriving)
+    assert host.handlers.core.corrupt_total == bool(arriving)
     host.store.validate()
 
 
 def test_a_damaged_put_among_refused_ones_gets_its_own_status(host: Host) -> None:
-    host.handlers.arrivals.policy = Checksums.SENT
+    host.compare(Checksums.SENT)
     put_all(host)
-    host.replicas.served.discard(find(host, b"small").bucket)
-    moved = {k for k in VALUES if find(host, k).bucket not in host.replicas.served}
+    host.replicas.served.discard(host.find(b"small").bucket)
+    moved = {k for k in VALUES if host.find(k).bucket not in host.replicas.served}
     found = put_all(host, wrong=[b"large"])
     wanted = [
         Status.NOT_PRIMARY if k in moved else Status.CORRUPT if k == b"large" else Status.OK
@@ -400,29 +396,11 @@ def test_a_damaged_put_among_refused_ones_gets_its_own_status(host: Host) -> Non
 
 
 @pytest.mark.parametrize("arriving", list(Checksums))
-@pytest.mark.parametrize("wrong", [0, 1])
-def test_a_put_that_arrives_in_the_arena_is_compared_there(
-    host: Host, arriving: Checksums, wrong: int
-) -> None:
-    host.handlers.arrivals.policy = arriving
-    sums = [xxh3_64_intdigest(b"abc") ^ wrong, 0]
-    body = wire.Put([b"k", b"l"], [3, 2], PLAIN, sums)
-    filling = host.handlers.begin(host.session, Kind.PUT, 1, body, 5, 1)
-    assert filling is not None
-    filling.views[0][:], filling.views[1][:] = b"abc", b"de"
-    bad = bool(wrong and arriving)
-    got = answered(filling.finish(1), Kind.STATUSES).statuses
-    assert got == (bytes([Status.CORRUPT, 0]) if bad else b"")
-    assert get(host, b"k", b"l").statuses == (bytes([Status.MISS, 0]) if bad else b"")
-    host.store.validate()
-
-
-@pytest.mark.parametrize("arriving", list(Checksums))
 @pytest.mark.parametrize("filled", [True, False])
 def test_a_commit_is_compared_unless_the_client_filled_it_and_the_policy_is_remote(
     host: Host, arriving: Checksums, filled: bool
 ) -> None:
-    host.handlers.arrivals.policy = arriving
+    host.compare(arriving)
     host.session.shared = Shared()
     made = answered(host.ask(Kind.ALLOC, wire.Alloc([b"k"], [3], PLAIN, filled)), Kind.ALLOCATED)
     if not filled:
@@ -431,7 +409,7 @@ def test_a_commit_is_compared_unless_the_client_filled_it_and_the_policy_is_remo
     bad = arriving >= (Checksums.ALL if filled else Checksums.SENT)
     assert host.statuses(Kind.COMMIT, body) == ([Status.CORRUPT] if bad else [])
     if not bad:
-        assert find(host, b"k").checksum == 5
+        assert host.find(b"k").checksum == 5
     host.store.validate()
 
 
@@ -448,12 +426,12 @@ def test_checksums_must_be_as_many_as_values(host: Host, kind: Kind, body: Any) 
 
 def test_a_check_drops_what_rotted_and_tells_where_it_lay(host: Host) -> None:
     put_all(host)
-    place = find(host, b"large").offset
+    place = host.find(b"large").offset
     rot(host, b"large")
     keys = [b"small", b"large", b"none", b"large"]
     body: wire.Checked = answered(host.ask(Kind.CHECK, wire.Check(keys)), Kind.CHECKED)
     assert list(body.statuses) == [Status.OK, Status.CORRUPT, Status.MISS, Status.CORRUPT]
-    assert body.offsets == [find(host, b"small").offset, place, 0, place]
+    assert body.offsets == [host.find(b"small").offset, place, 0, place]
     assert host.store.stats().counters.lost[Reason.CORRUPT] == 1
     assert get(host, b"large").statuses == bytes([Status.MISS])
     host.store.validate()
@@ -469,22 +447,22 @@ def test_a_check_looks_at_no_more_than_a_message_holds(host: Host) -> None:
 
 def test_a_checksum_that_is_given_later_is_in_the_header_as_well(host: Host) -> None:
     host.put({b"k": b"abc"})
-    item = find(host, b"k")
+    item = host.find(b"k")
     before = read_header(host.store.arena.view, item.offset)
-    host.store.give_checksums([item], [77])
+    host.store.seal_batch([msgspec.structs.replace(item, checksum=77)])
     after = read_header(host.store.arena.view, item.offset)
     assert before is not None
     assert after == before._replace(checksum=77, has_checksum=1)
-    assert item.checksum == 77
+    assert host.find(b"k").checksum == 77
 
 
 def test_an_object_that_has_left_is_given_no_checksum(host: Host) -> None:
     host.put({b"k": b"abc"})
-    item = find(host, b"k")
+    item = host.find(b"k")
     host.statuses(Kind.DELETE, wire.Delete([b"k"]))
-    host.store.give_checksums([item], [77])
-    assert item.checksum in (None, 0)
-    assert host.store.drop_corrupt([item]) == 0
+    host.store.seal_batch([msgspec.structs.replace(item, checksum=77)])
+    assert not any(host.store.arena.view[item.offset - 64 : item.offset])
+    assert host.store.remove_batch([item], Reason.CORRUPT) == 0
 
 
 # --- a bucket that is copied
@@ -517,7 +495,7 @@ def test_a_learner_that_checks_takes_nothing_of_a_piece_with_a_damaged_value(
     entries = [right, wire.Entry(b"none", 1), wire.Entry(b"gone", -1, checksum=5), wrong]
     status = learned.take(piece(0, *entries), [b"abc" + b"x" + b"abd"], 1)
     assert status is (Status.CORRUPT if check else Status.OK)
-    there = set(store.buckets[MOVED].objects)
+    there = {item.key for item in store.objects(MOVED, 1)}
     assert there == (set() if check else {b"right", b"none", b"wrong"})
 
 
@@ -528,30 +506,27 @@ def test_a_value_in_pieces_is_compared_when_the_last_is_here(store: Store, check
     assert learned.take(piece(0, entry), [b"ab"], 1) is Status.OK
     last = learned.take(piece(1, msgspec.structs.replace(entry, start=2)), [b"c?"], 1)
     assert last is (Status.CORRUPT if check else Status.OK)
-    assert (b"k" in store.buckets[MOVED].objects) is not check
+    assert bool(store.find(MOVED, b"k", 1)) is not check
     store.validate()
 
 
 def test_an_owner_whose_value_arrives_damaged_looks_at_its_own_and_begins_again(
     store: Store,
 ) -> None:
-    values = {b"rots": b"abc", b"stays": b"def"}
-    sums = list(map(xxh3_64_intdigest, values.values()))
-    store.put_batch([MOVED] * 2, list(values), list(values.values()), PLAIN, 1, checksums=sums)
-    store.value(store.buckets[MOVED].objects[b"rots"])[0] ^= 1
-    bucket = store.buckets[MOVED]
-    outgoing = Outgoing(store, bucket, B, SyncSession(Epoch(1), 1), MIB)
+    stored(store, b"stays", b"def", xxh3_64_intdigest(b"def"))
+    stored(store, b"rots", b"abd", xxh3_64_intdigest(b"abc"))
+    outgoing = Outgoing(store, MOVED, B, SyncSession(Epoch(1), 1), MIB)
     copying = outgoing.run(lambda: 1)
     assert isinstance(copying.send(None), Cut)
     copying.send(0)
     with pytest.raises(Failed, match="1 were corrupt here"):
         copying.send([reply(wire.SnapshotAck(MOVED, 1, 0, Status.CORRUPT))])
-    assert set(bucket.objects) == {b"stays"}
+    assert {item.key for item in store.objects(MOVED, 1)} == {b"stays"}
     assert store.stats().counters.lost[Reason.CORRUPT] == 1
 
 
 def test_an_operation_whose_value_arrives_damaged_is_not_kept_by_a_backup(host: Host) -> None:
-    host.handlers.arrivals.policy = Checksums.SENT
+    host.compare(Checksums.SENT)
     key = next(k for k in VALUES)
     host.replicas.adopt({BucketId(b): owned(B, A, epoch=2, revision=2) for b in range(4)}, 1)
     op = Op(int(OpKind.PUT), key, 3, 0, 0, xxh3_64_intdigest(b"abc"))
@@ -559,6 +534,6 @@ def test_an_operation_whose_value_arrives_damaged_is_not_kept_by_a_backup(host: 
     assert isinstance(staged[0], Object)
     host.store.write(staged[0].offset, b"abd")
     assert host.handlers.arrivals.corrupt_among(staged, Checksums.SENT) == set(staged)
-    assert not host.store.allocated
+    assert not host.store.stats().allocated
     assert host.handlers.arrivals.corrupt_total == 1
     host.store.validate()

@@ -1,11 +1,12 @@
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from nodeside import LIMITS, MIB, MS, PLAIN, Host, S, answered, flat
+from nodeside import LIMITS, LOCATE_MIN, MIB, MS, PLAIN, Host, S, answered, flat
 
 from p2pkv import ring
 from p2pkv.config import Limits
@@ -16,9 +17,8 @@ from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import GAPS_MAX, TOKENS_MAX, Session, Shared
 from p2pkv.store import pages
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Pin
+from p2pkv.store.objects import CLIENT_PIN
 from p2pkv.store.pages import STEP_BYTES
-from p2pkv.store.payload import LOCATE_MIN
 
 IF_ABSENT, ONCE = PutOptions(if_absent=True), PutOptions(write_once=True)
 SOFT, HARD = PutOptions(soft_pin=True), PutOptions(hard_pin=True)
@@ -40,11 +40,20 @@ def host() -> Iterator[Host]:
 
 def refused(host: Host, kind: Kind, body: Any, frames: Any = ()) -> str:
     """The message with which the whole request is refused; nothing may have changed."""
+    host.store.take_pages(host.store.arena.size)
     before = host.store.stats()
     error = answered(host.ask(kind, body, frames), Kind.ERROR)
     assert error.fault == Fault.BAD_REQUEST
     assert host.store.stats() == before
     return str(error.message)
+
+
+def evicted_first(host: Host, *keys: bytes) -> list[bytes]:
+    """Of the only keys that are there, and which are the oldest."""
+    while all(map(host.find, keys)):
+        size = min(MIB, max(64, host.store.stats().free_bytes)) - 64
+        host.put({b"filler%d" % host.requests: bytes(size)})
+    return [key for key in keys if not host.find(key)]
 
 
 class Mixed:
@@ -62,8 +71,7 @@ class Mixed:
         self.host.replicas.served |= {1, 2}
         items = [self.host.store.find(b, self.keys[b], self.host.now) for b in (1, 2)]
         return self.host.get(*self.keys[1:3]) == [b"old", b"old"] and all(
-            item is not None and item.pin is Pin.NONE and not item.expires_at and not item.pins
-            for item in items
+            item is not None and not item.flags and not item.expires_at for item in items
         )
 
 
@@ -118,9 +126,8 @@ def test_a_put_takes_each_value_to_its_own_key_where_some_are_refused(mixed: Mix
 def test_a_get_of_one_value_counts_as_its_use(host: Host, size: int) -> None:
     host.put({b"older": b"x" * size})
     host.put({b"newer": b"y" * size})
-    assert next(iter(host.store.policy.victims())).key == b"older"
     assert host.get(b"older") == [b"x" * size]
-    assert next(iter(host.store.policy.victims())).key == b"newer"
+    assert evicted_first(host, b"older", b"newer") == [b"newer"]
     assert host.store.stats().counters.hits == 1
 
 
@@ -382,14 +389,12 @@ def test_a_message_that_is_full_to_the_byte_defers_nothing(host: Host) -> None:
     assert list(body.statuses) == [OK, Status.DEFERRED]
 
 
-def test_exists_touches_only_when_asked(host: Host) -> None:
+@pytest.mark.parametrize("touch", [False, True])
+def test_exists_touches_only_when_asked(host: Host, touch: bool) -> None:
     host.put({b"old": b"1"})
     host.put({b"new": b"2"})
-    first = lambda: next(iter(host.store.policy.victims())).key  # noqa: E731
-    assert host.statuses(Kind.EXISTS, wire.Exists([b"old", b"no"])) == [OK, MISS]
-    assert first() == b"old"
-    assert host.statuses(Kind.EXISTS, wire.Exists([b"old", b"no"], touch=True)) == [OK, MISS]
-    assert first() == b"new"
+    assert host.statuses(Kind.EXISTS, wire.Exists([b"old", b"no"], touch)) == [OK, MISS]
+    assert evicted_first(host, b"old", b"new") == [b"new" if touch else b"old"]
 
 
 def test_puts_report_each_key(host: Host) -> None:
@@ -706,101 +711,6 @@ def test_an_allocation_that_is_left_alone_is_taken_back_and_writes_prolong_it(ho
     assert commit(host, used, idle) == [OK, CONFLICT]
 
 
-# -- puts whose bytes are still to come
-
-
-def begin(host: Host, body: wire.Put, size: int | None = None, request: int = 1000) -> Any:
-    size = sum(body.sizes) if size is None else size
-    return host.handlers.begin(host.session, Kind.PUT, request, body, size, host.now)
-
-
-def fill(filling: Any, data: bytes) -> None:
-    at = 0
-    for view in filling.views:
-        view[:] = data[at : at + len(view)]
-        at += len(view)
-
-
-def test_a_put_is_filled_in_place_and_shows_when_all_bytes_are_there(host: Host) -> None:
-    filling = begin(host, wire.Put([b"a", b"b"], [3, 4], PLAIN))
-    fill(filling, b"aaabbbb")
-    assert host.get(b"a", b"b") == [None, None]
-    response = filling.finish(host.now)
-    assert answered(response, Kind.STATUSES).statuses == b""
-    assert host.get(b"a", b"b") == [b"aaa", b"bbbb"]
-    again = host.ask(Kind.PUT, wire.Put([b"a"], [1], PLAIN), [b"x"], request=1000)
-    assert again == response
-    assert host.get(b"a") == [b"aaa"]
-
-
-def test_a_filled_put_that_ends_early_leaves_nothing(host: Host) -> None:
-    filling = begin(host, wire.Put([b"a", b"b"], [3, 4], PLAIN))
-    filling.abort()
-    assert host.store.stats().allocated == 0
-    assert host.get(b"a") == [None]
-
-
-def test_bytes_of_keys_that_are_not_stored_are_received_and_dropped(host: Host) -> None:
-    host.put({b"there": b"1"})
-    filling = begin(host, wire.Put([b"there", b"new"], [3, 4], IF_ABSENT))
-    fill(filling, b"aaabbbb")
-    statuses = answered(filling.finish(host.now), Kind.STATUSES).statuses
-    assert list(statuses) == [Status.EXISTS, OK]
-    assert host.get(b"there", b"new") == [b"1", b"bbbb"]
-
-
-def test_a_filled_put_is_refused_where_the_bucket_left_meanwhile(host: Host) -> None:
-    keys = [host.keys_in(0, 1)[0], host.keys_in(1, 1)[0]]
-    filling = begin(host, wire.Put(keys, [1, 1], PLAIN))
-    fill(filling, b"ab")
-    host.replicas.served.discard(1)
-    statuses = answered(filling.finish(host.now), Kind.STATUSES).statuses
-    assert list(statuses) == [OK, Status.NOT_PRIMARY]
-    assert host.store.stats().allocated == 0
-
-
-@pytest.mark.parametrize("end", ["finish", "abort"])
-def test_bytes_that_arrive_after_their_bucket_left_overwrite_nothing(host: Host, end: str) -> None:
-    key, other = host.keys_in(2, 1)[0], host.keys_in(1, 1)[0]
-    filling = begin(host, wire.Put([key], [MIB], PLAIN))
-    host.store.drop_bucket(2)
-    host.store.open_bucket(2)
-    while host.store.stats().free_bytes > MIB:
-        host.put({other: b"o" * (MIB // 2), b"%d" % host.store.stats().objects: b"o" * (MIB // 2)})
-    fill(filling, b"x" * MIB)
-    assert host.get(other) == [b"o" * (MIB // 2)]
-    if end == "finish":
-        assert list(answered(filling.finish(host.now), Kind.STATUSES).statuses) == [CONFLICT]
-    else:
-        filling.abort()
-    assert host.store.stats().retiring == 0
-    assert host.get(key) == [None]
-
-
-@pytest.mark.parametrize(
-    ("body", "size"),
-    [
-        (wire.Put([b"a"], [1, 2], PLAIN), 3),
-        (wire.Put([b"a"], [3], PLAIN), 4),
-        (wire.Put([b"a"], [3 * MIB], PLAIN), 3 * MIB),
-        (wire.Put([b"k" * 65], [3], PLAIN), 3),
-    ],
-    ids=["counts", "sizes", "large for this arena", "key"],
-)
-def test_puts_that_are_not_plainly_right_are_not_begun(
-    host: Host, body: wire.Put, size: int
-) -> None:
-    assert begin(host, body, size) is None
-    assert host.store.stats().allocated == 0
-
-
-def test_repeated_and_refused_puts_are_not_begun(host: Host) -> None:
-    host.ask(Kind.PUT, wire.Put([b"a"], [1], PLAIN), [b"x"], request=7)
-    assert begin(host, wire.Put([b"a"], [1], PLAIN), request=7) is None
-    host.fenced = True
-    assert begin(host, wire.Put([b"a"], [1], PLAIN)) is None
-
-
 # -- repeated writes
 
 
@@ -819,26 +729,21 @@ def test_each_kind_of_write_is_remembered(host: Host) -> None:
         Kind.DELETE_RANGE: wire.DeleteRange([0, 1, 2, 3], b"k", 10),
         Kind.COMMIT: wire.Commit([1]),
     }
-    assert bodies.keys() == wire.MUTATING - {Kind.FILLED}, "for that see test_rooms"
+    assert bodies.keys() == wire.MUTATING - {Kind.FILLED}, "for that see test_reservations"
     frames = {Kind.PUT: [b"abc"]}
     for request, (kind, body) in enumerate(bodies.items(), 100):
         first = host.ask(kind, body, frames.get(kind, ()), request=request)
-        assert host.ask(kind, body, frames.get(kind, ()), request=request) is first
+        assert host.ask(kind, body, frames.get(kind, ()), request=request) == first
 
 
 def test_no_kind_of_write_is_run_once_it_was_cancelled(host: Host) -> None:
     host.put({b"k": b"1"})
-    arriving = begin(host, wire.Put([b"k"], [1], PLAIN), request=50)
-    assert arriving is not None
-    arriving.views[0][:] = b"2"
     host.session.cancel(range(50, 58))
     bodies: dict[Kind, Any] = {
         **{kind: make([b"k"]) for kind, make in KEYED.items() if kind in wire.MUTATING},
         Kind.DELETE_RANGE: wire.DeleteRange([0, 1, 2, 3], b"k", 10),
         Kind.COMMIT: wire.Commit([1]),
     }
-    kind, body, _ = arriving.finish(1)
-    assert (kind, body.fault) == (Kind.ERROR, Fault.FORGOTTEN)
     for request, (write, body) in enumerate(bodies.items(), 51):
         error = answered(host.ask(write, body, [b"abc"], request=request), Kind.ERROR)
         assert error.fault == Fault.FORGOTTEN
@@ -853,14 +758,14 @@ def test_a_refused_request_is_not_remembered(host: Host) -> None:
 
 def test_reads_are_not_remembered(host: Host) -> None:
     host.ask(Kind.GET, wire.Get([b"k"]), request=5)
-    assert not host.session.answers
+    assert host.session.claim(5) is None
 
 
 def test_answers_are_bounded_and_a_write_from_before_is_not_run_twice(host: Host) -> None:
     host.put({b"k": b"1"})
     for i in range(101, 110):
         host.ask(Kind.DELETE, wire.Delete([b"%d" % i]), request=i)
-    assert list(host.session.answers) == list(range(102, 110))
+    assert host.session.claim(102)[0] == Kind.STATUSES
     bodies = {
         Kind.DELETE: wire.Delete([b"k"]),
         Kind.DELETE_RANGE: wire.DeleteRange([0, 1, 2, 3], b"", 9),
@@ -869,7 +774,6 @@ def test_answers_are_bounded_and_a_write_from_before_is_not_run_twice(host: Host
     for kind, body in bodies.items():
         error = answered(host.ask(kind, body, request=101), Kind.ERROR)
         assert error.fault == Fault.FORGOTTEN
-    assert begin(host, wire.Put([b"k"], [1], PLAIN), request=101) is None
     assert host.get(b"k") == [b"1"]
 
 
@@ -996,7 +900,7 @@ def unpin(host: Host, *keys: bytes, session: Session | None = None) -> list[Stat
 def pins_of(host: Host, key: bytes) -> int:
     item = host.store.find(ring.bucket_of(key, Host.BUCKETS), key, host.now)
     assert item is not None
-    return item.pins
+    return len(host.sessions.pins) if item.flags & CLIENT_PIN else 0
 
 
 def test_a_pin_holds_until_its_time_and_prolonging_never_shortens_it(host: Host) -> None:
@@ -1034,7 +938,7 @@ def test_unpin_ends_the_clients_pin_and_the_objects_own(host: Host) -> None:
     host.put({b"soft": b"2"}, SOFT)
     pin(host, b"hard", b"soft")
     assert unpin(host, b"hard", b"soft", b"no") == [OK, OK, MISS]
-    assert host.store.hard_pinned == 0
+    assert host.store.stats().hard_pinned == 0
     assert len(host.sessions.pins) == 0
 
 
@@ -1051,7 +955,7 @@ def test_a_pin_ends_with_its_object_and_the_next_one_is_pinned_anew(host: Host) 
     pin(host, b"k", ms=1000)
     host.put({b"k": b"2"})
     assert pins_of(host, b"k") == 0
-    assert host.store.hard_pinned == 0
+    assert host.store.stats().hard_pinned == 0
     assert pin(host, b"k", ms=10) == []
     assert (pins_of(host, b"k"), len(host.sessions.pins)) == (1, 1)
     host.sessions.reap(host.now + 11 * MS)
@@ -1071,7 +975,7 @@ def test_pins_of_objects_that_left_do_not_pile_up(
         assert pin(host, b"%d" % i, ms=1 << 50) == []
         host.statuses(Kind.DELETE, wire.Delete([b"%d" % i]))
     assert len(host.sessions.pins) <= 15
-    assert pins_of(host, b"stays") == 1
+    assert pins_of(host, b"stays")
 
 
 def test_expire_counts_from_now_and_zero_means_for_ever(host: Host) -> None:
@@ -1243,7 +1147,7 @@ def test_what_a_remote_client_filled_is_compared_with_its_checksum_as_what_is_se
     host: Host,
 ) -> None:
     """A local client's is not: it was written in place."""
-    host.handlers.arrivals.policy = Checksums.SENT
+    host.compare(Checksums.SENT)
     host.session.shared = Shared()
     remote, (local, _) = remote_alloc(host, b"r", 3), shared_alloc(host, b"l", 3)
     wrong = [12345]
@@ -1263,7 +1167,7 @@ def test_room_that_a_remote_client_did_not_write_to_is_free_at_once(host: Host) 
 def test_room_that_a_remote_client_may_still_write_to_is_not_used(host: Host, how: str) -> None:
     shared = host.session.shared = Shared()
     id = remote_alloc(host, b"k", 1000)
-    used = host.store.stats().used_bytes
+    used, item = host.store.stats().used_bytes, shared[id]
     if how == "late":
         assert host.statuses(Kind.ABORT, wire.Abort([id], True)) == []
     else:
@@ -1273,7 +1177,7 @@ def test_room_that_a_remote_client_may_still_write_to_is_not_used(host: Host, ho
     assert quarantine.unproven_bytes == (used if how == "lost" else 0)
     assert not shared
     assert not quarantine.remote
-    host.store.release_batch(list(host.store.extents.retiring))
+    host.store.release_batch([item])
 
 
 def test_a_local_clients_room_knows_no_quarantine(host: Host) -> None:
@@ -1336,6 +1240,33 @@ def test_allocations_that_find_no_room_beside_others_are_asked_for_again(short_h
     assert list(made.statuses) == [Status.OUT_OF_MEMORY]
 
 
+def test_a_batch_larger_than_the_memory_evicts_its_own_beginning(short_host: Host) -> None:
+    keys = [b"%d" % i for i in range(12)]
+    short_host.put(dict.fromkeys(keys, bytes(900_000)))
+    assert [key for key in keys if short_host.find(key)] == keys[-4:]
+
+
+def test_what_a_batch_with_copies_finds_no_memory_for_is_to_be_sent_again(short_host: Host) -> None:
+    host, keys = short_host, short_host.keys_in(1, 6)
+    host.share(1)
+    host.now = S
+    for part, statuses in (keys, [OK] * 4 + [Status.STALLED] * 2), (keys[4:], []):
+        put = wire.Put(part, [900_000] * len(part), PLAIN)
+        waiting = host.ask(Kind.PUT, put, [bytes(sum(put.sizes))])
+        host.acknowledge(S)
+        assert list(waiting.response[1].statuses) == statuses
+
+
+def test_what_clients_may_hold_is_a_share_of_the_memory_that_is_there(short_host: Host) -> None:
+    host, keys = short_host, [b"%d" % i for i in range(6)]
+    host.put(dict.fromkeys(keys, bytes(900_000)))
+    shared = host.session.shared = Shared()
+    opened = answered(host.ask(Kind.OPEN, wire.Open(keys[-2:], view=True)), Kind.OPENED)
+    assert list(opened.statuses) == [OK, Status.QUOTA]
+    host.handlers.sharing.quarantine.add(list(shared.values()), proven=True)
+    assert host.handlers.sharing.quarantine.full
+
+
 def test_memory_that_is_being_taken_is_to_be_asked_for_again() -> None:
     """The event loop does not stand still for it."""
     with Arena.create(144 * MIB, "taking") as arena:
@@ -1387,7 +1318,7 @@ def test_who_gives_a_view_back_twice_leaves_nothing_taken(host: Host) -> None:
     opened = answered(host.ask(Kind.OPEN, wire.Open([b"a", b"b"], view=True)), Kind.OPENED)
     assert host.statuses(Kind.RELEASE, wire.Release([*opened.tokens] * 2)) == []
     assert not host.session.shared
-    host.store.evict_batch([0, 1, 2, 3] * 2, [b"a"] * 4 + [b"b"] * 4)
+    host.statuses(Kind.DELETE, wire.Delete([b"a", b"b"]))
     assert host.store.stats().retiring == 0
 
 
@@ -1407,7 +1338,7 @@ def test_a_bucket_is_gone_through_once(host: Host, kind: Kind, body: Any) -> Non
 def test_many_buckets_are_gone_through_in_turns(
     host: Host, monkeypatch: pytest.MonkeyPatch, kind: Kind
 ) -> None:
-    monkeypatch.setattr("p2pkv.server.handlers.BUCKETS_IN_TURN", 3)
+    monkeypatch.setattr("p2pkv.server.ranges.BUCKETS_IN_TURN", 3)
     host.put({b"%d" % i: b"" for i in range(9)})
     left, rounds = [3, 0, 2, 1], []
     while left:
@@ -1419,3 +1350,16 @@ def test_many_buckets_are_gone_through_in_turns(
         rounds.append(answer.finished)
         left = left[answer.finished :]
     assert rounds == [3, 1]
+
+
+async def test_a_large_bucket_is_sorted_in_turns_and_is_a_page_of_its_own(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pkv.server.ranges.KEYS_IN_TURN", 2)
+    keys = host.keys_in(0, 7)
+    host.put(dict.fromkeys(keys, b""))
+    waiting = host.ask(Kind.SCAN, wire.Scan([0, 1], b"", b"", 99))
+    for _ in range(2):
+        assert waiting.response is None
+        await asyncio.sleep(0)
+    assert waiting.response[1] == wire.Page(sorted(keys), [0] * 7, 1, OK)

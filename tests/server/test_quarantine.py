@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.protocol.wire import PutOptions
 from p2pkv.server.quarantine import SHARE_MAX, TICK_MAX_NS, Quarantine
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object, extent_bytes
@@ -20,16 +19,15 @@ WAIT_NS = 5 * SECOND
 @pytest.fixture
 def store() -> Iterator[Store]:
     with Arena.create(8 * MiB, "quarantine") as arena:
-        store = Store(arena, metadata_limit_bytes=MiB)
+        store = Store(arena, bucket_count=1, metadata_limit_bytes=MiB)
         store.open_bucket(0)
         yield store
 
 
 def given_up(store: Store, size: int = 1000) -> Object:
     """An extent that a client was filling, as the handlers leave it."""
-    (item,) = store.allocate_batch([0], [b"k"], [size], PutOptions(), 0)
+    (item,) = store.allocate_batch([0], [b"k"], [size], 0, hold=True)
     assert isinstance(item, Object)
-    store.acquire(item)
     store.abort_batch([item])
     return item
 

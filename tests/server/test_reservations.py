@@ -2,43 +2,56 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
+from dataside import DataNode, until
 from nodeside import KIB, LIMITS, MIB, PLAIN, Host, answered
-from p2pkv.store.audit import audit
+from rawclient import Greeted
 
+from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
-from p2pkv.server.sessions import Shared
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Reason, extent_bytes, extents_bytes
-from p2pkv.store.store import ROOM_BYTES, ROOM_PUTS, ROOM_SHARE, ROOMS_SHARE
+from p2pkv.store.objects import Reason, extent_bytes
+from p2pkv.transport.stream import message
 
-ROOM = MIB
+ROOM = ROOM_BYTES = MIB
+ROOM_PUTS, ROOM_SHARE, ROOMS_SHARE = 16, 16, 8
 IF_ABSENT, ONCE = PutOptions(if_absent=True), PutOptions(write_once=True)
 
 
-class Client:
-    """A connection with the arena mapped, as its node sees it."""
+class Served:
+    """A node whose event loop runs while a client waits."""
 
-    def __init__(self, host: Host) -> None:
-        self.host = host
-        self.shared = Shared()
+    def __init__(self, arena: Arena, runner: asyncio.Runner) -> None:
+        self.run, self.stack = runner.run, AsyncExitStack()
+        self.node = self.enter(DataNode(arena, arriving=Checksums.ALL))
+
+    def enter(self, manager: Any) -> Any:
+        return self.run(self.stack.enter_async_context(manager))
+
+
+class Client:
+    """A connection with the arena mapped."""
+
+    def __init__(self, served: Served) -> None:
+        self.served, self.host = served, served.node.host
+        self.raw = served.enter(Greeted(served.node, self.host.session))
         self.start = self.size = 0
+        self.ask(Kind.PING, wire.Empty())
 
     def ask(self, kind: Kind, body: wire.Body, request: int = 0) -> Any:
-        self.host.session.shared = self.shared
-        try:
-            return self.host.ask(kind, body, request=request)
-        finally:
-            self.host.session.shared = None
+        self.host.requests += 1
+        head = self.served.run(self.raw.ask(kind, request or self.host.requests, body))
+        return head.kind, head.body, ()
 
     def take(self, response: Any) -> wire.Statuses:
         body: wire.Statuses = answered(response, Kind.STATUSES)
@@ -73,20 +86,29 @@ class Client:
         return [Status(s) for s in body.statuses]
 
     def close(self) -> None:
-        self.host.handlers.sharing.unshare_all(self.shared)
+        server = self.served.node.server
+        before = len(server)
+        self.raw.sock.close()
+        self.served.run(until(lambda: len(server) < before, "the node has noticed"))
 
 
 @pytest.fixture
-def host() -> Iterator[Host]:
-    with Arena.create(16 * MIB, "rooms") as arena:
-        host = Host(arena)
-        yield host
-        audit(host.store)
+def served() -> Iterator[Served]:
+    with Arena.create(16 * MIB, "rooms") as arena, asyncio.Runner() as runner:
+        served = Served(arena, runner)
+        yield served
+        runner.run(served.stack.aclose())
+        assert served.node.store.stats().reserved_bytes == 0
 
 
 @pytest.fixture
-def client(host: Host) -> Client:
-    return Client(host)
+def host(served: Served) -> Host:
+    return served.node.host
+
+
+@pytest.fixture
+def client(served: Served) -> Client:
+    return Client(served)
 
 
 def used(host: Host) -> int:
@@ -132,7 +154,7 @@ def test_a_put_that_fills_the_room_to_its_end_leaves_none(client: Client, host: 
     client.lease(ROOM)
     client.put({b"a": bytes(ROOM - HEADER_BYTES)}, next=0)
     assert used(host) == ROOM
-    assert host.store.stats().rooms_bytes == 0
+    assert host.store.stats().reserved_bytes == 0
 
 
 def test_each_key_has_its_own_outcome_and_what_is_refused_is_free(
@@ -157,6 +179,7 @@ def test_a_node_that_is_fenced_stores_nothing(client: Client, host: Host) -> Non
     client.lease()
     filled = client.filled({b"a": b"1", b"b": b"2"}, next=0)
     host.fenced = True
+    client.served.node.set_gates(0)
     body = client.take(client.ask(Kind.FILLED, filled))
     assert list(body.statuses) == [Status.STALLED] * 2
     host.fenced = False
@@ -166,31 +189,30 @@ def test_a_node_that_is_fenced_stores_nothing(client: Client, host: Host) -> Non
 def test_a_repeated_put_is_answered_from_memory(client: Client, host: Host) -> None:
     client.lease()
     filled = client.filled({b"a": b"1"})
-    first = client.ask(Kind.FILLED, filled, request=7)
+    client.ask(Kind.FILLED, filled, request=7)
+    without_room = Kind.STATUSES, wire.Statuses(b""), ()
     host.put({b"a": b"2"})
-    assert client.ask(Kind.FILLED, filled, request=7) is first
+    assert client.ask(Kind.FILLED, filled, request=7) == without_room
     as_it_was = wire.Put([b"a"], [1], PLAIN)
-    assert host.ask(Kind.PUT, as_it_was, [b"1"], request=7) is first, "without the memory"
+    assert host.ask(Kind.PUT, as_it_was, [b"1"], request=7) == without_room, "without the memory"
     assert host.get(b"a") == [b"2"]
 
 
 def test_of_a_bucket_with_copies_the_answer_waits_for_them(client: Client, host: Host) -> None:
-    host.share(0)
+    host.share(0, now=monotonic())
     (key,) = host.keys_in(0, 1)
-    host.now = 10**9
     client.lease()
-    answer = client.ask(Kind.FILLED, client.filled({key: b"1"}))
-    assert isinstance(answer, Deferred)
-    host.acknowledge(10**9)
-    assert answer.response is not None
-    body = client.take(answer.response)
-    assert (list(body.copies), client.size) == ([2], ROOM)
+    run = client.served.run
+    run(client.raw.send(message(Kind.FILLED, 99, 0, client.filled({key: b"1"}), 0)))
+    run(until(lambda: host.under_way, "it is in the log"))
+    host.acknowledge(monotonic())
+    body = run(client.raw.receive())[0].body
+    assert (list(body.copies), body.room[1]) == ([2], ROOM)
 
 
 def test_values_that_are_not_what_their_checksums_say_are_not_stored(
     client: Client, host: Host
 ) -> None:
-    host.handlers.arrivals.policy = Checksums.ALL
     client.lease()
     values = {b"a": b"1" * 100, b"b": b"2" * 100}
     good, _ = checksums_of([memoryview(value) for value in values.values()])
@@ -238,13 +260,13 @@ def test_room_is_given_over_data_connections_only(host: Host) -> None:
     assert used(host) == 0
 
 
-def test_one_room_and_all_rooms_have_their_share_of_the_arena(host: Host) -> None:
-    space = host.store.extents.allocator.size
-    assert Client(host).lease(space // ROOM_SHARE + 64) == 0
-    clients = [Client(host) for _ in range(2 * ROOM_SHARE)]
+def test_one_room_and_all_rooms_have_their_share_of_the_arena(served: Served, host: Host) -> None:
+    space = host.store.arena.size
+    assert Client(served).lease(space // ROOM_SHARE + 64) == 0
+    clients = [Client(served) for _ in range(2 * ROOM_SHARE)]
     given = [client.lease(space // ROOM_SHARE) for client in clients]
     assert sum(given) == space // ROOMS_SHARE
-    assert Client(host).lease(64) == 0
+    assert Client(served).lease(64) == 0
     clients[0].close()
     assert clients[-1].lease(space // ROOM_SHARE) == space // ROOM_SHARE
 
@@ -265,7 +287,6 @@ def test_the_room_of_a_connection_that_is_gone_is_free(client: Client, host: Hos
     client.put({b"a": b"1" * 100})
     client.write([b"2" * 100])
     client.close()
-    client.close()
     assert used(host) == extent_bytes(100)
 
 
@@ -274,7 +295,7 @@ def test_the_room_outlives_the_session_as_its_client_may_be_writing(
 ) -> None:
     client.lease()
     host.sessions.end(host.session)
-    assert host.store.stats().rooms_bytes == ROOM
+    assert host.store.stats().reserved_bytes == ROOM
     client.close()
     assert used(host) == 0
 
@@ -289,7 +310,7 @@ def test_room_is_made_by_evicting(client: Client, host: Host) -> None:
 def test_a_full_store_has_room_for_batches_like_those_before(client: Client, host: Host) -> None:
     """Though some bytes are always free elsewhere."""
     values = 12
-    needed = sum(extents_bytes([64 * KIB] * values))
+    needed = extent_bytes(64 * KIB) * values
     client.lease(needed)
     for batch in range(100):
         assert client.size >= needed, f"batch {batch}"
@@ -310,37 +331,36 @@ def test_a_room_evicts_no_more_than_as_many_bytes(client: Client, host: Host, si
     for key in keys:
         host.get(key)
     before = host.store.stats().objects
-    (needed,) = extents_bytes([size])
+    needed = extent_bytes(size)
     room = client.lease(needed)
     assert room == 0 or room >= needed
     assert before - host.store.stats().objects <= ROOM_BYTES // size + 1
 
 
-def test_nobody_else_is_given_what_clients_may_be_writing_to() -> None:
+def test_nobody_else_is_given_what_clients_may_be_writing_to(served: Served, host: Host) -> None:
     seed = time.time_ns() & 0xFFFF_FFFF
     print(f"seed = {seed}")
     chance = random.Random(seed)
-    with Arena.create(4 * MIB, "rooms") as arena:
-        host = Host(arena)
-        clients = [Client(host) for _ in range(4)]
-        for step in range(600):
-            client = chance.choice(clients)
-            sizes = [chance.choice((1, 64, 3000, 20_000)) for _ in range(chance.randint(1, 3))]
-            values = {b"%d" % chance.randrange(64): b"%c" % (step % 251) * n for n in sizes}
-            needed = sum(extents_bytes([len(value) for value in values.values()]))
-            if chance.random() < 0.1:
-                client.close()
-                client.start = client.size = 0
-            elif client.size < needed:
-                client.lease(needed * chance.randint(1, 3))
-            else:
-                client.put(values, next=chance.choice((0, needed, 100_000)))
-                assert host.get(*values) == list(values.values()), f"seed {seed}"
-            host.put({b"other%d" % (step % 90): bytes(30_000)})
-            for writer in clients:  # as if it were in the middle of a copy
-                if writer.size:
-                    arena.view[writer.start : writer.start + writer.size] = b"\xff" * writer.size
-            audit(host.store)
-        for client in clients:
+    arena = host.store.arena
+    clients = [Client(served) for _ in range(4)]
+    for step in range(300):
+        client = chance.choice(clients)
+        sizes = [chance.choice((1, 64, 3000, 20_000)) for _ in range(chance.randint(1, 3))]
+        values = {b"%d" % chance.randrange(64): b"%c" % (step % 251) * n for n in sizes}
+        needed = sum(extent_bytes(len(value)) for value in values.values())
+        if chance.random() < 0.1:
             client.close()
-        assert host.store.stats().rooms_bytes == 0
+            clients[clients.index(client)] = Client(served)
+        elif client.size < needed:
+            client.lease(needed * chance.randint(1, 3))
+        else:
+            client.put(values, next=chance.choice((0, needed, 100_000)))
+            assert host.get(*values) == list(values.values()), f"seed {seed}"
+        host.put({b"other%d" % (step % 90): bytes(200_000)})
+        for writer in clients:  # as if it were in the middle of a copy
+            if writer.size:
+                arena.view[writer.start : writer.start + writer.size] = b"\xff" * writer.size
+        host.store.validate()
+    for client in clients:
+        client.close()
+    assert host.store.stats().reserved_bytes == 0

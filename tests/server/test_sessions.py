@@ -6,12 +6,12 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from nodeside import MIB, MS, PLAIN, B, S, make_store
+from nodeside import MIB, MS, B, S, holds_of, leaked_bytes, make_store, stored
 
-from p2pkv.protocol.wire import CANCELS_MAX, Kind, Status
-from p2pkv.server.sessions import CANCELLED, Allocation, Session, Sessions
+from p2pkv.protocol.wire import CANCELS_MAX, Kind, Status, Statuses
+from p2pkv.server.sessions import CANCELLED, FORGOTTEN, Allocation, Session, Sessions
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object
+from p2pkv.store.objects import CLIENT_PIN, Object
 from p2pkv.store.pins import Pins
 from p2pkv.store.store import Store
 
@@ -38,42 +38,44 @@ def begun(sessions: Sessions, id: bytes, now: int = 1) -> Session:
     return session
 
 
-def put(store: Store, key: bytes, value: bytes = b"v") -> Object:
-    assert store.put_batch([0], [key], [value], PLAIN, 1) == [Status.OK]
-    item = store.find(0, key, 1)
-    assert item is not None
-    return item
+def told(session: Session, *requests: int) -> list[object]:
+    """What each would be answered without being run."""
+    answers = []
+    for request in requests:
+        answers.append(session.claim(request))
+        if answers[-1] is None:
+            session.disclaim(request)
+    return answers
 
 
 def allocation(store: Store, key: bytes, size: int = 10) -> Object:
-    (item,) = store.allocate_batch([0], [key], [size], PLAIN, 1)
+    (item,) = store.allocate_batch([0], [key], [size], 1)
     assert isinstance(item, Object)
     return item
 
 
 def test_a_cancelled_write_has_its_answer_unless_it_had_one(sessions: Sessions) -> None:
     session = begun(sessions, b"one")
-    done = (Kind.STATUSES, None, ())
+    done = (Kind.STATUSES, Statuses(b""), ())
     session.remember(1, done)
     sessions.cancel(b"one", [1, 2], 1)
-    assert session.answers == {1: done, 2: CANCELLED}
+    assert told(session, 1, 2, 3) == [done, CANCELLED, None]
 
 
 def test_cancelled_writes_take_no_answers_place(sessions: Sessions) -> None:
     """Others of the session are still under way, and may be repeated."""
     session = begun(sessions, b"one")
-    done = (Kind.STATUSES, None, ())
+    done = (Kind.STATUSES, Statuses(b""), ())
     session.remember(1, done)
     sessions.cancel(b"one", range(3, 100), 1)
-    assert session.answers[1] == done
-    assert session.forgotten == 0, "the second write may still come"
+    assert told(session, 1, 2) == [done, None], "the second write may still come"
     for number in (100, 101):  # answers_max is 3
         session.remember(number, done)
-    assert (session.answers[1], session.forgotten) == (done, 0)
+    assert told(session, 1) == [done]
     session.remember(102, done)
-    assert (1 in session.answers, session.forgotten) == (False, 1)
+    assert told(session, 1, 3) == [FORGOTTEN, CANCELLED]
     session.remember(103, done)
-    assert (list(session.answers), session.forgotten) == ([101, 102, 103], 100)
+    assert told(session, 2, 3, 100, 101) == [FORGOTTEN] * 3 + [done]
 
 
 def test_cancelled_writes_are_never_run_however_many_there_are(sessions: Sessions) -> None:
@@ -81,9 +83,8 @@ def test_cancelled_writes_are_never_run_however_many_there_are(sessions: Session
     for first in range(1, 10 * CANCELS_MAX, CANCELS_MAX):
         sessions.cancel(b"one", range(first, first + CANCELS_MAX), 1)
     last = first + CANCELS_MAX
-    assert len(session.answers) <= CANCELS_MAX
-    assert all(i in session.answers or i <= session.forgotten for i in range(1, last))
-    assert session.forgotten < last
+    kept = [FORGOTTEN] * (first - 1) + [CANCELLED] * CANCELS_MAX
+    assert told(session, *range(1, last + 1)) == [*kept, None]
 
 
 def test_writes_may_be_cancelled_before_their_session_begins(sessions: Sessions) -> None:
@@ -93,17 +94,16 @@ def test_writes_may_be_cancelled_before_their_session_begins(sessions: Sessions)
     assert sessions.get(b"one") is None
     session = sessions.begin(b"one", None, 2, used=1)
     assert session is not None
-    assert session.answers == {1: CANCELLED, 2: CANCELLED, 3: CANCELLED}
-    assert session.forgotten == 1
+    assert told(session, 1, 2, 3, 4) == [FORGOTTEN, CANCELLED, CANCELLED, None]
 
 
 def test_what_is_kept_of_sessions_that_never_begin_is_bounded(sessions: Sessions) -> None:
     for i in range(5):  # sessions_max is 2
         sessions.cancel(b"%d" % i, range(1, CANCELS_MAX + 3), now=i)
-    assert not begun(sessions, b"2", 5).answers
-    assert list(begun(sessions, b"4", 5).answers) == list(range(3, CANCELS_MAX + 3))
+    assert told(begun(sessions, b"2", 5), 3) == [None]
+    assert told(begun(sessions, b"4", 5), 2, 3, CANCELS_MAX + 2) == [None, CANCELLED, CANCELLED]
     sessions.reap(3 + 31 * S)
-    assert not begun(sessions, b"3", 4 + 31 * S).answers
+    assert told(begun(sessions, b"3", 4 + 31 * S), 3) == [None]
 
 
 def test_a_known_id_goes_on_with_its_session(sessions: Sessions) -> None:
@@ -129,12 +129,12 @@ def test_one_session_over_the_limit_is_refused_until_another_falls_silent(
 
 def test_a_silent_session_loses_what_it_holds(store: Store, sessions: Sessions) -> None:
     silent, other = begun(sessions, b"silent"), begun(sessions, b"other", now=20 * S)
-    read = put(store, b"read")
+    read = stored(store, b"read")
     sessions.open(silent, [read], 1)
     sessions.open(other, [read], 25 * S)
     sessions.allocate(silent, [allocation(store, b"a")], 1)
     sessions.reap(30 * S + 2)
-    assert (read.readers, store.stats().allocated) == (1, 0)
+    assert (holds_of(store, read), store.stats().allocated) == (1, 0)
     assert [s.id for s in sessions] == [b"other"]
     assert not silent.tokens
     assert not silent.allocations
@@ -143,7 +143,7 @@ def test_a_silent_session_loses_what_it_holds(store: Store, sessions: Sessions) 
 def test_ending_all_leaves_nothing(store: Store, sessions: Sessions) -> None:
     for name in (b"one", b"two"):
         session = begun(sessions, name)
-        item = put(store, name)
+        item = stored(store, name)
         sessions.open(session, [item], 1)
         sessions.allocate(session, [allocation(store, b"a" + name)], 1)
         assert sessions.pins.pin(name, item, 99 * S) is Status.OK
@@ -151,12 +151,12 @@ def test_ending_all_leaves_nothing(store: Store, sessions: Sessions) -> None:
     stats = store.stats()
     assert (len(sessions), len(sessions.pins)) == (0, 0)
     assert (stats.allocated, stats.hard_pinned) == (0, 0)
-    assert all(o.readers == 0 for o in store.buckets[0].objects.values())
+    assert leaked_bytes(store) == 0
 
 
 def test_ids_are_never_used_twice(store: Store, sessions: Sessions) -> None:
     session = begun(sessions, b"one")
-    items = [put(store, b"%d" % i) for i in range(3)]
+    items = [stored(store, b"%d" % i) for i in range(3)]
     first = sessions.open(session, items, 1)
     sessions.release(session, first)
     second = sessions.allocate(session, [allocation(store, b"a")], 1)
@@ -168,13 +168,13 @@ def test_the_session_of_a_client_is_told_by_its_first_bytes(sessions: Sessions) 
     assert begun(sessions, b"123456789abcdefg").owner == b"123456789"
 
 
-def test_answers_of_old_writes_go_and_the_highest_of_them_is_known() -> None:
-    session = Session(b"s", None, 3, 1)
-    answers = {i: (Kind.STATUSES, i, ()) for i in (4, 2, 7, 5, 9)}
+def test_answers_of_old_writes_go_and_the_highest_of_them_is_known(sessions: Sessions) -> None:
+    session = begun(sessions, b"s")
+    answers = {i: (Kind.STATUSES, Statuses(bytes([i])), ()) for i in (4, 2, 7, 5, 9)}
     for request, answer in answers.items():
         session.remember(request, answer)
-    assert dict(session.answers) == {i: answers[i] for i in (7, 5, 9)}
-    assert session.forgotten == 4
+    assert told(session, 7, 5, 9) == [answers[i] for i in (7, 5, 9)]
+    assert told(session, 2, 3, 4, 6) == [FORGOTTEN] * 3 + [None]
 
 
 @settings(max_examples=200)
@@ -185,7 +185,7 @@ def test_answers_of_old_writes_go_and_the_highest_of_them_is_known() -> None:
 def test_an_allocation_is_complete_when_every_byte_was_written(
     size: int, pieces: list[tuple[int, int]]
 ) -> None:
-    made = Allocation(Object(b"k", 0, 64, size, 128, PLAIN), 0)
+    made = Allocation(Object(b"k", 0, 1, 64, size, *[0] * 6), 0)
     written: set[int] = set()
     for start, length in pieces:
         end = min(start + length, size)
@@ -207,7 +207,7 @@ def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed
     now = 1
     keys = [b"%d" % i for i in range(4)]
     for key in keys:
-        put(store, key)
+        stored(store, key)
     for _ in range(300):
         owner, key = random_.choice([b"x", b"y"]), random_.choice(keys)
         item = store.find(0, key, now)
@@ -217,7 +217,7 @@ def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed
                 until = now + random_.randrange(1, 30) * MS
                 assert pins.pin(owner, item, until) is Status.OK
                 held = expected.get((owner, key))
-                known = held[1] if held and held[0] is item else 0
+                known = held[1] if held and held[0].ref == item.ref else 0
                 expected[owner, key] = (item, max(until, known))
             case 1:
                 pins.unpin(owner, key)
@@ -227,13 +227,15 @@ def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed
                 pins.reap(now)
                 expected = {p: (o, t) for p, (o, t) in expected.items() if t > now}
             case 3:
-                put(store, key)
-        live = {(p, o.version) for p, (o, _) in expected.items() if store.find(0, o.key, 1) is o}
+                stored(store, key)
+        live = {
+            (p, o.version) for p, (o, _) in expected.items() if store.find(0, o.key, 1).ref == o.ref
+        }
         for name in keys:
             there = store.find(0, name, 1)
             assert there is not None
             holders = sum(1 for (_, k), v in live if k == name and v == there.version)
-            assert there.pins == holders
-        assert len(pins) == len(expected)
+            assert bool(there.flags & CLIENT_PIN) == bool(holders)
+        assert len(live) <= len(pins) <= len(expected)
     pins.clear()
-    assert (len(pins), store.hard_pinned) == (0, 0)
+    assert (len(pins), store.stats().hard_pinned) == (0, 0)

@@ -5,11 +5,10 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from nodeside import KIB, MIB, PLAIN, flat, make_store
+from nodeside import KIB, MIB, flat, holds_of, leaked_bytes, make_store, stored
 
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
-from p2pkv.protocol.wire import Status
 from p2pkv.store import payload
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object
@@ -25,17 +24,15 @@ def store() -> Iterator[Store]:
     arena = Arena.create(4 * MIB, "payload")
     store = make_store(arena, [0])
     yield store
-    store.reap(1)
     store.validate()
-    assert all(o.readers == 0 for o in store.buckets[0].objects.values())
+    assert leaked_bytes(store) == 0
+    store.close()
     arena.close()
 
 
 def put(store: Store, values: list[bytes]) -> list[Object]:
     """Values that lie one after the other."""
-    keys = [b"%d" % i for i in range(len(values))]
-    assert set(store.put_batch([0] * len(keys), keys, values, PLAIN, 1)) <= {Status.OK}
-    return [store.buckets[0].objects[key] for key in keys]
+    return [stored(store, b"%d" % i, value) for i, value in enumerate(values)]
 
 
 def values_of(collected: Payload, items: list[Object], frames: list[bytes]) -> list[bytes]:
@@ -50,7 +47,7 @@ def test_neighbours_leave_in_one_frame_that_is_not_copied(store: Store) -> None:
     collected.add_all(items)
     (run,) = collected.finish()
     assert isinstance(run, Run)
-    assert [item.readers for item in items] == [1] * 20
+    assert [holds_of(store, item) for item in items] == [1] * 20
     assert values_of(collected, items, flat([run])) == values
 
 
@@ -61,7 +58,7 @@ def test_scattered_small_values_are_joined_in_one_frame(store: Store) -> None:
     (frame,) = collected.finish()
     assert isinstance(frame, bytes)
     assert len(frame) == 1000
-    assert [item.readers for item in items] == [0] * 10
+    assert [holds_of(store, item) for item in items] == [0] * 10
     assert values_of(collected, items, [frame]) == [bytes([i]) * 100 for i in range(0, 20, 2)]
 
 
@@ -86,7 +83,6 @@ def test_no_frame_is_larger_than_the_receiver_admits(store: Store, size: int) ->
         frames = flat(collected.finish())
         assert max(map(len, frames)) <= 8 * KIB
         assert values_of(collected, chosen, frames) == [bytes(size)] * len(chosen)
-    store.reap(1)
 
 
 def test_a_value_larger_than_a_frame_should_be_has_one_of_its_own(store: Store) -> None:
@@ -120,7 +116,7 @@ def test_the_same_value_twice_is_sent_twice(store: Store) -> None:
     (item,) = put(store, [b"v" * 5_000])
     collected = Payload(store, SMALL, MIB)
     collected.add_all([item, item])
-    assert item.readers == 2
+    assert holds_of(store, item) == 2
     assert values_of(collected, [item, item], flat(collected.finish())) == [b"v" * 5_000] * 2
 
 
@@ -146,7 +142,6 @@ def test_bytes_stay_until_the_frame_is_done_and_their_room_comes_back_once(store
     assert (store.stats().retiring, store.stats().used_bytes) == (4, used)
     assert bytes(run.view[:1_900]) == bytes(1_900)
     run.done()
-    assert store.reap(1) == 4
     assert (store.stats().retiring, store.stats().used_bytes) == (0, 0)
 
 
@@ -179,14 +174,14 @@ def test_positions_are_right_for_any_layout(
             key = b"%d" % which
             if what == "put":
                 value = bytes([number % 251 + 1]) * size
-                assert store.put_batch([0], [key], [value], PLAIN, 1) == [Status.OK]
+                stored(store, key, value)
                 model[key] = value
             elif what == "delete":
                 store.delete_batch([0], [key], 1)
                 model.pop(key, None)
             else:
                 wanted = [k for k in (b"%d" % i for i in order) if k in model]
-                items = [store.buckets[0].objects[k] for k in wanted]
+                items = [store.find(0, k, 1) for k in wanted]
                 collected = Payload(store, packing, 64 * KIB)
                 collected.add_all(items)
                 expected = [model[k] for k in wanted]
@@ -195,7 +190,7 @@ def test_positions_are_right_for_any_layout(
                 arrive(store, on_the_way.pop(0))
         while on_the_way:
             arrive(store, on_the_way.pop(0))
-        assert all(o.readers == 0 for o in store.buckets[0].objects.values())
+        assert leaked_bytes(store) == 0
         assert store.stats().retiring == 0
 
 
@@ -208,5 +203,4 @@ def arrive(
     received = flat(frames)
     assert all(len(f) <= 64 * KIB for f in received)
     assert values_of(collected, items, received) == expected
-    store.reap(1)
     store.validate()

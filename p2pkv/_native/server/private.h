@@ -13,7 +13,7 @@ typedef struct p2pkv_server Server;
 enum { TALLIED_KINDS = P2PKV_KIND_FILLED + 1, DURATIONS = 36 };
 
 struct tally { /* events.Tally; written by one thread */
-    _Atomic uint64_t requests, passed, keys, misses, bytes;
+    _Atomic uint64_t requests, passed, keys, misses, bytes, duration_ns;
     _Atomic uint64_t durations[DURATIONS];
 };
 

@@ -11,11 +11,13 @@ void tally_answered(struct poller *by, struct peer *peer, uint64_t now) {
     const struct p2pkv_request *request = &peer->connection.request;
     uint8_t kind = request->kind;
     struct tally *tally = &by->tallies[kind][peer->transport];
-    int log = 63 - __builtin_clzll((now - peer->connection.began) | 1);
+    uint64_t duration = now - peer->connection.began;
+    int log = 63 - __builtin_clzll(duration | 1);
     add(&tally->requests, 1);
     add(&tally->keys, request->count);
     P2PKV_EACH(item, request) add(&tally->misses, item->status == P2PKV_MISS);
     add(&tally->bytes, request->bytes);
+    add(&tally->duration_ns, duration);
     add(&tally->durations[log < DURATIONS ? log : DURATIONS - 1], 1);
     if (kind == P2PKV_KIND_GET || kind == P2PKV_KIND_EXISTS || kind == P2PKV_KIND_MATCH)
         peer->has_read = true;
@@ -31,7 +33,8 @@ static void add_tally(struct p2pkv_items *all, const struct tally *tally, size_t
     if (!tally->requests && !tally->passed)
         return;
     const uint64_t fields[] = {poller,        kind,        transport,     tally->requests,
-                               tally->passed, tally->keys, tally->misses, tally->bytes};
+                               tally->passed, tally->keys, tally->misses, tally->bytes,
+                               tally->duration_ns};
     p2pkv_add_array(&all->packed, sizeof fields / sizeof *fields + 1);
     for (size_t i = 0; i < sizeof fields / sizeof *fields; i++)
         p2pkv_add_uint(&all->packed, fields[i]);

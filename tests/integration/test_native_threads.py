@@ -1,24 +1,25 @@
-"""Reads over TCP that the read threads of real nodes answer, also in trouble."""
+"""Requests over TCP that the threads of real nodes answer, also in trouble."""
 
 from __future__ import annotations
 
-import select
+import socket
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from p2pkv.transport.read_connection import ReadLink
+import zmq
+from dataside import Wire
 
-from p2pkv import BatchError, Client, P2PKVError, Unreachable, _native
-from p2pkv._native import reads
-from p2pkv.clock import monotonic
+from p2pkv import BatchError, Client, P2PKVError, Unreachable
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind, Status
 from p2pkv.testing.cluster import FAST, Cluster, wait_for
-
-pytestmark = pytest.mark.skipif(not _native.available, reason="the native module was not built")
+from p2pkv.transport import stream
 
 
 @pytest.fixture
@@ -52,20 +53,6 @@ def settled(kv: Client, keys: Iterable[str]) -> dict[str, float]:
     return {name: total(kv, name) for name in names}
 
 
-def read_connection(kv: Client, node: str) -> ReadLink:
-    """A read connection of the test's own to a node that the client has talked to."""
-    driver: Any = kv._driver
-    for channel in driver.channels.idle:
-        for member, path in channel._data.items():
-            if member.node == node:
-                return ReadLink(*path._welcome.reads, path._limits, 5.0)
-    raise AssertionError(f"no connection to {node}")
-
-
-def soon(seconds: float = 5.0) -> int:
-    return monotonic() + int(seconds * 1e9)
-
-
 def test_hits_do_not_reach_the_nodes_event_loops(cluster: Cluster, kv: Client) -> None:
     values = {f"k{i}": bytes([i]) * 5000 for i in range(60)}
     kv.batch_put(values)
@@ -80,8 +67,7 @@ def test_hits_do_not_reach_the_nodes_event_loops(cluster: Cluster, kv: Client) -
     after = {name: total(kv, name) for name in before}
     assert after["read_values_total"] - before["read_values_total"] == 121
     assert after["read_flags_total"] - before["read_flags_total"] == 120
-    for name in ("read_asks", "requests_get", "requests_exists", "requests_match"):
-        assert after[f"{name}_total"] == before[f"{name}_total"], name
+    assert after["read_asks_total"] == before["read_asks_total"]
 
 
 def test_misses_do_not_reach_the_nodes_event_loops(cluster: Cluster, kv: Client) -> None:
@@ -95,15 +81,14 @@ def test_misses_do_not_reach_the_nodes_event_loops(cluster: Cluster, kv: Client)
     assert kv.get("none1") is None
     assert kv.match_prefix([*values, "none1", "k1"]) == 60
     after = {name: total(kv, name) for name in before}
-    for name in ("read_asks", "requests_get", "requests_exists", "requests_match"):
-        assert after[f"{name}_total"] == before[f"{name}_total"], name
+    assert after["read_asks_total"] == before["read_asks_total"]
     assert after["misses_total"] - before["misses_total"] == 62
     assert after["read_misses_total"] - before["read_misses_total"] == 60 + 62 + 1
 
 
-def test_the_owner_is_asked_for_the_rest(kv: Client) -> None:
+def test_long_keys_and_empty_values_are_read_among_misses(kv: Client) -> None:
     kv.batch_put({f"k{i}": b"%d" % i for i in range(0, 40, 2)})
-    long = "long/" + "x" * 500  # not published
+    long = "long/" + "x" * 500
     kv.put(long, b"long")
     kv.put("empty", b"")
     names = [*(f"k{i}" for i in range(40)), long, "empty"]
@@ -160,7 +145,7 @@ def test_threads_that_read_at_once_get_their_own_values(kv: Client) -> None:
         thread.join()
     assert not failures
     first = 32 * 3  # each thread's first request to a node, which begins its session
-    assert total(kv, "requests_get_total") - before["requests_get_total"] <= first
+    assert total(kv, "read_asks_total") - before["read_asks_total"] <= first
 
 
 def test_reads_alone_keep_a_session_alive(etcd: EtcdCluster) -> None:
@@ -221,19 +206,33 @@ def test_a_paused_node_that_wakes_serves_nothing_on_its_own(etcd: EtcdCluster) -
         theirs = cluster.key_of("n1")
         kv.put(theirs, b"old")
         assert kv.get(theirs) == b"old"
-        link = read_connection(kv, "n1")
-        end = link.end
-        cluster["n1"].pause()
-        wait_for(lambda: stopped(cluster["n1"].pid), "all threads stand still")
-        keys = [theirs.encode()]
-        assert end.ask(reads.GET, keys, soon()) == 0  # waits in the node's socket
-        wait_for(lambda: put_elsewhere(kv, theirs), "its buckets start anew", 60)
-        assert not select.select([link._socket], [], [], 0)[0]
-        cluster["n1"].resume()
-        error, sizes = end.table(soon())
-        assert error or sizes == [reads.ASK]
-        link.close()
+        with closing(data_connection(cluster, kv, "n1")) as sock:
+            link = Wire(sock)
+            link.send(Kind.GET, 1, wire.Get([theirs.encode()]))
+            assert link.receive()[1] == b"old"
+            cluster["n1"].pause()
+            wait_for(lambda: stopped(cluster["n1"].pid), "all threads stand still")
+            link.send(Kind.GET, 2, wire.Get([theirs.encode()]))  # they wait in the node's socket
+            link.send(Kind.PUT, 3, wire.Put([theirs.encode()], [4], wire.PLAIN), b"lost")
+            wait_for(lambda: put_elsewhere(kv, theirs), "its buckets start anew", 60)
+            cluster["n1"].resume()
+            for _ in range(2):
+                assert link.receive()[0].body.statuses[0] in (Status.STALLED, Status.NOT_PRIMARY)
         assert kv.get(theirs) == b"new"
+
+
+def data_connection(cluster: Cluster, kv: Client, node: str) -> socket.socket:
+    """Of a session of the test's own."""
+    (stats,) = [each for each in kv.stats().values() if each.member.node == node]
+    session = b"c" * 16
+    with zmq.Context() as context, context.socket(zmq.DEALER) as control:
+        control.routing_id, control.rcvtimeo, control.linger = session, 10_000, 0
+        control.connect(stats.labels["endpoint"])
+        control.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(cluster.name)))
+        welcome = wire.decode(control.recv(), 1 << 20).body
+    sock = socket.create_connection(stream.parse_endpoint(welcome.data[0]))
+    sock.sendall(stream.preface(session, welcome.token))
+    return sock
 
 
 def stopped(pid: int) -> bool:
