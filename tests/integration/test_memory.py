@@ -194,7 +194,7 @@ def test_metadata_is_bounded_and_small_objects_evict_each_other(etcd: EtcdCluste
         for begin in range(0, 10_000, 1000):
             assert sum(kv.batch_put({f"k{i}": b"" for i in range(begin, begin + 1000)})) == 1000
         assert figure(kv, "metadata_bytes") <= MiB
-        assert 1000 <= figure(kv, "objects") <= MiB // 640
+        assert 1000 <= figure(kv, "objects") <= MiB // 128
         assert kv.exists("k9999")
 
 

@@ -48,7 +48,9 @@ class TestReading:
         assert reader.get_into([b"a"], [target]) == ([5], [])
         assert target == b"value\0\0"
         reader.exists([b"a", b"b", b"c"])
-        assert kv.stats.readers == ReaderCounts(2, 10, hits=2, misses=1, present=1, absent=2, torn=0)
+        assert kv.stats.readers == ReaderCounts(
+            2, 10, hits=2, misses=1, present=1, absent=2, torn=0
+        )
 
     @pytest.mark.parametrize(
         ("key", "target"), [(b"a", bytearray(4)), (b"a", b"read-only"), (b"a", 1), (b"b", None)]

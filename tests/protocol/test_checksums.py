@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -21,6 +22,7 @@ from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.replicas.snapshots import Cut, Failed, Incoming, Outgoing
+from p2pkv.replication import Copy, Copying
 from p2pkv.server.sessions import Shared
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object, Reason
@@ -515,7 +517,8 @@ def test_an_owner_whose_value_arrives_damaged_looks_at_its_own_and_begins_again(
 ) -> None:
     stored(store, b"stays", b"def", xxh3_64_intdigest(b"def"))
     stored(store, b"rots", b"abd", xxh3_64_intdigest(b"abc"))
-    outgoing = Outgoing(store, MOVED, B, SyncSession(Epoch(1), 1), MIB)
+    copy = Copy(MOVED, B, SyncSession(Epoch(1), 1))
+    outgoing = Outgoing(store, SimpleNamespace(copying=Copying(B, copy.session)), copy, MIB)
     copying = outgoing.run(lambda: 1)
     assert isinstance(copying.send(None), Cut)
     copying.send(0)
