@@ -5,7 +5,6 @@ All calls of one client share a connection per peer; many may be under way at on
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, overload
@@ -50,7 +49,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._near is not None:
             self._forget((key,))
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.put([key], [value], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -71,7 +70,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._near is not None:
             return (await self.batch_get((key,), timeout=timeout))[0]
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.read(GET, [key], None, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -92,7 +91,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if offset != 0 or length is not None:
             return await self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.read(GET, [key], [target], timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -106,7 +105,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     async def exists(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.exists``."""
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.read(EXISTS, [key], None, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -133,7 +132,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys, values = pairs_of(items)
         self._forget(keys)
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
             return done
@@ -160,7 +159,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                 near_batch_get(self._ops, self._near, list(keys), timeout)
             )
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.read(GET, keys, None, timeout)
         if isinstance(done, list):
             return done
@@ -178,7 +177,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             keys = list(keys)
             self._forget(keys)
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
             return done
@@ -193,7 +192,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if ranges is not None or type(targets) is not list:
             return await self._driver.run(self._ops.batch_get_into(keys, targets, timeout, ranges))
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.read(GET, keys, targets, timeout)
         if isinstance(done, list):
             return done
@@ -210,7 +209,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.read(EXISTS, keys, None, timeout)
         if isinstance(done, list):
             return done
@@ -227,7 +226,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     async def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
         """See ``Client.match_prefix``."""
         if self._driver.turn_is_over():
-            await asyncio.sleep(0)
+            await self._driver.let_others_run()
         done = self._direct.read(MATCH, keys, None, timeout)
         if isinstance(done, list):
             return matched(done)

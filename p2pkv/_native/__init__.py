@@ -278,51 +278,6 @@ def recv_some(fd: int, batch: Batch, start: int = 0) -> int:
     return received
 
 
-class Exchange:
-    """Requests on one connection, one at a time, each with the head of its answer.
-
-    An answer is a prefix ``<IQ`` (head length, payload length), the head, and the payload, which is
-    left on the socket for ``recv_all``. The head is received into ``head``, one writable buffer
-    whose size is the limit.
-    """
-
-    __slots__ = ("_head", "_state")
-
-    def __init__(self, head: Buffer) -> None:
-        self._head = Pieces.targets([head])
-        self._state = _ffi.new("p2pkv_exchange *")
-
-    def call(self, fd: int, request: Batch | None, deadline_ns: int, spin_ns: int = 0) -> int:
-        """Sends the request (None: nothing) and receives prefix and head; the error, or 0.
-
-        EMSGSIZE: the head is larger than the buffer; ``head_length`` tells. While the request is
-        sent there is no spin.
-        """
-        pieces = None if request is None else _sources(request)
-        address = 0 if pieces is None else pieces._address
-        state, head = self._state, self._head._address
-        state.sent = state.received = 0
-        while True:
-            error: int = _lib.p2pkv_call(fd, address, head, state, deadline_ns, spin_ns)
-            if error != EINTR:
-                return error
-
-    @property
-    def sent(self) -> int:
-        """Bytes of the request that have left: 0 means that the peer cannot have seen any."""
-        return int(self._state.sent)
-
-    @property
-    def head_length(self) -> int:
-        """Bytes of the head, as the prefix says. Meaningless after errors other than EMSGSIZE."""
-        return int(self._state.head_length)
-
-    @property
-    def payload_length(self) -> int:
-        """Bytes of the payload, as the prefix says: not checked against anything."""
-        return int(self._state.payload_length)
-
-
 def poll_readable(fd: int, spin_ns: int) -> bool:
     """Whether something may be received from a socket within so long; the core is kept busy."""
     return bool(_lib.p2pkv_poll_readable(fd, spin_ns))

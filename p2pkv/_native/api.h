@@ -9,7 +9,6 @@
 
 enum {
     P2PKV_CLOSED = 4096, /* the peer closed its side in good order before the end */
-    P2PKV_PREFIX = 12    /* bytes before a head: u32 head length, u64 payload length */
 };
 
 /* How far a transfer came: `bytes` counts from the start of the pieces; error 0 is the end. */
@@ -17,15 +16,6 @@ typedef struct {
     uint64_t bytes;
     int error;
 } p2pkv_transfer;
-
-/* A request and the head of its answer under way; zeroed by the caller before each one. */
-typedef struct {
-    uint64_t sent;
-    uint64_t received; /* of prefix and head together */
-    uint64_t payload_length;
-    uint32_t head_length;
-    uint8_t prefix[12];
-} p2pkv_exchange;
 
 /* Copies the sources, taken as one run of bytes, over the targets; EINVAL unless the totals agree,
  * EFAULT for a null address. From `streaming_min` bytes on the stores go around the caches. At most
@@ -54,8 +44,7 @@ int p2pkv_copy_checksums(uintptr_t targets, uintptr_t sources, const uint64_t *s
                          uint64_t *sums, uint64_t streaming_min);
 
 /* The whole of the pieces from byte `start` on, over a socket in either mode. EINTR is returned
- * with what was done, so that the caller can see to its signals and go on from there. On a blocking
- * socket this sets SO_SNDTIMEO or SO_RCVTIMEO and leaves it so. */
+ * with what was done, so that the caller can see to its signals and go on from there. */
 p2pkv_transfer p2pkv_send_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
                               int64_t spin_ns);
 p2pkv_transfer p2pkv_recv_all(int fd, uintptr_t pieces, uint64_t start, int64_t deadline_ns,
@@ -68,12 +57,6 @@ int p2pkv_poll_readable(int fd, int64_t spin_ns);
 int64_t p2pkv_send_some(int fd, uintptr_t pieces, uint64_t start);
 /* What is there, or the first MiB of it: bytes received, or the negative of an error. */
 int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start);
-
-/* Sends the request (0: none), then receives prefix and head of the answer into the one piece of
- * `head`. EMSGSIZE, with head_length set, for a head that does not fit. After EINTR it is called
- * again with the same state. */
-int p2pkv_call(int fd, uintptr_t request, uintptr_t head, p2pkv_exchange *state,
-               int64_t deadline_ns, int64_t spin_ns);
 
 /* -- the published index (index.h); `memory` is its address */
 

@@ -59,20 +59,6 @@ uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed);
 /* Until the socket is ready: 0, ETIMEDOUT, or the errno of poll. It polls for `spin_ns` first. */
 int p2pkv_wait(int fd, short events, int64_t deadline_ns, int64_t spin_ns);
 
-/* Until something may be received: 0, ETIMEDOUT, or the errno of poll. It polls for `spin_ns` first;
- * `*slept` tells whether that was in vain. */
-int p2pkv_wait_readable(int fd, int64_t deadline_ns, int64_t spin_ns, int *slept);
-
-/* Before a receive on a blocking socket. It polls for `spin_ns`: 0, something is there. Else EAGAIN:
- * the receive may wait for some time, not past the deadline, and comes back with EAGAIN; or
- * ETIMEDOUT, or an errno. `*limit_ns` is how long receives wait, as it was set last, 0 at first: it
- * belongs to the socket, and spares a system call. */
-int p2pkv_let_receive(int fd, int64_t deadline_ns, int64_t spin_ns, int64_t *limit_ns);
-
-/* `p2pkv_recv_all` on such a socket. */
-p2pkv_transfer p2pkv_recv_rest(int fd, const struct p2pkv_pieces *pieces, uint64_t start,
-                               int64_t deadline_ns, int64_t *limit_ns);
-
 int p2pkv_thread(pthread_t *made, const pthread_attr_t *attributes, void *(*run)(void *),
                  void *argument);
 

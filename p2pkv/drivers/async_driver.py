@@ -45,6 +45,35 @@ Local = Callable[[Request, Callable[[Reply], None]], None]
 COPY_THREADS = 2
 TURN_NS = MILLISECOND_NS
 """Direct calls do not wait on the loop. After so long they let it turn."""
+DRAIN_AFTER = 256
+"""Direct calls need an idle connection, which calls that overlap may never leave. After so many in
+a row that found none, new ones wait for those under way, for TURN_NS at most."""
+
+
+class _Deadlines(dict[Countdown, int]):
+    """Of the exchanges under way. One timer serves all: most end long before theirs."""
+
+    _due_ns = 0
+    _timer: asyncio.TimerHandle | None = None
+
+    def watch(self, countdown: Countdown, deadline_ns: int) -> None:
+        self[countdown] = deadline_ns
+        if self._timer is None or deadline_ns < self._due_ns:
+            self._set(deadline_ns)
+
+    def _set(self, due_ns: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        delay_s, self._due_ns = max(due_ns - monotonic(), MILLISECOND_NS) / SECOND_NS, due_ns
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire)
+
+    def _expire(self) -> None:
+        self._timer, now = None, monotonic()
+        for countdown, deadline_ns in self.items():
+            if deadline_ns <= now:
+                countdown.end()
+        if later := [deadline_ns for deadline_ns in self.values() if deadline_ns > now]:
+            self._set(min(later))
 
 
 class AsyncDriver:
@@ -72,7 +101,8 @@ class AsyncDriver:
         self._threads = ThreadPoolExecutor(COPY_THREADS, "p2pkv-copy")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channel = Channel(self._shared, None, self._threads)
-        self._thread = self._turn_ends_ns = 0
+        self._deadlines = _Deadlines()
+        self._thread = self._turn_ends_ns = self._queued = self._drain_ends_ns = 0
         self.direct = Direct(config, router, published, self._shared.abandoned, self._call)
 
     def _be_here(self) -> asyncio.AbstractEventLoop:
@@ -89,7 +119,7 @@ class AsyncDriver:
                     "AsyncClient on each"
                 )
             self._loop, self._thread = loop, threading.get_ident()
-            self._finding, self._turn_ends_ns = None, 0
+            self._finding, self._turn_ends_ns, self._deadlines = None, 0, _Deadlines()
             self._renew_channel()
         return loop
 
@@ -101,11 +131,24 @@ class AsyncDriver:
 
     def turn_is_over(self) -> bool:
         """To be asked before each: whether other tasks are to run first."""
+        if self._queued >= DRAIN_AFTER:
+            return True
         if self._turn_ends_ns and asyncio.get_running_loop() is self._loop:
             return monotonic() > self._turn_ends_ns
         self._be_here().call_soon(self._turned)
         self._turn_ends_ns = monotonic() + TURN_NS
         return False
+
+    async def let_others_run(self) -> None:
+        await asyncio.sleep(0)
+        self._be_here()
+        while self._queued >= DRAIN_AFTER:
+            self._drain_ends_ns = self._drain_ends_ns or monotonic() + TURN_NS
+            if self._deadlines and monotonic() < self._drain_ends_ns:
+                await asyncio.sleep(0)
+            else:
+                self._queued = self._drain_ends_ns = 0
+                self._channel.poll_again()
 
     def _turned(self) -> None:
         self._turn_ends_ns = 0
@@ -114,10 +157,18 @@ class AsyncDriver:
         self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
     ) -> Outcome:
         try:
-            return self._channel.call_directly(kind, keys, buffers, options, min(wait_ns, TURN_NS))
+            outcome = self._channel.call_directly(
+                kind, keys, buffers, options, min(wait_ns, TURN_NS)
+            )
         except BaseException:
             self._renew_channel()
             raise
+        if type(outcome) is list:
+            self._queued = 0
+        else:  # its task is going to wait, and so lets the loop turn
+            self._queued += 1
+            self._turn_ends_ns = self._turn_ends_ns and monotonic() + TURN_NS
+        return outcome
 
     # -- operations
 
@@ -160,17 +211,17 @@ class AsyncDriver:
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
         """Send all requests, credit permitting, and wait for the answers. Raises ClosedClient."""
-        loop = self._be_here()
-        channel, done = self._channel, loop.create_future()
+        done = self._be_here().create_future()
+        channel, deadlines = self._channel, self._deadlines
         countdown = Countdown(len(requests), done)
         calls = [Call(request, countdown.count, deadline_ns) for request in requests]
         self._submit(calls)
         if countdown.left:
-            timer = loop.call_later(max(deadline_ns - monotonic(), 0) / SECOND_NS, countdown.end)
+            deadlines.watch(countdown, deadline_ns)
             try:
                 await done
             finally:
-                timer.cancel()
+                del deadlines[countdown]
                 if countdown.left:
                     channel.give_up(calls)
                     await _copies_ended(calls)

@@ -108,13 +108,23 @@ class Channel:
         outcome = native_call(routes.address, kind, keys, buffers, options, number, wait_ns)
         return routes.adopt(number, *outcome) if type(outcome) is tuple else outcome
 
+    def poll_again(self) -> None:
+        """Let direct calls find out anew whether answers come soon enough to be polled for."""
+        for peer in self.peers.values():
+            if peer.connection is not None:
+                peer.connection.native.vain_spins = 0
+
     def submit(self, calls: Sequence[Call]) -> None:
         """Send them, credit permitting. Raises TooManyOpenFiles, and then nothing was sent."""
         if self._table is not self._router.table:
             self._follow_ring()
-        for call, peer in [(call, self._peer_for(call, calls)) for call in calls]:
-            if peer is not None:
-                peer.submit(call)
+        for call in calls:
+            peer = self.peers.get(call.request.to)
+            if peer is None or peer.connection is None:
+                self._open(call, calls)
+        for call in calls:
+            if not call.ended:
+                self.peers[call.request.to].submit(call)
 
     def give_up(self, calls: Sequence[Call]) -> None:
         """End those that have no answer."""
@@ -125,21 +135,18 @@ class Channel:
 
     # -- peers
 
-    def _peer_for(self, call: Call, calls: Sequence[Call]) -> NodePeer | None:
-        """None: there is none, and the call has its answer."""
+    def _open(self, call: Call, calls: Sequence[Call]) -> None:
+        """Have a link to its peer; or it has its answer."""
         to = call.request.to
         try:
             peer = self.peers.get(to) or self._new_peer(to, {c.request.to for c in calls})
-            if peer.connection is None:
-                peer.open()
-            return peer
+            peer.open()
         except TooManyOpenFiles as e:
             if self._shared.member is None and not any(c.request.sent for c in calls):
                 raise
             call.answer(Lost(str(e)))
         except (ConfigError, Unreachable) as e:
             call.answer(Lost(str(e)))
-        return None
 
     def _new_peer(self, to: Peer, needed: set[Peer]) -> NodePeer:
         endpoint, shared, table = self._router.endpoint(to), self._shared, self._router.table

@@ -37,7 +37,7 @@ BLOCKING: Final = {
     "copied_max": ANY_BYTES,
     "sent_max": ANY_BYTES,
 }
-ON_A_LOOP: Final = {"spin_ns": 50_000, "copied_max": OFF_LOOP_MIN - 1, "sent_max": 1 << 20}
+ON_A_LOOP: Final = {"spin_ns": 50_000, "copied_max": OFF_LOOP_MIN - 1, "sent_max": 2 << 20}
 """It never sleeps there, and polls about as long as the way around the loop would take."""
 
 Outcome = list[Any] | Begun | None

@@ -19,7 +19,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
-from p2pkv.drivers.ucx_transfers import Slots, UcxTransfers
+from p2pkv.drivers.ucx_transfers import NO_UCX_NS, Slots, UcxTransfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import for_answers
@@ -34,9 +34,6 @@ log = logging.getLogger("p2pkv.client")
 
 NO_DATA_NS = 5 * SECOND_NS
 """After a data connection could not be made, so long everything goes over the control link."""
-NO_UCX_NS = 30 * SECOND_NS
-"""After UCX failed UCX_FAILURES_MAX times, so long bytes go another way, if the path is free."""
-UCX_FAILURES_MAX = 3
 
 
 class Home(Protocol):
@@ -65,7 +62,7 @@ class NodePeer:
         self._to = to
         self._home = home
         self._wanted = "zmq" if isinstance(to, str) else home.config.path
-        self._no_data_before = self._no_ucx_before = self._ucx_failures = 0
+        self._no_data_before = self._no_ucx_before = 0
         self._closed = self._attaching = self._sending = False
         self._cancel: Call | None = None
         """The last CANCEL that was sent."""
@@ -100,9 +97,8 @@ class NodePeer:
             return
         if begun:
             call.answer(Lost("the data connection was lost"))
-            return
-        self.backlog.append(call)
-        self._send_backlog()
+        elif self.backlog or not self._send(call):
+            self.backlog.append(call)
 
     def _send_backlog(self) -> None:
         if self._sending:  # whatever a call sets off may come back here
@@ -320,8 +316,7 @@ class NodePeer:
         try:
             if answer.kind != Kind.ATTACHED:
                 raise ProtocolError(getattr(answer.body, "message", "no answer to ATTACH"))
-            reads = self._home.config.ucx_reads
-            transfers = UcxTransfers(slots, str(self._to), answer.body, reads, self._worn)
+            transfers = UcxTransfers(slots, str(self._to), answer.body, self._home.config)
         except P2PKVError as e:
             try:
                 self._without_ucx(str(e))
@@ -329,13 +324,6 @@ class NodePeer:
                 self._end_all(Lost(str(forced)))
         else:
             self._open_data(self.link.welcome or welcome, transfers)
-
-    def _worn(self, failed: bool) -> bool:
-        self._ucx_failures = self._ucx_failures + 1 if failed else 0
-        worn = self._ucx_failures >= UCX_FAILURES_MAX and self._wanted != "ucx"
-        if worn:
-            self._without_ucx(f"{self._ucx_failures} failures, one after the other")
-        return worn
 
     def _without_ucx(self, why: str) -> None:
         if self._wanted == "ucx":

@@ -7,16 +7,17 @@ which is short enough for an event loop.
 
 from __future__ import annotations
 
+import logging
 import socket
 from asyncio import AbstractEventLoop, Future
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
-from p2pkv.clock import MILLISECOND_NS, monotonic
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import LATE, Call, Steps
 from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
 from p2pkv.errors import ClosedClient, Conflict, P2PKVError, Unreachable
@@ -36,7 +37,12 @@ from p2pkv.transport.shared_memory import SharedPut
 from p2pkv.transport.ucx_errors import TransferTimeout
 from p2pkv.ucx_transfer import UcxEngine
 
+log = logging.getLogger("p2pkv.client")
+
 SLOT_BYTES: Final = 4 << 20
+FAILURES_MAX: Final = 3
+NO_UCX_NS: Final = 30 * SECOND_NS
+"""After so many failures in a row, so long bytes follow their messages, if the path is free."""
 
 
 class Slots:
@@ -86,18 +92,14 @@ class Slots:
 
 
 class UcxTransfers(Transfers):
-    """With one node. ``worn`` is told whether each round failed, and says whether to do without.
-
-    Raises ProtocolError, TooLarge.
-    """
+    """With one node. Raises ProtocolError, TooLarge."""
 
     name = "ucx"
 
-    def __init__(
-        self, slots: Slots, node: str, body: wire.Attached, reads: str, worn: Callable[[bool], bool]
-    ) -> None:
+    def __init__(self, slots: Slots, node: str, body: wire.Attached, config: ClientConfig) -> None:
         self._slots = slots
-        self._worn = worn
+        self._optional = config.path != "ucx"
+        self._failures = self._rests_until = 0
         self._peer = slots.engine.connect(body.address, node)
         try:
             self._remote = self._peer.attach(body.region)
@@ -105,8 +107,13 @@ class UcxTransfers(Transfers):
             self._peer.close()
             raise
         self.size = self._remote.length
-        pull = body.pull if reads == "auto" else reads == "read"
+        pull = body.pull if config.ucx_reads == "auto" else config.ucx_reads == "read"
         self._place = RemotePlace(self.size, body.hold_ms * MILLISECOND_NS, pull)
+
+    def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+        if monotonic() < self._rests_until:
+            return Transfers().steps(carrier, call)
+        return super().steps(carrier, call)
 
     def stop(self) -> None:
         with suppress(ClosedClient):
@@ -114,7 +121,7 @@ class UcxTransfers(Transfers):
 
     def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
         held_until = monotonic() + self._place.hold_ns
-        get = msgspec.structs.replace(get, locate=bool(self.size), hold=bool(self.size))
+        get = msgspec.structs.replace(get, locate=True, hold=True)
         reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, get))
         if reply.kind != Kind.VALUES or not reply.body.offsets:
             return reply
@@ -128,7 +135,7 @@ class UcxTransfers(Transfers):
                     lost = yield from self._have_pushed(slot, values.pushes(moves, slot))
                 if lost is None and monotonic() > held_until:
                     lost = Lost("the values were not held for so long")
-                if self._failed(carrier, lost) or call.ended:
+                if self._failed(lost) or call.ended:
                     return lost or LATE
                 values.land(moves, slot)
             return values.reply()
@@ -155,7 +162,7 @@ class UcxTransfers(Transfers):
                 break
             put.load(moves, slot)
             lost = yield from self._move(True, slot, moves)
-            if self._failed(carrier, lost):
+            if self._failed(lost):
                 break
         self._slots.give_back(slot)
         if lost is None:
@@ -182,8 +189,9 @@ class UcxTransfers(Transfers):
             return Lost(str(e))
         return None
 
-    def _failed(self, carrier: Carrier, lost: Lost | None) -> bool:
-        if self._worn(lost is not None):  # from now on all bytes follow their messages
-            self.name = Transfers.name
-            self.size = carrier.native.arena_bytes = 0
+    def _failed(self, lost: Lost | None) -> bool:
+        self._failures = 0 if lost is None else self._failures + 1
+        if self._failures >= FAILURES_MAX and self._optional:
+            log.warning("%s: no UCX for now: it failed %d times", self._peer.name, self._failures)
+            self._rests_until = monotonic() + NO_UCX_NS
         return lost is not None

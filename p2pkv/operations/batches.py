@@ -69,12 +69,8 @@ class GetBatch(Keyed):
         self.suspects: list[int] = []
 
     def body(self, items: Sequence[int]) -> wire.Get:
-        return wire.Get(
-            self.keys_of(items),
-            self.tell_once,
-            any_copy=self.any_copy,
-            checksums=self.checksums,
-        )
+        keys = self.keys_of(items)
+        return wire.Get(keys, self.tell_once, any_copy=self.any_copy, checksums=self.checksums)
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
         request = Request(to, Kind.GET, self.body(items))

@@ -109,14 +109,14 @@ class Keyed:
 
 
 class Sent:
-    """A request under way: the items it carries and the generations of their buckets."""
+    """A request under way: the items it carries and the generations of buckets at the time."""
 
     __slots__ = ("generations", "items", "losses", "request", "unsure", "why")
 
-    def __init__(self, request: Request, items: Sequence[int], generations: list[int]) -> None:
+    def __init__(self, request: Request, items: Sequence[int], table: Table) -> None:
         self.request = request
         self.items = items
-        self.generations = generations
+        self.generations = table.generations
         self.losses = 0
         """How often in a row it got no answer."""
         self.unsure = False
@@ -139,7 +139,7 @@ def keyed(
     under_way = begun is not None and bool(begun.sent)  # their answers are claimed at once
     if table is None or (ctx.router.silent and not under_way and not _copies_first(ctx, op, table)):
         table = yield from ctx.table()
-    if not op.mutating:
+    if not op.mutating and table.backups:
         ctx.hurry(op.any_copy and op.kind == Kind.GET)
     if items is None:
         items = range(len(op.keys)) if begun is None else begun.left
@@ -210,7 +210,7 @@ class _Run:
         for member, items in begun.sent:
             request = self.op.request(member, items)
             request.id, request.sent, request.begun = begun.number, True, True
-            self.unanswered.append(Sent(request, items, self._generations(table, items)))
+            self.unanswered.append(Sent(request, items, table))
 
     def requests(self, table: Table) -> list[Sent]:
         """One request per owner (several where a message's limits ask for it), and the repeats."""
@@ -232,10 +232,8 @@ class _Run:
                 homeless = items
                 self.why.update(dict.fromkeys(items, "no owner"))
                 continue
-            for part in _parts(items, op.sizes, self.ctx.limits):
-                generations = self._generations(table, part) if op.mutating else []
-                request = op.request(table.members[owner], part)
-                sent.append(Sent(request, part, generations))
+            for part in _parts(items, op.sizes, self.ctx.limits) if len(items) > 1 else (items,):
+                sent.append(Sent(op.request(table.members[owner], part), part, table))
         self.pending, self.unanswered, self.disturbed = list(homeless), [], bool(homeless)
         return sent
 
@@ -245,10 +243,6 @@ class _Run:
         for one in self.unanswered:
             self._fail(one.items, "the cluster was made anew")
         self.unanswered = []
-
-    def _generations(self, table: Table, items: Sequence[int]) -> list[int]:
-        buckets = self.op.buckets
-        return [table.generations[buckets[i]] for i in items]
 
     def may_ask_copies(self, table: Table) -> bool:
         """Whether somebody was lost just now whose copies can be asked at once."""
@@ -353,12 +347,12 @@ class _Run:
         still: list[Sent] = []
         for one in self.unanswered:
             if one.request.to in table.endpoints and not self._replaced(one, table):
-                one.generations = self._generations(table, one.items)
+                one.generations = table.generations
                 still.append(one)
                 continue
-            now = self._generations(table, one.items)
-            for i, before, after in zip(one.items, one.generations, now, strict=True):
-                if after > before or self.op.repeatable:
+            for i in one.items:
+                bucket = self.op.buckets[i]
+                if table.generations[bucket] > one.generations[bucket] or self.op.repeatable:
                     self._again((i,), "its owner left")
                 else:
                     self._fail((i,), f"{one.request.to} left without an answer")
@@ -425,8 +419,6 @@ def _parts(
     items: Sequence[int], sizes: Sequence[int] | None, limits: Any
 ) -> Iterable[Sequence[int]]:
     keys_max, bytes_max = limits.batch_keys_max, limits.message_bytes_max
-    if len(items) == 1:
-        return (items,)
     of_these = sizes if sizes is None or len(sizes) == len(items) else [sizes[i] for i in items]
     if sizes is None or of_these is None or sum(of_these) <= bytes_max:
         return [items[i : i + keys_max] for i in range(0, len(items), keys_max)]

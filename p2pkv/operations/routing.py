@@ -125,6 +125,8 @@ class Table:
     def split(self, buckets: Sequence[int], items: Sequence[int]) -> dict[int, list[int]]:
         """Items by index of their bucket's owner; -1: no owner."""
         owners = self.owners
+        if len(items) == 1:
+            return {owners[buckets[items[0]]]: [items[0]]}
         if len(items) == len(buckets):
             of_all = set(map(owners.__getitem__, buckets))
         else:

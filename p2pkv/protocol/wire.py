@@ -284,7 +284,6 @@ PLAIN = PutOptions()
 """A put without options."""
 ONCE = PutOptions(write_once=True)
 """What engines put."""
-USUAL = (PLAIN, ONCE)
 
 
 class Put(Body, frozen=True):

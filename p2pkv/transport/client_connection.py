@@ -17,7 +17,7 @@ from p2pkv.protocol.requests import Reply, Request, Sink
 from p2pkv.protocol.scatter_gather import flat
 from p2pkv.transport.stream import SIZES, advance, inline_sizes, message, room
 
-BUFFER_BYTES = 32 << 10
+BUFFER_BYTES = 64 << 10
 OWN_OBJECT_MIN = 16 << 10
 """Values from here on are received into objects of their own, smaller ones together."""
 
@@ -111,7 +111,11 @@ class ClientConnection:
             raise ProtocolError(f"an answer to request {head.request}, which waits for none")
         if not payload_bytes:
             return head.request, Reply(head.kind, head.body, (), head.revision)
-        reply, targets = _place(head, payload_bytes, self.awaited[head.request])
+        sink, end = self.awaited[head.request], self._start + payload_bytes
+        if sink is None and end <= self._end and _is_one_value(head.body, payload_bytes):
+            values, self._start = [bytes(self._buffer[self._start : end])], end
+            return head.request, Reply(head.kind, head.body, values, head.revision, values)
+        reply, targets = _place(head, payload_bytes, sink)
         self._targets = advance(targets, self._copy_ahead(targets))
         return head.request, reply
 
@@ -125,6 +129,10 @@ class ClientConnection:
             target[:count] = self._buffer[self._start : self._start + count]
             self._start += count
         return self._start - begin
+
+
+def _is_one_value(body: wire.Body, size: int) -> bool:
+    return type(body) is wire.Values and body.sizes == [size] and not body.offsets
 
 
 def _place(head: wire.Head, size: int, sink: Sink | None) -> tuple[Reply, list[memoryview]]:

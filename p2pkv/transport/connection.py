@@ -16,9 +16,8 @@ from typing import Any
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
-from p2pkv.transport.stream import IOV_MAX, SIZES, Closed, advance, receive_some, unacknowledged
+from p2pkv.transport.stream import IOV_MAX, Closed, advance, receive_some, unacknowledged
 
 log = logging.getLogger(__name__)
 
@@ -256,7 +255,7 @@ class Stream:
 
 
 class Connection(Stream):
-    """A node's end. It says where a payload goes, and what a message does."""
+    """One that receives into a buffer, and long payloads straight to where they belong."""
 
     def __init__(
         self,
@@ -266,25 +265,17 @@ class Connection(Stream):
         payload_bytes_max: int,
         outgoing_max: int = 1 << 62,
     ) -> None:
-        self._head_max = head_bytes_max
-        self._payload_max = payload_bytes_max
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
         self._start = self._end = 0
-        self._head: wire.Head | None = None
-        """Of the message whose payload is arriving."""
         self._targets: list[memoryview] = []
         super().__init__(sock, loop, outgoing_max)
 
-    def _place(self, head: wire.Head, size: int) -> list[memoryview]:
-        """Where the payload of this message goes, in order."""
+    def _take_message(self) -> bool:
+        """Take the next message from the buffer, or set ``_targets``. False: more has to come."""
         raise NotImplementedError
 
-    def _received(self, head: wire.Head) -> None:
-        """A message without payload is here."""
-        raise NotImplementedError
-
-    def _filled(self, head: wire.Head) -> None:
-        """The payload is where ``_place`` wanted it."""
+    def _finish_payload(self) -> None:
+        """The ``_targets`` are full."""
         raise NotImplementedError
 
     def _read_on(self) -> None:
@@ -294,7 +285,7 @@ class Connection(Stream):
 
     def _step(self) -> bool:
         """Handle one message, or receive something. False: nothing is there now."""
-        if self._head is not None:
+        if self._targets:
             return self._receive_payload()
         if self._start == self._end:
             self._start = self._end = 0
@@ -313,7 +304,7 @@ class Connection(Stream):
         self._end += got
         took = self._take_message()
         # What fitted with room to spare was all: another receive would only delay the answer.
-        return got == len(room) or (took and (self._head is not None or self._end > self._start))
+        return got == len(room) or (took and (bool(self._targets) or self._end > self._start))
 
     def _make_room(self) -> None:
         rest = bytes(self._buffer[self._start : self._end])
@@ -321,30 +312,6 @@ class Connection(Stream):
             self._buffer = memoryview(bytearray(2 * len(self._buffer)))
         self._buffer[: len(rest)] = rest
         self._start, self._end = 0, len(rest)
-
-    def _take_message(self) -> bool:
-        """Begin with the next message in the buffer, if its head is there."""
-        have = self._end - self._start
-        if have < SIZES.size:
-            return False
-        head_bytes, payload_bytes = SIZES.unpack_from(self._buffer, self._start)
-        if head_bytes > self._head_max or payload_bytes > self._payload_max:
-            raise ProtocolError(f"a message of {head_bytes} + {payload_bytes} bytes")
-        if have < SIZES.size + head_bytes:
-            return False
-        begin = self._start + SIZES.size
-        self._start = begin + head_bytes
-        head = wire.decode(self._buffer[begin : self._start], self._head_max)
-        if payload_bytes:
-            self._begin_payload(head, payload_bytes)
-        else:
-            self._received(head)
-        return True
-
-    def _begin_payload(self, head: wire.Head, size: int) -> None:
-        self._head = head
-        self._targets = [view for view in self._place(head, size) if len(view)]
-        self._fill_from_buffer()
 
     def _fill_from_buffer(self) -> None:
         """Begin with what was received along with the head."""
@@ -368,11 +335,6 @@ class Connection(Stream):
             self._finish_payload()
         return True
 
-    def _finish_payload(self) -> None:
-        head, self._head = self._head, None
-        assert head is not None
-        self._filled(head)
-
     def _stop(self) -> None:
-        self._head, self._targets = None, []
+        self._targets = []
         super()._stop()

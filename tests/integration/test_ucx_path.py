@@ -18,10 +18,13 @@ import pytest
 from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
 
 from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
+from p2pkv.drivers import ucx_transfers
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
+from p2pkv.transport import paths, ucx_library
 from p2pkv.transport.remote_memory import RemotePut
 from p2pkv.transport.ucx_library import doctor
+from p2pkv.ucx_transfer import PeerLost, UcxEngine
 
 FACTS = doctor({"TLS": "tcp"})
 pytestmark = pytest.mark.skipif(not FACTS.usable, reason=f"no UCX here: {FACTS.why_not}")
@@ -207,6 +210,40 @@ def test_a_node_that_must_have_ucx_and_has_none_does_not_start(
 
 
 # -- trouble
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_ucx_that_keeps_failing_is_done_without_for_a_while(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def fails(*_: Any) -> None:
+        tried.append(1)
+        raise PeerLost("n", "a test")
+
+    tried: list[int] = []
+    monkeypatch.setattr(paths, "choose", lambda *_: paths.Choice("ucx", "as if with RDMA"))
+    monkeypatch.setattr(ucx_library, "options_for", lambda _: {})
+    monkeypatch.setattr(ucx_transfers, "NO_UCX_NS", 500_000_000)
+    with client_of(kind, cluster, path="tcp", ucx_reads="read", timeout_s=20.0) as kv:
+        kv.put("worn", b"w" * MiB)
+        connected(kv, cluster)
+        monkeypatch.setattr(UcxEngine, "read", fails)
+        wait_for(lambda: kv.get("worn") == b"w" * MiB and len(tried) >= 3, "it comes by TCP")
+        monkeypatch.undo()
+        held = figure(kv, "ucx_values_held_total")
+        wait_for(lambda: kv.get("worn") and figure(kv, "ucx_values_held_total") > held, "UCX again")
+
+
+def test_an_engine_whose_slots_are_all_lost_is_replaced(cluster: Cluster) -> None:
+    with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
+        connected(kv, cluster)
+        (channel,) = kv._driver._channels.idle
+        slots = channel.slots()
+        slots.left, slots._free = 0, []
+        values = some_values(1, [256 * KiB] * 20)
+        assert kv.batch_put(values) == [1] * 20
+        assert kv.batch_get(list(values)) == list(values.values())
+        assert channel.slots().left
 
 
 def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> list[str]:

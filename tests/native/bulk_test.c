@@ -204,26 +204,6 @@ static void ends(void) {
     drop(none);
 }
 
-/* One answer with a head of `length` bytes, of which the caller takes up to `room`. */
-static void exchange(uint32_t length, size_t room, int expected) {
-    int fds[2];
-    pair(fds, 0);
-    struct p2pkv_pieces *request = cut(3, 50, 1), *head = cut(1, room, 0);
-    uint8_t answer[P2PKV_PREFIX + 64] = {(uint8_t)length, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 42};
-    p2pkv_exchange state = {0};
-    CHECK(write(fds[1], answer, P2PKV_PREFIX + length) == (ssize_t)(P2PKV_PREFIX + length));
-    CHECK(p2pkv_call(fds[0], at(request), at(head), &state, in_ns(SECOND), 1000) == expected);
-    CHECK(state.sent == 50);
-    CHECK(state.head_length == length);
-    CHECK(state.payload_length == (uint64_t)1 << 32);
-    if (!expected && length)
-        CHECK(*(uint8_t *)head->iov->iov_base == 42);
-    drop(request);
-    drop(head);
-    close(fds[0]);
-    close(fds[1]);
-}
-
 /* All lengths around the steps of the algorithm, cut at random: with and without vectors, alone and
  * while copying, the result is that of the bytes in one piece. */
 static void checksums(void) {
@@ -285,9 +265,5 @@ int main(void) {
     transfers();
     deadlines();
     ends();
-    exchange(0, 64, 0);
-    exchange(33, 33, 0);
-    exchange(33, 64, 0);
-    exchange(33, 32, EMSGSIZE);
     return failures ? EXIT_FAILURE : EXIT_SUCCESS;
 }

@@ -16,7 +16,7 @@ import threading
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator
-from errno import EAGAIN, EBADF, ECONNRESET, EMSGSIZE, EPIPE, ETIMEDOUT
+from errno import EAGAIN, EBADF, ECONNRESET, EPIPE, ETIMEDOUT
 from itertools import pairwise
 
 import pytest
@@ -642,91 +642,7 @@ def test_some_takes_what_fits_and_does_not_wait(pair: Pair) -> None:
     assert native.recv_some(b.fileno(), targets, got) == 0
 
 
-# A request and the head of its answer
-
-
-def answer(head: bytes, payload: bytes = b"") -> bytes:
-    return len(head).to_bytes(4, "little") + len(payload).to_bytes(8, "little") + head + payload
-
-
-def test_an_exchange_gives_the_head_and_leaves_the_payload(pair: Pair) -> None:
-    a, b = pair
-    request, head, payload = bytearray(7), bytearray(64), bytearray(5)
-
-    def serve() -> None:
-        native.recv_all(b.fileno(), [request], within(10))
-        for byte in answer(b"head", b"bytes"):
-            native.send_all(b.fileno(), [bytes([byte])], within(10))
-
-    thread = beside(serve)
-    exchange = native.Exchange(head)
-    assert exchange.call(a.fileno(), [b"req", b"", b"uest"], within(10), spin_ns=1000) == 0
-    assert (exchange.sent, exchange.head_length, exchange.payload_length) == (7, 4, 5)
-    assert native.recv_all(a.fileno(), [payload], within(10)) == (5, 0)
-    thread.join()
-    assert (request, head[:4], payload) == (b"request", b"head", b"bytes")
-
-
-def test_an_exchange_can_be_used_again_and_for_receiving_alone(plain: Pair) -> None:
-    a, b = plain
-    head = bytearray(64)
-    exchange = native.Exchange(head)
-    for text in (b"first", b"", b"third one"):
-        b.sendall(answer(text))
-        assert exchange.call(a.fileno(), None, within(5)) == 0
-        assert head[: exchange.head_length] == text
-
-
-def test_a_head_over_its_limit_is_refused_unread(plain: Pair) -> None:
-    a, b = plain
-    head = bytearray(8)
-    exchange = native.Exchange(head)
-    b.sendall(answer(b"123456789"))
-    assert exchange.call(a.fileno(), [b"x"], within(5)) == EMSGSIZE
-    assert exchange.head_length == 9
-    assert head == bytes(8)
-
-
-@pytest.mark.parametrize("there", [0, 5, 12, 14])
-def test_an_answer_that_does_not_come_whole_ends_with_its_reason(pair: Pair, there: int) -> None:
-    a, b = pair
-    exchange = native.Exchange(bytearray(64))
-    b.send(answer(b"head")[:there])
-    assert exchange.call(a.fileno(), [b"x"], within(0.1)) == ETIMEDOUT
-    b.recv(10)
-    b.send(answer(b"head")[:there])
-    b.close()
-    fresh = exchange.call(a.fileno(), None, within(5))
-    assert fresh in (0, native.CLOSED)  # 0: what came before makes up a head with what came now
-
-
-def test_a_request_that_cannot_be_sent_tells_how_much_has_left(plain: Pair) -> None:
-    a, _ = plain
-    exchange = native.Exchange(bytearray(8))
-    assert exchange.call(a.fileno(), [bytes(8 * MIB)], within(0.1)) == ETIMEDOUT
-    assert 0 < exchange.sent < 8 * MIB
-
-
-def test_signals_do_not_break_an_exchange(
-    pair: Pair, signals: Callable[[float], list[int]]
-) -> None:
-    a, b = pair
-    handled = signals(0.001)
-    head, text = bytearray(MIB), random.Random(12).randbytes(200_000)
-
-    def serve() -> None:
-        native.recv_all(b.fileno(), [bytearray(MIB)], within(20))
-        until = time.monotonic() + 10
-        while len(handled) < 10 and time.monotonic() < until:
-            time.sleep(0.001)
-        native.send_all(b.fileno(), [answer(text)], within(20))
-
-    thread = beside(serve)
-    exchange = native.Exchange(head)
-    assert exchange.call(a.fileno(), [bytes(MIB)], within(30)) == 0
-    thread.join()
-    assert len(handled) >= 10
-    assert head[: exchange.head_length] == text
+# Checksums
 
 
 @pytest.mark.parametrize(

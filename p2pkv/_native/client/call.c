@@ -148,7 +148,8 @@ static int move(struct call *call, struct share *share, const struct p2pkv_piece
     int fd = share->connection->fd, sending = share->stage == SENDING;
     int64_t spin_ns = call->routes->sleep_ns ? 0 : call->routes->spin_ns;
     while (share->moved < pieces->bytes && !share->stopped) {
-        int64_t n = (sending ? p2pkv_send_some : p2pkv_recv_some)(fd, (uintptr_t)pieces, share->moved);
+        int64_t n =
+            (sending ? p2pkv_send_some : p2pkv_recv_some)(fd, (uintptr_t)pieces, share->moved);
         if (n > 0)
             share->moved += (uint64_t)n;
         else if (n != -EAGAIN || !wait_for(call, fd, sending ? POLLOUT : POLLIN, spin_ns))
