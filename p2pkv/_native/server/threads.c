@@ -14,6 +14,8 @@ enum {
     PASSED_MAX = 4,       /* after so many requests in a row for Python, the event loop takes over */
     IDLE_NS = 1000000000, /* a connection that is idle for so long keeps no buffers */
     SPIN_NS = 50000,      /* so long a thread polls before it sleeps: an idle core wakes slowly */
+    SPIN_MAX_NS = 500000, /* longer while a client fills its reservation, */
+    FILLED_PER_NS = 3,    /* at no fewer bytes than this */
     SPIN_HOPE = 4,        /* so often in a row that may be in vain, */
     SPIN_RETRY = 64       /* and then it is tried once in so many waits */
 };
@@ -105,27 +107,33 @@ static void leave(Server *server, struct peer *peer, enum ending ending) {
 
 /* -- polling */
 
-/* Whether the connection goes on without Python. */
-static bool serve(struct poller *by, struct epoll_event event) {
+/* Within how long its next request may be hoped for. */
+static int64_t soon_ns(const struct p2pkv_connection *c) {
+    uint64_t ns = SPIN_NS + c->request.wants / FILLED_PER_NS;
+    return c->paused || ns > SPIN_MAX_NS ? 0 : (int64_t)ns;
+}
+
+/* How long polling for more may pay. */
+static int64_t serve(struct poller *by, struct epoll_event event) {
     if (event.data.u64 == 0) {
         eventfd_read(by->wake, &(eventfd_t){0});
-        return false;
+        return 0;
     }
     if (slot_of(by->server, event.data.u64)->waiting) { /* a mutex is not fair by itself */
         sched_yield();
-        return true;
+        return SPIN_NS;
     }
     struct peer *peer = enter(by->server, event.data.u64);
     if (peer == NULL)
-        return false;
+        return 0;
     enum ending ending = GOES_ON;
     if (peer->connection.paused)
         unwatch(peer);
     else
         ending = peer_turn(peer, by, event.events & ~EPOLLOUT);
-    bool goes_on = !ending && !peer->connection.paused;
+    int64_t soon = ending ? 0 : soon_ns(&peer->connection);
     leave(by->server, peer, ending);
-    return goes_on;
+    return soon;
 }
 
 uint64_t p2pkv_server_poll(Server *server) {
@@ -142,9 +150,9 @@ uint64_t p2pkv_server_poll(Server *server) {
     return served;
 }
 
-static int spin(struct poller *poller, struct epoll_event *ready) {
+static int spin(struct poller *poller, struct epoll_event *ready, int64_t ns) {
     int count = 0;
-    for (int64_t until = p2pkv_now_ns() + SPIN_NS; count <= 0 && p2pkv_now_ns() < until;)
+    for (int64_t until = p2pkv_now_ns() + ns; count <= 0 && p2pkv_now_ns() < until;)
         count = epoll_wait(poller->epoll, ready, READY_MAX, 0);
     return count;
 }
@@ -152,16 +160,15 @@ static int spin(struct poller *poller, struct epoll_event *ready) {
 static void *run(void *argument) {
     struct poller *poller = argument;
     struct epoll_event ready[READY_MAX];
-    bool expects_more = false;
+    int64_t soon = 0;
     for (unsigned in_vain = 0; !poller->server->stopping;) {
         bool hopes = in_vain < SPIN_HOPE || in_vain % SPIN_RETRY == 0;
-        int count = expects_more && hopes ? spin(poller, ready) : 0;
-        in_vain = count > 0 ? 0 : in_vain + expects_more;
+        int count = soon && hopes ? spin(poller, ready, soon) : 0;
+        in_vain = count > 0 ? 0 : in_vain + (soon > 0);
         if (count <= 0)
             count = epoll_wait(poller->epoll, ready, READY_MAX, -1);
-        expects_more = false;
         for (int i = 0; i < count; i++)
-            expects_more |= serve(poller, ready[i]);
+            soon = serve(poller, ready[i]);
     }
     return NULL;
 }
