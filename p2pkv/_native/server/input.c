@@ -2,7 +2,11 @@
 
 #include "connection.h"
 
-enum { BUFFER = 16 << 10 };
+enum {
+    BUFFER = 16 << 10,
+    /* Of one receive. During it the kernel acknowledges nothing, so a long one stops the sender. */
+    AT_ONCE = 64 << 10
+};
 
 static bool is_direct(const struct p2pkv_input *in, size_t target) {
     return target < in->target_count && in->targets[target].iov_base != NULL;
@@ -22,9 +26,13 @@ static bool make_room(struct p2pkv_input *in) {
 }
 
 size_t p2pkv_input_room(struct p2pkv_input *in, struct iovec *pieces, size_t most) {
-    size_t count = 0;
-    for (; count < most && is_direct(in, in->target + count); count++)
+    size_t count = 0, left = AT_ONCE;
+    for (; left > 0 && count < most && is_direct(in, in->target + count); count++) {
         pieces[count] = in->targets[in->target + count];
+        if (pieces[count].iov_len > left)
+            pieces[count].iov_len = left;
+        left -= pieces[count].iov_len;
+    }
     if (count == 0 && make_room(in))
         pieces[count++] = (struct iovec){in->bytes + in->end, in->room - in->end};
     return count;
