@@ -20,6 +20,7 @@ from p2pkv.commands import (
     doctor,
     drain,
     forget,
+    keys,
     mooncake,
     node,
     replicas,
@@ -90,6 +91,9 @@ for _name, _function in _COMMANDS.items():
     _add(app, _name, _function)
 _add(ring.group, "show", ring.show)
 app.add_typer(ring.group, name="ring")
+for _function in keys.COMMANDS:
+    _add(keys.group, _function.__name__, _function)
+app.add_typer(keys.group, name="keys")
 
 
 def main() -> None:

@@ -203,7 +203,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- network
     bind: str = "127.0.0.1"
-    """Address to listen on (IPv4 or IPv6). Anything but loopback needs ``insecure``."""
+    """Address to listen on (IPv4 or IPv6). Beyond loopback set ``key_file`` or ``insecure``."""
     control_port: Port = 0
     """For sessions and seeds; 0, here and below: any free port."""
     data_port: Port = 0
@@ -216,8 +216,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Between nodes: heartbeats and read leases."""
     advertise: str = ""
     """Address that others connect to, if it is not ``bind`` (required with a wildcard bind)."""
+    key_file: str = ""
+    """The cluster's key, from ``p2pkv keys``: only who has it is served."""
     insecure: bool = False
-    """Listen beyond loopback although no keys are configured."""
+    """Listen beyond loopback although no key is required."""
 
     # -- placement
     weight: Annotated[float, Limit(ge=0, le=1000)] = 1.0
@@ -350,8 +352,13 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             raise _error("advertise", self.advertise, "an address that others can connect to")
         if not self.advertise and address.is_unspecified:
             raise _error("advertise", "", f"an address, since bind is {self.bind}")
-        if not address.is_loopback and not self.insecure:
-            raise _error("bind", self.bind, "a loopback address, unless insecure is set")
+        if self.needs_key and not self.key_file:
+            allowed = "a loopback address, unless insecure is set, or key_file (see `p2pkv keys`)"
+            raise _error("bind", self.bind, allowed)
+
+    @property
+    def needs_key(self) -> bool:
+        return not (self.insecure or _address("bind", self.bind).is_loopback)
 
     @property
     def advertised(self) -> str:
@@ -374,6 +381,8 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     """Where the nodes are found."""
     seeds: tuple[str, ...] = ()
     """Control endpoints of some nodes, e.g. ``tcp://10.0.0.7:4711``."""
+    key_file: str = ""
+    """The cluster's key, if it has one."""
     timeout_s: Positive = 5.0
     """Deadline of a call that does not give its own."""
     limits: Limits = Limits()

@@ -74,7 +74,7 @@ def read_toml(path: str | Path) -> dict[str, Any]:
     except (OSError, ValueError) as e:  # ValueError: a NUL in the path
         raise ConfigError(f"{place}: {getattr(e, 'strerror', None) or e}") from None
     try:
-        return tomllib.loads(_lines(decode(content)))
+        return tomllib.loads(lines(decode(content)))
     except UnicodeDecodeError as e:
         raise ConfigError(f"{place}: save it as UTF-8 ({e})") from None
     except (tomllib.TOMLDecodeError, RecursionError) as e:
@@ -98,8 +98,8 @@ def decode(content: bytes) -> str:
         return content.decode("cp1252")  # what editors on Windows call ANSI
 
 
-def _lines(text: str) -> str:
+def lines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-__all__ = ["decode", "duration", "flag", "items", "read_toml", "scheme_of_address", "size"]
+__all__ = ["decode", "duration", "flag", "items", "lines", "read_toml", "scheme_of_address", "size"]

@@ -20,7 +20,7 @@
     ├── Conflict                      an alloc, token or session that is no longer there;
     │                                 ``kv[key] = value`` on a key that was put write_once
     ├── ProtocolError                 a peer does not speak this protocol or version
-    ├── ClusterMismatch               the cluster was created with other fixed parameters
+    ├── ClusterMismatch               the cluster has other fixed parameters, or another key
     ├── AuthorityUnavailable          etcd does not answer
     ├── TooManyOpenFiles (OSError)    this process may not open the descriptors that a call needs
     ├── DeviceError (RuntimeError)    a GPU's driver refused a copy
@@ -139,7 +139,7 @@ class ProtocolError(P2PKVError):
 
 
 class ClusterMismatch(P2PKVError):
-    """The cluster exists with other fixed parameters; the message says which."""
+    """The cluster has other fixed parameters, or another key; the message says which."""
 
 
 class AuthorityUnavailable(P2PKVError):

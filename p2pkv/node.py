@@ -54,7 +54,7 @@ from p2pkv.replicas.local_replicas import BATCH_BYTES, Objects, Pace, Replicas
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
-from p2pkv.server import replica_requests
+from p2pkv.server import keying, replica_requests
 from p2pkv.server.draining import Draining
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
@@ -67,7 +67,9 @@ from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.store import Store
+from p2pkv.transport.guard import Guard
 from p2pkv.transport.paths import Ability
+from p2pkv.transport.zeromq import open_key_file
 from p2pkv.types import Member, NodeId
 
 log = logging.getLogger("p2pkv.node")
@@ -144,6 +146,7 @@ class Node:
     # -- building up and taking down, in a fixed order
 
     async def _run(self) -> None:
+        self._key_file = open_key_file(self.config.key_file, exposed=self.config.needs_key)
         given = self._authority
         while True:
             self._authority = given or self._make_authority()
@@ -180,6 +183,8 @@ class Node:
                     fingerprint=secrets.token_hex(8),
                 )
             )
+            if config.key_file:
+                await asyncio.to_thread(keying.check_fit, config, await authority.load())
             lock = HostLock.acquire(meta.fingerprint, config.node_id)
             try:
                 await self._run_alone(authority, meta)
@@ -228,6 +233,7 @@ class Node:
     async def _run_with(self, authority: Authority, meta: Meta, arena: Arena) -> None:
         listeners = self._listeners = Listeners(
             self.config,
+            Guard(self._key_file),
             meta.fingerprint.encode(),
             gossip=(
                 {
@@ -362,7 +368,12 @@ class Node:
             self._welcome(member, arena),
         )  # fmt: skip
         self._router = Router()
-        as_client = {"cluster": config.cluster, "seeds": [self.endpoint], "limits": config.limits}
+        as_client = {
+            "cluster": config.cluster,
+            "seeds": [self.endpoint],
+            "limits": config.limits,
+            "key_file": self._key_file.path,
+        }
         self._driver = AsyncDriver(
             build(ClientConfig, as_client),
             self._router,
@@ -470,6 +481,7 @@ class Node:
             jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [
                 self._follow,
                 self._keep_house,
+                self._follow_keys,
                 self._heartbeats.run,
                 self._planner.run,
                 self._write_back.run,
@@ -519,6 +531,9 @@ class Node:
                     self._register_contacts(delta.gap)
                 else:
                     self._fencing.unchanged(self._cluster_view.view.revision)
+
+    async def _follow_keys(self) -> None:
+        await keying.follow(self._key_file, self._listeners, self._sessions)
 
     async def _keep_house(self) -> None:
         while True:
@@ -619,6 +634,7 @@ class Node:
         config = {
             "cluster": self.config.cluster,
             "seeds": [self.endpoint],
+            "key_file": self._key_file.path,
             "timeout_s": timeout,
             "limits": self.config.limits,
             "checksums": self.config.checksums,

@@ -39,7 +39,7 @@ source also names etcd.
 """
 
 FIRST = ("cluster", "etcd.endpoints", "node_id", "memory_limit_bytes", "replication_factor",
-         "min_in_sync", "bucket_count", "bind", "advertise", "insecure", "zone",
+         "min_in_sync", "bucket_count", "bind", "advertise", "key_file", "insecure", "zone",
          "checksums")  # fmt: skip
 """Told in full. Of the other fields the page has the first sentence."""
 SECTIONS = [

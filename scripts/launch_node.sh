@@ -16,7 +16,7 @@
 #
 #   #SBATCH --signal=TERM@150
 #   P2PKV_ADVERTISE=auto srun --ntasks-per-node=1 scripts/launch_node.sh \
-#        --etcd-endpoints=http://head:2379 --bind=0.0.0.0 --insecure --memory-limit-bytes=64GiB &
+#        --etcd-endpoints=http://head:2379 --bind=0.0.0.0 --key-file=KEY --memory-limit-bytes=64GiB &
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)

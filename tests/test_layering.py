@@ -10,7 +10,8 @@ import pytest
 PACKAGE = Path(__file__).resolve().parent.parent / "p2pkv"
 
 ORDER = """
-    _version | errors | types | clock < host < config_syntax < config_sources < config < _native
+    _version | errors | types | clock < host < config_syntax < config_sources < config
+    < cluster_key < _native
     < protocol < ring < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication < drivers < replicas < server | tensors < client < async_client
     < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing

@@ -30,6 +30,8 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """A list, or comma-separated. What is left out is found as ``p2pkv.config`` says."""
     seeds: str | tuple[str, ...] | None = None
     """Control endpoints of some nodes, likewise."""
+    key_file: str | None = None
+    """The cluster's key, if it has one."""
     path: str | None = None
     """How bytes travel (see ClientConfig)."""
     connect_timeout_s: Duration = 5.0
@@ -73,7 +75,7 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     def client_config(self) -> ClientConfig:
         """Raises ConfigError."""
-        names = {"cluster", "etcd_endpoints", "seeds", "path"}
+        names = {"cluster", "etcd_endpoints", "seeds", "key_file", "path"}
         given = {name.replace("etcd_", "etcd."): getattr(self, name) for name in names}
         return load(ClientConfig, given)
 

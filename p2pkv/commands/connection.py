@@ -19,6 +19,7 @@ def client_config(given: Mapping[str, Any]) -> ClientConfig:
         "etcd.endpoints": given["etcd_endpoints"],
         "seeds": given["seeds"],
         "cluster": given["cluster"],
+        "key_file": given.get("key_file"),
         "timeout_s": given["timeout"],
         "path": given["path"],
     }

@@ -110,6 +110,10 @@ CONNECTION = [
         f"The cluster's name. Default: {DEFAULT_CLUSTER}.", "P2PKV_CLUSTER",
     ),
     _connection(
+        "key_file", str | None, "--key-file", "FILE",
+        "The cluster's key, if it has one.", "P2PKV_KEY_FILE",
+    ),
+    _connection(
         "timeout", str | None, "--timeout", "SECONDS",
         f"Deadline of each operation. Default: {default(ClientConfig, 'timeout_s'):g}.",
         "P2PKV_TIMEOUT_S",

@@ -28,7 +28,14 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Peer
 from p2pkv.transport import ucx_library
-from p2pkv.transport.zeromq import NODE, ClientSession, Link, new_client_id, new_context
+from p2pkv.transport.zeromq import (
+    NODE,
+    ClientSession,
+    Link,
+    new_client_id,
+    new_context,
+    open_key_file,
+)
 from p2pkv.types import Member
 from p2pkv.ucx_transfer import UcxConfig, UcxEngine
 
@@ -48,6 +55,7 @@ class Shared:
         engine: UcxEngine | None = None,
     ) -> None:
         self.config = config
+        self.key_file = open_key_file(config.key_file)
         self.router = router
         self.published = router.published = published
         self.context = context or new_context()
@@ -158,8 +166,9 @@ class Channel:
         session = self._seed_session if isinstance(to, str) else self.session
         hello = wire.Hello(self.config.cluster, shared.member)
         link = Link(
-            shared.context, endpoint, session, hello, self.config.limits, self._router.welcomed
-        )
+            shared.context, endpoint, session, hello, self.config.limits, self._router.welcomed,
+            shared.key_file,
+        )  # fmt: skip
         peer = self.peers[to] = NodePeer(to, link, self)
         return peer
 

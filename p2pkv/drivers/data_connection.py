@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import socket
 from asyncio import AbstractEventLoop, Future, Handle
+from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -77,7 +78,7 @@ class DataConnection(Stream):
         blocking: bool,
     ) -> None:
         local = bool(transfers.address) and session.of_client
-        sock, preface = open_data(
+        sock, preface, self._prover = open_data(
             welcome, session.id, local=local, patient=bool(transfers.size), hasty=session.of_client
         )
         self.session = session
@@ -102,8 +103,14 @@ class DataConnection(Stream):
         self._flush: Handle | None = None
         super().__init__(sock, loop)
         self._timer = loop.call_later(CONNECT_TIMEOUT_S, self._too_late)
-        self._queue(Outgoing(preface))
-        self.tell(Kind.PING, wire.Empty())  # a wrong token is not refused in words
+        self._introduce(preface)
+
+    def _introduce(self, words: bytes) -> None:
+        self._queue(Outgoing(words))
+        if self._prover is None:
+            self.tell(Kind.PING, wire.Empty())  # a wrong token is not refused in words
+        else:
+            self._send()
 
     def _too_late(self) -> None:
         self.unreachable = True
@@ -248,6 +255,11 @@ class DataConnection(Stream):
     # -- receiving
 
     def _step(self) -> bool:
+        if self._prover is not None:
+            with suppress(BlockingIOError):
+                response, self._prover = self._prover.respond(self._sock), None
+                self._introduce(response)
+            return False
         protocol = self._protocol
         answer = protocol.next_answer() or self._receive()
         while answer is not None:

@@ -184,13 +184,27 @@ class NodePeer:
             self._connect_ahead()
             self._send_backlog()
             return
+        if self.link.has_next_key:
+            self._offer_next_key()
+            return
         if self.idle and not self.link.closed:
             self._unwatch()
             self.link.close_idle()
-        self._lose_link(lost)
+        self._lose_link(self.link.refusal() or lost)
         # An idle link ends by one lost packet; a client's data connection is watched by itself.
         if self.connection is not None and not self.link.session.of_client:
             self.connection.lose(lost.reason)
+
+    def _offer_next_key(self) -> None:
+        """No call has been sent yet."""
+        self._unwatch()
+        self.link.close()
+        try:
+            self.link.offer_next_key()
+        except TooManyOpenFiles as e:
+            self._end_all(Lost(str(e)))
+        else:
+            self._watch()
 
     def _take(self, id: int, reply: Reply) -> None:
         if reply.kind == Kind.ERROR:
@@ -220,7 +234,7 @@ class NodePeer:
         for call in calls:
             call.answer(answer)
 
-    def _lose_link(self, lost: Lost) -> None:
+    def _lose_link(self, lost: Answer) -> None:
         """The next request that needs it connects anew."""
         self._unwatch()
         self.link.close()

@@ -561,7 +561,9 @@ class Context:
             return Nowhere(why, passing=answer.deadline or answer.stands_still)
         if answer.kind == Kind.ERROR:
             why = f"{peer}: {answer.body.message}"
-            if answer.body.fault == wire.Fault.CLUSTER:
+            if wire.is_about_key(answer.body):
+                self.mismatch = why
+            elif answer.body.fault == wire.Fault.CLUSTER:
                 self.mismatch = f"{why}: correct cluster, or seeds"
             return Nowhere(why, passing=answer.body.fault in PASSING_FAULTS)
         if answer.kind != Kind.TABLE:

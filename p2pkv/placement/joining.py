@@ -38,7 +38,7 @@ def warnings(config: NodeConfig, view: View) -> Iterator[str]:
         yield (
             f"this node advertises the loopback address {config.advertised}, but {other} seems "
             "to be on another host, from where nobody reaches it: set bind to an address of this "
-            "host (--bind ADDRESS --insecure)"
+            "host (--bind ADDRESS, with --key-file or --insecure)"
         )
 
 

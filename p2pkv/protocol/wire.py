@@ -189,6 +189,19 @@ class Error(Body, frozen=True):
     message: Annotated[str, Limit(max_length=1024)]
 
 
+def key_refusal(why: str) -> Error:
+    """Under a fault that all versions know, and do not try again after."""
+    return Error(Fault.CLUSTER, _NOT_ADMITTED + why)
+
+
+def is_about_key(body: Body) -> bool:
+    return isinstance(body, Error) and body.message.startswith(_NOT_ADMITTED)
+
+
+_NOT_ADMITTED = "no key in common: "
+KEY_REQUIRED = key_refusal("the cluster requires its key; set key_file (P2PKV_KEY_FILE)")
+
+
 class Hello(Body, frozen=True):
     """First message of a session. The session's id is the socket's routing id."""
 
@@ -207,7 +220,7 @@ class Welcome(Body, frozen=True):
     data: tuple[Name, ...] = ()
     """Endpoints of the data connection, best first."""
     token: Annotated[bytes, Limit(max_length=64)] = b""
-    """Admits this session's data connection."""
+    """Admits this session's data connection; with a key, by ``transport/challenge.py``."""
     arena: tuple[Name, Size, Annotated[bytes, Limit(max_length=64)]] | None = None
     """File, bytes and proof of the node's memory, for a client that can map it."""
     index: tuple[Size, Size, Name] | None = None

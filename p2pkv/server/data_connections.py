@@ -26,12 +26,14 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.server import events
+from p2pkv.server.challenger import Challenger
 from p2pkv.server.events import Ending, Tally, Transport
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.linger import Linger
 from p2pkv.server.peer_requests import Arriving
 from p2pkv.server.sessions import Shared
 from p2pkv.transport.accepting import Acceptor, listen
+from p2pkv.transport.guard import Guard
 from p2pkv.transport.stream import configure, room
 from p2pkv.transport.zeromq import NODE
 
@@ -71,13 +73,16 @@ class Survey(NamedTuple):
 class DataServer:
     """Listens for data connections. With no ``threads`` the event loop drives them all."""
 
-    def __init__(self, threads: int, stall_ns: int, connections_max: int) -> None:
+    def __init__(
+        self, threads: int, stall_ns: int, connections_max: int, guard: Guard | None = None
+    ) -> None:
         self.dropped = 0
         """Connections that were closed for nonsense, for standing still, or as one too many."""
         self.readers_dropped = 0
         self.local_endpoints: tuple[str, ...] = ()
         """For clients of this host, where a round trip is shorter than over TCP."""
         self._options = threads, min(connections_max, CONNECTIONS_MAX), stall_ns
+        self._guard = guard
         self._listeners: list[socket.socket] = []
         self._acceptors: list[Acceptor] = []
         self._peers: dict[int, _Peer] = {}
@@ -112,7 +117,15 @@ class DataServer:
         self._acceptors = [Acceptor(listener, self._accept) for listener in self._listeners]
 
     def _accept(self, sock: socket.socket, last: bool) -> None:
-        id = _add(self._server, sock.fileno(), _prepare(sock), last)
+        serve = partial(self._serve, sock, _prepare(sock), last)
+        if self._guard and self._guard.keyed:
+            Challenger(sock, self._guard, self._handlers.sessions, serve)
+        else:
+            serve(b"")
+
+    def _serve(self, sock: socket.socket, transport: Transport, last: bool, proven: bytes) -> None:
+        """``proven``: the connection's session, if its preface has been read."""
+        id = _add(self._server, sock.fileno(), transport, last, proven)
         if id:
             self._peers[id] = _Peer(self._server, id, sock, self._handlers)
         else:

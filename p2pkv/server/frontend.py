@@ -136,7 +136,8 @@ class Frontend:
             return self._handlers.refuse(
                 Fault.SESSIONS_MAX, f"sessions_max = {self._config.sessions_max} is reached"
             )
-        welcome = msgspec.structs.replace(self._welcome, token=session.token)
+        session.admit(self._server.key_of(session_id))
+        welcome = msgspec.structs.replace(self._welcome, token=session.secret)
         return Kind.WELCOME, welcome, ()
 
     def revision(self) -> int:

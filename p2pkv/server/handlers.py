@@ -64,7 +64,7 @@ class Handlers:
         one_sided: bool = True,
     ) -> None:
         store = journal.store
-        self._sessions = sessions
+        self.sessions = sessions
         self.core = Core(store, sessions, limits, bucket_count, arriving)
         self.requests: dict[int, int] = {}
         """How many came here, by kind."""
@@ -95,7 +95,7 @@ class Handlers:
     ) -> Response | Deferred:
         """Answer a request of the session ``id``, also if that fails. ``shared`` is that of the
         data connection by which it came."""
-        session = self._sessions.get(id)
+        session = self.sessions.get(id)
         if session is None:
             return self._no_session()
         session.shared = shared
@@ -126,7 +126,7 @@ class Handlers:
     def take_sealed(self, put: Sealed, now: int) -> Response | Deferred:
         """Commit the values that a thread has received, or take them back."""
         self.count(put.kind)
-        session = self._sessions.get(put.session)
+        session = self.sessions.get(put.session)
         instead = self._claim(session, put.request) if session else None
         if session and not instead:
             write = partial(self.writing.commit_sealed, put, now)
@@ -142,7 +142,7 @@ class Handlers:
 
         None: they are to be received elsewhere, and given to ``respond``.
         """
-        session = self._sessions.get(id)
+        session = self.sessions.get(id)
         if session is None:
             return None
         session.keep_alive(now)

@@ -14,6 +14,7 @@ from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.transport.datagrams import Gossip
+from p2pkv.transport.guard import Guard
 from p2pkv.transport.zeromq import endpoint_of, new_context
 from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import BootId, Member
@@ -32,15 +33,20 @@ class Listeners:
     messages of this cluster's nodes from others'.
     """
 
-    def __init__(self, config: NodeConfig, token: bytes, gossip: Heard, talks: Heard) -> None:
+    def __init__(
+        self, config: NodeConfig, guard: Guard, token: bytes, gossip: Heard, talks: Heard
+    ) -> None:
+        self.guard = guard
         self.context = new_context()
         stall_ns = clock.seconds(config.read_deadline_s)
         self.server = ServerSocket(
-            config.limits, stall_ns=stall_ns, connections_max=4 * config.sessions_max
+            config.limits, stall_ns=stall_ns, connections_max=4 * config.sessions_max, guard=guard
         )
-        self.gossip = Gossip(self.context, config.limits, token, *gossip)
-        self.talks = Gossip(self.context, config.limits, token, *talks)
-        self.data = DataServer(config.read_threads, stall_ns, 2 * config.sessions_max)
+        self.gossip = Gossip(self.context, config.limits, token, *gossip, guard=guard)
+        self.talks = Gossip(
+            self.context, config.limits, token, *talks, guard=guard, port_name="replication"
+        )
+        self.data = DataServer(config.read_threads, stall_ns, 2 * config.sessions_max, guard)
         self._config = config
         self.ports: set[int] = set()
         leave_ports(self)
@@ -96,6 +102,7 @@ class Listeners:
 
     def close(self) -> None:
         """What was said last on ``gossip`` and ``talks`` has a moment to leave."""
+        self.guard.close()
         self.data.close()
         self.server.close()
         self.gossip.close()

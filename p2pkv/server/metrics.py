@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pkv._version import __version__
+from p2pkv.cluster_key import ids
 from p2pkv.config import NodeConfig
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
@@ -36,6 +37,7 @@ from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.objects import Reason, StoreStats
 from p2pkv.store.store import Store
+from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
 
 Figures = dict[str, float]
@@ -71,11 +73,12 @@ class Metrics:
     def collect(self, now: int) -> wire.NodeStats:
         """All labels and figures. A figure that several topics have is their sum."""
         store, tallies = self.store.stats(), self.listeners.data.tallies()
-        topics = (
+        topics: tuple[Figures, ...] = (
             self._membership(now),
             self._buckets(),
             self._copies(),
             self._connections(),
+            {f"refused_{why}_total": self.listeners.guard.refused(why) for why in Refusal},
             self._ucx(),
             self._memory(store),
             self._requests(store),
@@ -98,6 +101,7 @@ class Metrics:
             "zone": self.config.zone,
             "arena": str(self.store.arena.path),
             "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
+            "keys": ",".join(ids(self.listeners.guard.keys)),
             "planner": str(self.cluster_view.view.planner == self.cluster_view.me).lower(),
             "serving": str(self.may_serve(now)).lower(),
             "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),

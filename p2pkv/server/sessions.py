@@ -18,6 +18,7 @@ from typing import Any, Final
 from msgspec.msgpack import decode, encode
 
 from p2pkv._native.library import builtin
+from p2pkv.cluster_key import Key, Keys, Purpose
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.arena_layout import State
 from p2pkv.protocol.responses import Deferred, Response
@@ -54,6 +55,7 @@ _open: Final = builtin("p2pkv_py_sessions_open")
 _close: Final = builtin("p2pkv_py_sessions_close")
 _begin: Final = builtin("p2pkv_py_session_begin")
 _end: Final = builtin("p2pkv_py_session_end")
+_suspend: Final = builtin("p2pkv_py_session_suspend")
 _heard: Final = builtin("p2pkv_py_session_heard")
 _claim: Final = builtin("p2pkv_py_session_claim")
 _remember: Final = builtin("p2pkv_py_session_remember")
@@ -135,6 +137,9 @@ class Session:
         self.member: Member | None = None
         self.token = secrets.token_bytes(TOKEN_BYTES)
         """Admits the session's data connection."""
+        self.proved: Keys = ()
+        """The key by which it last said HELLO, if it came by the network."""
+        self.suspended = False
         self.shared: Shared | None = None
         """Of the data connection by which its present request came, if it came by one."""
         self.allocations: dict[int, Allocation] = {}
@@ -154,6 +159,20 @@ class Session:
     @property
     def owner(self) -> bytes:
         return self.id[:OWNER_BYTES]
+
+    @property
+    def secret(self) -> bytes:
+        """What its client is given, to open data connections with."""
+        key = next(iter(self.proved), None)
+        return key.derive(Purpose.DATA, self.token) if key else self.token
+
+    def admit(self, key: Key | None) -> None:
+        self.proved = (key,)
+        self.suspend(False)
+
+    def suspend(self, suspended: bool = True) -> None:
+        self.suspended = suspended
+        self._call(_suspend, suspended)
 
     @property
     def last_seen(self) -> int:
@@ -235,7 +254,15 @@ class Sessions:
         return iter(self._by_id.values())
 
     def get(self, id: bytes) -> Session | None:
-        return self._by_id.get(id)
+        session = self._by_id.get(id)
+        return None if session is None or session.suspended else session
+
+    def suspend_retired(self, accepted: Keys) -> None:
+        """Sessions of other keys seem to be gone until their next HELLO. They keep their answers
+        and allocations, so that a client which has a new key goes on where it was."""
+        for session in self:
+            if not set(session.proved) <= set(accepted):
+                session.suspend()
 
     def begin(self, id: bytes, member: Member | None, now: int, used: int = 0) -> Session | None:
         """The session of this id, new or known. None: there are too many.

@@ -214,6 +214,7 @@ class Cluster:
         self.etcd = etcd or EtcdCluster(1, host=host)
         self._count = nodes
         self._config = {**FAST, "bind": host, **config}
+        self._key = {"key_file": config["key_file"]} if "key_file" in config else {}
         self._nodes: dict[str, NodeProcess] = {}
         self._directory = Path(tempfile.mkdtemp(prefix="p2pkv-logs-"))
         weakref.finalize(self, shutil.rmtree, self._directory, ignore_errors=True)
@@ -303,16 +304,16 @@ class Cluster:
         return self.etcd.config()
 
     def client_config(self, **changes: Any) -> ClientConfig:
-        fields = {"cluster": self.name, "etcd": {"endpoints": self.etcd.endpoints}, **changes}
-        return build(ClientConfig, fields)
+        fields = {"cluster": self.name, "etcd": {"endpoints": self.etcd.endpoints}}
+        return build(ClientConfig, fields | self._key | changes)
 
     def client(self, **changes: Any) -> Client:
         """A new client; ``changes`` are its arguments."""
-        return Client(self.etcd.endpoints, cluster=self.name, **changes)
+        return Client(self.etcd.endpoints, cluster=self.name, **self._key | changes)
 
     def async_client(self, **changes: Any) -> AsyncClient:
         """A new asyncio client."""
-        return AsyncClient(self.etcd.endpoints, cluster=self.name, **changes)
+        return AsyncClient(self.etcd.endpoints, cluster=self.name, **self._key | changes)
 
     # -- what etcd says
 

@@ -261,8 +261,6 @@ class Connection(Stream):
         self,
         sock: socket.socket,
         loop: asyncio.AbstractEventLoop,
-        head_bytes_max: int,
-        payload_bytes_max: int,
         outgoing_max: int = 1 << 62,
     ) -> None:
         self._buffer = memoryview(bytearray(BUFFER_BYTES))

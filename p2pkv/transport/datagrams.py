@@ -3,20 +3,31 @@
 A message to a peer that is gone or does not read is dropped, never queued. What the kernel says of
 a connection (refused, closed, reset, no answer for long) is told to whoever wants to know: it is
 the first sign of a death.
+
+While two keys are accepted there is a connection with each, so none is missed when one goes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import zmq
 
+from p2pkv.cluster_key import Key
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError, TooManyOpenFiles
 from p2pkv.protocol.wire import Buffer
 from p2pkv.transport.accepting import shortage
-from p2pkv.transport.zeromq import CONNECT_TIMEOUT_MS, LEAVE_MS, Waiter, new_socket
+from p2pkv.transport.guard import Guard
+from p2pkv.transport.zeromq import (
+    CONNECT_TIMEOUT_MS,
+    LEAVE_MS,
+    Waiter,
+    new_socket,
+    refusal_in,
+    use_key,
+)
 from p2pkv.transport.zmtp import Role, ServerSocket
 from p2pkv.types import Member
 
@@ -38,34 +49,31 @@ Handler = Callable[[bytes], object]
 """Takes a message's body. Raises ProtocolError if it is none."""
 
 
-class _Peer:
-    """A connection to one peer, which is made again by itself."""
+class _Connection:
+    """One to a peer, which is made again by itself, unless the peer has refused its key."""
 
     def __init__(
-        self,
-        endpoint: str,
-        socket: zmq.Socket[bytes],
-        monitor: zmq.Socket[bytes],
-        on_broken: Callable[[], object],
+        self, socket: zmq.Socket[bytes], monitor: zmq.Socket[bytes], on_broken: Callable[[], object]
     ) -> None:
-        self.endpoint = endpoint
         self.socket = socket
+        self.up = self.refused = False
         self._on_broken = on_broken
         self._told = False
         self._monitor = monitor
         self._waiter = Waiter(self._monitor, self._drain)
 
     def _drain(self) -> bool:
-        """Tell of a breach once, until there is a connection again."""
+        """Tell of a breach once, until there is a connection again. Who refuses us is alive."""
         for _ in range(16):
             try:
                 event, _ = self._monitor.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return False
-            broken = bool(int.from_bytes(event[:2], "little") & _BROKEN)
-            if broken and not self._told:
+            self.up = not int.from_bytes(event[:2], "little") & _BROKEN
+            self.refused = not self.up and (self.refused or bool(refusal_in(event)))
+            if not (self.up or self.refused or self._told):
                 self._on_broken()
-            self._told = broken
+            self._told = not self.up
         return True
 
     def close(self, linger_ms: int) -> None:
@@ -73,6 +81,19 @@ class _Peer:
         self.socket.disable_monitor()
         self._monitor.close(0)
         self.socket.close(linger_ms)
+
+
+class _Peer(NamedTuple):
+    endpoint: str
+    connections: dict[Key | None, _Connection]
+
+    @property
+    def up(self) -> bool:
+        return any(connection.up for connection in self.connections.values())
+
+    def close(self, linger_ms: int) -> None:
+        for connection in self.connections.values():
+            connection.close(linger_ms)
 
 
 class Gossip:
@@ -90,6 +111,9 @@ class Gossip:
         token: bytes,
         handlers: Mapping[bytes, Handler],
         on_broken: Callable[[Member], object],
+        *,
+        guard: Guard | None = None,
+        port_name: str = "gossip",
     ) -> None:
         self._context = context
         self._limits = limits
@@ -101,9 +125,11 @@ class Gossip:
         """Messages that were none of this cluster."""
         self.dropped = 0
         """Messages to peers that could not take them."""
-        self._inbox = ServerSocket(limits, Role.PULL, frame_max=FRAME_BYTES_MAX)
+        self._inbox = ServerSocket(
+            limits, Role.PULL, frame_max=FRAME_BYTES_MAX, guard=guard, port_name=port_name
+        )
 
-    def _peer(self, member: Member, endpoint: str) -> _Peer:
+    def _connection(self, member: Member, key: Key | None) -> _Connection:
         """Raises TooManyOpenFiles."""
         socket, monitor = new_socket(self._context, zmq.PUSH, self._limits, _MONITORED)
         socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX)
@@ -113,7 +139,12 @@ class Gossip:
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
-        return _Peer(endpoint, socket, monitor, lambda: self._on_broken(member))
+        use_key(socket, key)
+        return _Connection(socket, monitor, lambda: self._broke(member))
+
+    def _broke(self, member: Member) -> None:
+        if not self._peers[member].up:
+            self._on_broken(member)
 
     def bind(self, address: str, port: int = 0) -> int:
         """Listen (0: on any free port); returns the port. Raises ConfigError."""
@@ -136,28 +167,49 @@ class Gossip:
             return
         if peer is not None:
             self._peers.pop(member).close(0)
-        if not endpoint.startswith("tcp://"):
-            return
+        if endpoint.startswith("tcp://"):
+            self._peers[member] = _Peer(endpoint, {})
+            self._complete(member)
+
+    def _complete(self, member: Member) -> None:
+        """Have a connection with each key, from the newest to the first that works."""
+        endpoint, connections = self._peers[member]
         try:
-            peer = self._peer(member, endpoint)
-        except TooManyOpenFiles as e:  # it is asked for again as long as the peer is there
-            shortage.tell(str(e))
-            return
-        try:
-            peer.socket.connect(endpoint)
-            self._peers[member] = peer
-        except zmq.ZMQError:
-            peer.close(0)
+            for key in self._inbox.guard.keys:
+                if key not in connections:
+                    connections[key] = self._connection(member, key)
+                    connections[key].socket.connect(endpoint)
+                elif connections[key].up:
+                    return
+        except (TooManyOpenFiles, zmq.ZMQError) as e:
+            if isinstance(e, TooManyOpenFiles):
+                shortage.tell(str(e))
+            if not self._peers[member].up:  # it is asked for again as long as the peer is there
+                self._peers.pop(member).close(0)
+
+    def follow_keys(self) -> None:
+        """Now and then: give up keys that are retired, and offer again those that were refused."""
+        self._inbox.drop_retired()
+        for member, (_, connections) in list(self._peers.items()):
+            for key, connection in list(connections.items()):
+                if connection.refused or key not in self._inbox.guard.keys:
+                    connections.pop(key).close(0)
+            self._complete(member)
 
     def send(self, member: Member, kind: bytes, body: bytes) -> None:
         """To one peer, if it can take it now."""
-        peer = self._peers.get(member)
         try:
-            if peer is None:
-                raise zmq.Again
-            peer.socket.send_multipart([self._token, kind, body], zmq.NOBLOCK)
+            self._socket_to(member).send_multipart([self._token, kind, body], zmq.NOBLOCK)
         except zmq.Again:
             self.dropped += 1
+
+    def _socket_to(self, member: Member) -> zmq.Socket[bytes]:
+        """That of the newest key which works. Raises zmq.Again."""
+        connections = self._peers[member].connections if member in self._peers else {}
+        for key in self._inbox.guard.keys:
+            if key in connections and (connections[key].up or len(connections) == 1):
+                return connections[key].socket
+        raise zmq.Again
 
     def send_all(self, kind: bytes, body: bytes) -> None:
         """To every peer that can take it now."""

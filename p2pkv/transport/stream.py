@@ -6,7 +6,8 @@
     message   head bytes u32 · payload bytes u64 · head (see ``wire``) · payload     both ways
 
 The token is handed out over the control channel (WELCOME), so whoever has none is not listened to.
-There is no answer to the preface: a peer that does not accept it closes the connection.
+There is no answer to the preface: a peer that does not accept it closes the connection. With a key,
+``challenge`` takes the place of the preface.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from p2pkv import _native
 from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_socket
 from p2pkv.protocol import wire
+from p2pkv.transport import challenge
 
 MAGIC = b"P2KVDATA"
 TOKEN_BYTES = 16
@@ -91,8 +93,9 @@ def is_here(endpoint: str) -> bool:
 
 def open_data(
     welcome: wire.Welcome, session: bytes, *, local: bool, patient: bool, hasty: bool = False
-) -> tuple[socket.socket, bytes]:
-    """A socket that is being connected to a node, and what is to be sent on it first.
+) -> tuple[socket.socket, bytes, challenge.Prover | None]:
+    """A socket that is being connected to a node, what is to be sent on it first, and, with a key,
+    what responds to the node's challenge.
 
     ``local``: the node is proven to be on this host. ``patient``: ``wait_for_ever``; else
     ``hasty``: ``give_up_soon``. Raises OSError, ValueError.
@@ -106,7 +109,10 @@ def open_data(
             wait_for_ever(sock)
         elif hasty:
             give_up_soon(sock)
-    return sock, preface(session, welcome.token)
+    if len(welcome.token) != challenge.SECRET_BYTES:
+        return sock, preface(session, welcome.token), None
+    first = PREFACE.pack(challenge.MAGIC, wire.VERSION, session, challenge.nonce())
+    return sock, first, challenge.Prover(welcome.token, first)
 
 
 def _connect(endpoint: str) -> socket.socket:

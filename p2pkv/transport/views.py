@@ -40,7 +40,9 @@ class Lessor:
     ) -> None:
         """Raises OSError."""
         self._arena = arena
-        self._socket, self._preface = open_data(welcome, session, local=True, patient=True)
+        self._socket, self._preface, self._prover = open_data(
+            welcome, session, local=True, patient=True
+        )
         self._protocol = ClientConnection(limits)
         self._lock = threading.Lock()
         self._number = 0
@@ -98,6 +100,9 @@ class Lessor:
         self._number = request.id = self._number + 1
         preface, self._preface = self._preface, b""
         self._wait_until(deadline_ns)
+        if self._prover is not None:
+            self._socket.sendall(preface)
+            preface, self._prover = self._prover.respond(self._socket), None
         self._socket.sendall(preface + self._protocol.send(request))
 
     def _wait_until(self, deadline_ns: int) -> None:

@@ -22,8 +22,10 @@ from typing import Any
 import msgspec
 import zmq
 from zmq.backend import zmq_poll
+from zmq.utils import z85
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.cluster_key import Key, KeyFile, Purpose, ids
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, TooManyOpenFiles
 from p2pkv.host import descriptors
@@ -71,6 +73,7 @@ _MONITORED = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
+_OTHER_MECHANISM = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
 
 
 def frame_bytes_max(limits: Limits) -> int:
@@ -125,6 +128,34 @@ def configure(socket: zmq.Socket[bytes], limits: Limits) -> None:
     socket.copy_threshold = ZERO_COPY_MIN
 
 
+def use_key(socket: zmq.Socket[bytes], key: Key | None) -> None:
+    """Before it connects: speak CURVE."""
+    if key is not None:
+        own = z85.encode(key.derive(Purpose.CURVE_CLIENT))
+        nodes = z85.encode(key.derive(Purpose.CURVE_SERVER))
+        socket.setsockopt(zmq.CURVE_SECRETKEY, own)
+        socket.setsockopt(zmq.CURVE_PUBLICKEY, zmq.curve_public(own))
+        socket.setsockopt(zmq.CURVE_SERVERKEY, zmq.curve_public(nodes))
+
+
+def open_key_file(path: str, *, exposed: bool = False) -> KeyFile:
+    """Raises ConfigError."""
+    file = KeyFile(path, exposed=exposed)
+    if path and not zmq.has("curve"):
+        raise ConfigError(f"{file}: this libzmq lacks CURVE; install pyzmq's wheel", "key_file")
+    return file
+
+
+def refusal_in(event: bytes) -> str:
+    """Why the peer has refused our key; empty if a monitor's event tells of something else."""
+    kind, value = int.from_bytes(event[:2], "little"), int.from_bytes(event[2:], "little")
+    if kind == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+        return "the cluster has another; copy its key file"
+    if (kind, value) == _OTHER_MECHANISM:
+        return "the cluster has none; unset key_file, or introduce a key by `p2pkv keys add`"
+    return ""
+
+
 class ClientSession:
     """A session as the client has it: its id, and the numbers of its requests.
 
@@ -161,11 +192,14 @@ class Link:
     The session's id is the socket's routing id; it is kept when the connection is made anew, so
     that the peer recognizes a repeated request. ZeroMQ does not connect again by itself: then one
     would not know whether what waited in the queue has left.
+
+    The keys of ``key_file`` are offered newest first, each by a connection of its own.
     """
 
     def __init__(self, context: zmq.Context[Any], endpoint: str, session: ClientSession,
                  hello: wire.Hello, limits: Limits,
-                 welcomed: Callable[[wire.Welcome], None] = lambda _: None) -> None:  # fmt: skip
+                 welcomed: Callable[[wire.Welcome], None] = lambda _: None,
+                 key_file: KeyFile | None = None) -> None:  # fmt: skip
         self.endpoint = endpoint
         self.session = session
         self.revision = 0
@@ -173,6 +207,7 @@ class Link:
         self._hello = hello
         self._limits = limits
         self._welcomed = welcomed
+        self._key_file = key_file or KeyFile()
         self._untold: Lost | None = None
         self.credit = limits.inflight_max
         """Requests that may be under way."""
@@ -180,7 +215,19 @@ class Link:
 
     def open(self) -> None:
         """Connect. Raises ConfigError if the endpoint is none, TooManyOpenFiles."""
+        self._keys = list(self._key_file.reload())
+        self.offer_next_key()
+
+    @property
+    def has_next_key(self) -> bool:
+        """Whether the peer has refused one key, and may accept another."""
+        return bool(self._refused and self._keys)
+
+    def offer_next_key(self) -> None:
+        """Connect, while closed. Raises as ``open``."""
         socket, monitor = new_socket(self._context, zmq.DEALER, self._limits, _MONITORED)
+        use_key(socket, self._keys.pop(0))
+        self._refused = ""
         socket.setsockopt(zmq.ROUTING_ID, self.session.id)
         socket.setsockopt(zmq.SNDHWM, 2 * self._limits.inflight_max)
         socket.setsockopt(zmq.RCVHWM, 0)  # bounded by the requests that we have under way
@@ -211,7 +258,7 @@ class Link:
     def greet(self) -> None:
         """Begin the session (again)."""
         hello = msgspec.structs.replace(self._hello, used=self.session.used)
-        self.socket.send(wire.encode(Kind.HELLO, 0, 0, hello))
+        send_frames(self.socket, wire.encode(Kind.HELLO, 0, 0, hello), ())
 
     def begin_again(self) -> bool:
         """Begin the session again; False: that was done a moment ago, and not wanted."""
@@ -269,6 +316,8 @@ class Link:
             self.open()
         if not self.connected and request.kind in wire.MUTATING:
             return False
+        if self._key_file.path and not self.heard_ns:  # it may yet have to go with the next key
+            return False
         if not request.id:
             request.id = self.session.next_number()
         request.prepare()
@@ -312,9 +361,17 @@ class Link:
                 self._accepted = True
             else:
                 self._ended = True
+                self._refused = self._refused or refusal_in(event)
         if not self._ended:
             return None
         return Lost(f"connection lost to {self.endpoint}") if self.connected else self._unmet()
+
+    def refusal(self) -> Reply | None:
+        """A client's answer if its keys were refused. To a node that is a peer out of reach."""
+        if not (self._refused and self._key_file.path and self.session.of_client):
+            return None
+        held = f"{self._key_file} holds key {ids(self._key_file.keys)[0]}"
+        return Reply(Kind.ERROR, wire.key_refusal(f"{held}, but {self._refused}"), (), 0)
 
     def _unmet(self) -> Lost:
         """Why no node was met."""
@@ -323,6 +380,8 @@ class Link:
             refused = self._ended and monotonic() - self._opened_ns < REFUSED_NS
             why = "nothing listens there" if refused else "its host does not answer"
             return Lost(f"{to}: {why}, or the network does not let us through", unconnected=True)
+        if self._refused and self._key_file.path:
+            return Lost(f"{to}: it refuses our key")
         stranger = "is no control port of a p2pkv node"
         if self._ended and monotonic() - self._opened_ns < HANDSHAKE_MS * MILLISECOND_NS:
             return Lost(f"{to}: what listens there {stranger}, or turns us away")

@@ -1,4 +1,4 @@
-"""The listening side of ZeroMQ: its protocol (ZMTP 3.1, mechanism NULL) on an event loop.
+"""The listening side of ZeroMQ: its protocol (ZMTP 3.1, NULL or CURVE) on an event loop.
 
 Who connects uses libzmq. What listens does not: libzmq ends the whole process when a connection
 breaks whose peer has come again by another one, keeps the descriptors of such connections, and
@@ -6,7 +6,7 @@ takes a whole core when none is free.
 
 ::
 
-    greeting  0xff · 8 bytes · 0x7f · version 3.1 · "NULL", padded to 20 · 32 bytes    both, once
+    greeting  0xff · 8 bytes · 0x7f · version 3.1 · mechanism, padded to 20 · 32 bytes   both, once
     frame     flags u8 · size u8, or u64 with LONG · bytes
     command   a frame: length u8 · name · what belongs to it. READY ends the handshake
 
@@ -27,22 +27,31 @@ import secrets
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum
+from importlib import import_module
 from struct import Struct
+from typing import TYPE_CHECKING
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.cluster_key import Key, KeyFile
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
 from p2pkv.transport.accepting import Acceptor, listen
-from p2pkv.transport.connection import OUTGOING_BYTES_MAX, Connection, Outgoing
+from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, Outgoing
+from p2pkv.transport.guard import Guard, Refusal, Refused, Stranger
 from p2pkv.transport.stream import configure, room
 from p2pkv.transport.zeromq import HANDSHAKE_MS, NODE, frame_bytes_max
+
+if TYPE_CHECKING:
+    from p2pkv.transport.curve import Curve
 
 log = logging.getLogger("p2pkv.node")
 
 MORE, LONG, COMMAND = 1, 2, 4
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
+CURVE_GREETING = GREETING[:12] + b"CURVE".ljust(20, b"\0") + b"\x01" + bytes(31)
+MECHANISM = slice(12, 32)
 SHORT_MAX = 255
 SIZE = Struct(">Q")
 PROPERTY = Struct(">I")
@@ -62,6 +71,10 @@ REUSED_MAX = 4 << 20
 for each 4 KiB; larger ones in memory that is only taken as their bytes come."""
 REUSED_TOTAL_MAX = 64 << 20
 """So much of that at the same time, as nothing but their senders' word says that they will come."""
+STRANGER_BYTES = 1024
+"""Who has yet to prove a key has so large a buffer; no handshake is longer."""
+IGNORED_MAX = 64 << 10
+"""So much is read and thrown away of a peer that was refused."""
 PING_CONTEXT_MAX = 16
 SWEEP_S = 1.0
 STALL_NS = 30 * SECOND_NS
@@ -89,11 +102,14 @@ def command(name: bytes, body: bytes) -> bytes:
 
 def ready(properties: dict[bytes, bytes]) -> bytes:
     """The command that ends the handshake."""
-    parts = [
+    return command(b"READY", _listed(properties))
+
+
+def _listed(properties: dict[bytes, bytes]) -> bytes:
+    return b"".join(
         bytes((len(name),)) + name + PROPERTY.pack(len(value)) + value
         for name, value in properties.items()
-    ]
-    return command(b"READY", b"".join(parts))
+    )
 
 
 def properties(body: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -112,6 +128,10 @@ def properties(body: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 class _Peer(Connection):
     """The connection of one peer."""
+
+    key: Key | None = None
+    """The one that it has proved."""
+    _first_words = GREETING
 
     def __init__(
         self, sock: socket.socket, server: ServerSocket, loop: asyncio.AbstractEventLoop, last: bool
@@ -133,8 +153,8 @@ class _Peer(Connection):
         """On their way out."""
         self._pongs = 0
         self._in_turn = False
-        super().__init__(sock, loop, 0, 0, OUTGOING_BYTES_MAX)
-        self._queue(Outgoing(GREETING))
+        super().__init__(sock, loop, OUTGOING_BYTES_MAX)
+        self._queue(Outgoing(self._first_words))
         self._leave()
 
     @property
@@ -232,11 +252,16 @@ class _Peer(Connection):
             raise ProtocolError("not ZMTP")
         if len(begin) < len(GREETING):
             return False
-        if begin[10] < GREETING[10] or begin[12:32] != GREETING[12:32]:
-            raise ProtocolError("not ZMTP 3 without keys")
+        if begin[10] < GREETING[10]:
+            raise ProtocolError("not ZMTP 3")
+        self._agree_on(begin[MECHANISM])
         self._greeted = True
         self._start += len(GREETING)
         return True
+
+    def _agree_on(self, mechanism: bytes) -> None:
+        if mechanism != GREETING[MECHANISM]:
+            raise ProtocolError("not ZMTP without keys")
 
     def _take_frame(self, flags: int, data: wire.Buffer) -> None:
         if flags & COMMAND:
@@ -254,14 +279,18 @@ class _Peer(Connection):
         end = 1 + data[0] if data else 1
         name, body = data[1:end], data[end:]
         if not self.ready:
-            if name != b"READY":
-                raise ProtocolError("a command before the handshake")
-            self._introduce(dict(properties(body)))
+            self._shake_hands(name, body)
         elif name == b"PING" and not self._pongs:  # one answer is enough for who does not read
-            pong = Outgoing(command(b"PONG", body[2 : 2 + PING_CONTEXT_MAX]))
-            pong.dones.append(self._pong_left)
             self._pongs += 1
-            self._interpose(pong)
+            self._pong(body[2 : 2 + PING_CONTEXT_MAX])
+
+    def _shake_hands(self, name: bytes, body: bytes) -> None:
+        if name != b"READY":
+            raise ProtocolError("a command before the handshake")
+        self._introduce(dict(properties(body)))
+
+    def _say_ready(self, own: bytes) -> None:
+        self._queue(Outgoing(command(b"READY", own)))
 
     def _introduce(self, said: dict[bytes, bytes]) -> None:
         """The peer has said who it is."""
@@ -273,7 +302,7 @@ class _Peer(Connection):
             raise ProtocolError("the last descriptors are for nodes")
         self.ready = True
         self.name = name or b"\0" + secrets.token_bytes(8)
-        self._queue(Outgoing(ready({b"Socket-Type": role, b"Identity": b""})))
+        self._say_ready(_listed({b"Socket-Type": role, b"Identity": b""}))
         self._server.know(self)
         if not self._server.started:
             self._stop_reading()
@@ -289,6 +318,12 @@ class _Peer(Connection):
         if self._messages >= self._server.queue_max:
             return False
         self._messages += 1
+        self._queue_frames(frames)
+        self._outgoing[-1].dones.append(self._message_left)
+        self._leave()
+        return True
+
+    def _queue_frames(self, frames: Sequence[wire.Buffer | Run]) -> None:
         joined: list[wire.Buffer] = []
         copied: list[Run] = []
         flags = MORE
@@ -307,12 +342,11 @@ class _Peer(Connection):
             self._queue(Outgoing(b"".join(joined)))
         for run in copied:
             run.done()
-        self._outgoing[-1].dones.append(self._message_left)
-        self._leave()
-        return True
 
-    def _interpose(self, outgoing: Outgoing) -> None:
-        """Let a command leave behind the frame that is leaving, before what waits."""
+    def _pong(self, context: bytes) -> None:
+        """It leaves behind the frame that is leaving, before what waits."""
+        outgoing = Outgoing(command(b"PONG", context))
+        outgoing.dones.append(self._pong_left)
         self._outgoing.insert(1, outgoing)
         self._outgoing_bytes += outgoing.size
         self.queued_total += outgoing.size
@@ -347,6 +381,127 @@ class _Peer(Connection):
             self._server.forget(self)
 
 
+class _GuardedPeer(_Peer):
+    """Of a node with a key. The peer names its mechanism first, so one port serves both."""
+
+    _first_words = GREETING[: MECHANISM.start]
+
+    def __init__(
+        self, sock: socket.socket, server: ServerSocket, loop: asyncio.AbstractEventLoop, last: bool
+    ) -> None:
+        self._stranger = Stranger(server.guard, server.port_name, sock, self.close)
+        self._keyless = False
+        self._curve: Curve | None = None
+        self._refusal = b""
+        self._ignored = 0
+        super().__init__(sock, server, loop, last)
+        self._buffer = memoryview(bytearray(STRANGER_BYTES))
+
+    # -- admission
+
+    def _agree_on(self, mechanism: bytes) -> None:
+        self._keyless = mechanism == GREETING[MECHANISM]
+        greeting = GREETING if self._keyless else CURVE_GREETING
+        if mechanism != greeting[MECHANISM]:
+            raise ProtocolError("neither NULL nor CURVE")
+        self._queue(Outgoing(greeting[MECHANISM.start :]))
+
+    def _make_room(self) -> None:
+        if not self.ready:
+            raise ProtocolError("a handshake without end")
+        super()._make_room()
+
+    def _shake_hands(self, name: bytes, body: bytes) -> None:
+        from p2pkv.transport.curve import Curve
+
+        try:
+            if self._keyless and name == b"READY":
+                self._admit(None, body)
+            elif self._curve and name == b"INITIATE":
+                self._admit(self._curve.key, self._curve.initiate(body))
+            elif not (self._keyless or self._curve) and name == b"HELLO":
+                self._curve = Curve(self._server.guard.keys, body)
+                self._queue(Outgoing(command(b"WELCOME", self._curve.welcome)))
+            else:
+                raise ProtocolError("a command out of its turn")
+        except Refused as e:
+            self._refuse(e.reason)
+
+    def _admit(self, key: Key | None, said: bytes) -> None:
+        if key not in self._server.guard.keys:
+            raise Refused(Refusal.WRONG_KEY if key else Refusal.NO_KEY)
+        self.key = key
+        self._buffer = memoryview(bytearray(self._buffer).ljust(BUFFER_BYTES))
+        self._introduce(dict(properties(said)))
+        self._stranger.leave()
+
+    def _say_ready(self, own: bytes) -> None:
+        super()._say_ready(self._curve.ready(own) if self._curve else own)
+
+    def _refuse(self, reason: Refusal) -> None:
+        """The connection stays for now, since its end could overtake the refusal. A client without
+        a key is told in a message, which also versions that know of no keys show their user."""
+        self._stranger.refuse(reason)
+        self._start = self._end
+        if self._keyless and self._server.role is Role.ROUTER:
+            error = wire.encode(wire.Kind.ERROR, 0, 0, wire.KEY_REQUIRED)
+            self._refusal = frame(0, len(error)) + error
+            self._queue(Outgoing(ready({b"Socket-Type": b"ROUTER"}) + self._refusal))
+        else:
+            self._queue(Outgoing(command(b"ERROR", b"\x03400")))  # "authentication failed"
+
+    def _take_message(self) -> bool:
+        if not self._stranger.refused:
+            return super()._take_message()
+        self._ignored += self._end - self._start
+        self._start = self._end
+        if self._ignored > IGNORED_MAX:
+            raise ProtocolError("a peer that was refused goes on")
+        if self._refusal and not self._outgoing:
+            self._queue(Outgoing(self._refusal))
+        return False
+
+    # -- messages
+
+    def _take_frame(self, flags: int, data: wire.Buffer) -> None:
+        if self._curve and self.ready:
+            if flags & COMMAND:  # its size was not counted
+                raise ProtocolError("a command in the clear")
+            data, more, is_command = self._curve.open(data)
+            flags = more * MORE | is_command * COMMAND
+            if is_command and not self._frames:
+                self._has_message()
+        super()._take_frame(flags, data)
+
+    def _queue_frames(self, frames: Sequence[wire.Buffer | Run]) -> None:
+        if self._curve is None:
+            super()._queue_frames(frames)
+            return
+        for left, piece in enumerate(frames, 1 - len(frames)):
+            view = piece.view if isinstance(piece, Run) else piece
+            super()._queue_frames([self._curve.seal(view, more=bool(left))])
+            if isinstance(piece, Run):
+                piece.done()
+
+    def _pong(self, context: bytes) -> None:
+        if self._curve is None:
+            super()._pong(context)
+            return
+        super()._queue_frames([self._curve.seal(b"\x04PONG" + context, command=True)])
+        self._outgoing[-1].dones.append(self._pong_left)
+
+    # -- ending
+
+    def _broken(self, error: Exception) -> None:
+        if isinstance(error, ProtocolError):
+            self._stranger.refuse(Refusal.MALFORMED)
+        self.close()
+
+    def close(self) -> None:
+        self._stranger.leave()
+        super().close()
+
+
 class ServerSocket:
     """Accepts connections from ``bind`` on, and takes messages from ``start`` on: until then they
     wait with their senders. To be used on one event loop."""
@@ -359,7 +514,13 @@ class ServerSocket:
         frame_max: int = 0,
         stall_ns: int = STALL_NS,
         connections_max: int = 16384,
+        guard: Guard | None = None,
+        port_name: str = "control",
     ) -> None:
+        self.guard = guard or Guard(KeyFile())
+        if self.guard.keyed:  # now, not while the first peer waits
+            import_module("p2pkv.transport.curve")
+        self.port_name = port_name
         self.role = role
         self.frame_bytes_max = frame_max or frame_bytes_max(limits)
         self.queue_max = 2 * limits.inflight_max
@@ -400,11 +561,23 @@ class ServerSocket:
             peer.go_on()
 
     def _accept(self, sock: socket.socket, last: bool) -> None:
-        if len(self._peers) >= self._connections_max:
+        keyed = self.guard.keyed  # then strangers have a limit of their own
+        if len(self._named if keyed else self._peers) >= self._connections_max:
             sock.close()
             return
         configure(sock)
-        self._peers.add(_Peer(sock, self, asyncio.get_running_loop(), last))
+        kind = _GuardedPeer if keyed else _Peer
+        self._peers.add(kind(sock, self, asyncio.get_running_loop(), last))
+
+    def key_of(self, name: bytes) -> Key | None:
+        """What a connected peer has proved."""
+        return self._named[name].key
+
+    def drop_retired(self) -> None:
+        """Close the connections whose key is no longer accepted."""
+        for peer in list(self._named.values()):
+            if peer.key not in self.guard.keys:
+                peer.close()
 
     def _sweep(self) -> None:
         now = monotonic()

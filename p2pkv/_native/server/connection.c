@@ -29,8 +29,16 @@ static struct p2pkv_session *heard(Connection *c, uint64_t now) {
 
 /* -- admission */
 
-/* The one place that decides who may use a connection. */
-static bool admit(Connection *c, const struct preface *preface) {
+bool p2pkv_admit(Connection *c, const uint8_t *session) {
+    if (c->nodes_only && session[0] != NODE)
+        return false;
+    memcpy(c->session, session, sizeof c->session);
+    c->state = P2PKV_AT_HEAD;
+    return true;
+}
+
+/* Without a key. With one, challenger.py reads the preface. */
+static bool has_token(Connection *c, const struct preface *preface) {
     p2pkv_lock(c->service->store);
     const struct p2pkv_session *session =
         p2pkv_session_named(c->service->sessions, preface->session, &c->session_hint);
@@ -38,8 +46,7 @@ static bool admit(Connection *c, const struct preface *preface) {
     for (size_t i = 0; session != NULL && i < P2PKV_SESSION_TOKEN; i++) /* in constant time */
         differs |= session->token[i] ^ preface->token[i];
     p2pkv_unlock(c->service->store);
-    return !differs && preface->version == P2PKV_WIRE_VERSION &&
-           (!c->nodes_only || preface->session[0] == NODE);
+    return !differs && preface->version == P2PKV_WIRE_VERSION;
 }
 
 static enum p2pkv_step take_preface(Connection *c) {
@@ -49,11 +56,9 @@ static enum p2pkv_step take_preface(Connection *c) {
         return P2PKV_STEP_BROKEN;
     if (have < sizeof *preface)
         return P2PKV_STEP_WAITS;
-    if (!admit(c, preface))
+    if (!has_token(c, preface) || !p2pkv_admit(c, preface->session))
         return P2PKV_STEP_BROKEN;
-    memcpy(c->session, preface->session, sizeof c->session);
     c->in.start += sizeof *preface;
-    c->state = P2PKV_AT_HEAD;
     return P2PKV_STEP_WENT_ON;
 }
 

@@ -78,6 +78,9 @@ struct p2pkv_connection { /* zeroed at first, but for the first three */
 
 /* -- connection.c */
 
+/* Its client has proved that the session is its own. False: there is no room for it. */
+bool p2pkv_admit(struct p2pkv_connection *c, const uint8_t *session);
+
 /* Goes on with what has been received. `now` is read after that was. */
 enum p2pkv_step p2pkv_step(struct p2pkv_connection *c, uint64_t now);
 

@@ -107,6 +107,17 @@ BINDING(session_end) {
     Py_RETURN_NONE;
 }
 
+/* (..., suspended) */
+BINDING(session_suspend) {
+    bool suspended = number(args[3]);
+    struct p2pkv_session *session = lock_session(args);
+    if (session == NULL)
+        return NULL;
+    session->suspended = suspended;
+    p2pkv_unlock(address(args[0]));
+    Py_RETURN_NONE;
+}
+
 /* (..., now): when it was heard last, which is no earlier from here on */
 BINDING(session_heard) {
     uint64_t now = number(args[3]);
@@ -250,7 +261,9 @@ METHOD(server_stop) {
 }
 
 METHOD(server_add) {
-    uint64_t id = p2pkv_server_add(server, (int)number(args[1]), number(args[2]), number(args[3]));
+    struct iovec proven = bytes(args[4]);
+    uint64_t id = p2pkv_server_add(server, (int)number(args[1]), number(args[2]), number(args[3]),
+                                   proven.iov_len == P2PKV_SESSION_ID ? proven.iov_base : NULL);
     return PyLong_FromUnsignedLongLong(id);
 }
 

@@ -26,9 +26,10 @@ void p2pkv_server_stop(struct p2pkv_server *server);
 
 enum p2pkv_transport { P2PKV_OVER_TCP, P2PKV_OVER_LOOPBACK, P2PKV_OVER_UNIX, P2PKV_TRANSPORTS };
 
-/* Serves a socket until the event ENDED; its id, or 0 if there are too many. */
+/* Serves a socket until the event ENDED; its id, or 0 if there are too many. `proven`: its session,
+ * if the caller has read the preface; else NULL. */
 uint64_t p2pkv_server_add(struct p2pkv_server *server, int fd, enum p2pkv_transport transport,
-                          bool nodes_only);
+                          bool nodes_only, const uint8_t *proven);
 
 /* Readable while there is something for `p2pkv_server_poll` to do, or events to be taken. */
 int p2pkv_server_fd(const struct p2pkv_server *server);

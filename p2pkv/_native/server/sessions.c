@@ -109,7 +109,7 @@ struct p2pkv_session *p2pkv_session_named(struct p2pkv_sessions *sessions, const
     for (size_t i = 0; i < sessions->count; i++, *hint = (*hint + 1) % sessions->count) {
         struct p2pkv_session *session = &sessions->all[*hint];
         if (session->named && memcmp(session->id, id, P2PKV_SESSION_ID) == 0)
-            return session;
+            return session->suspended ? NULL : session;
     }
     return NULL;
 }

@@ -33,6 +33,7 @@ struct p2pkv_write {
 struct p2pkv_session {
     uint8_t id[P2PKV_SESSION_ID], token[P2PKV_SESSION_TOKEN];
     bool open, named; /* not named: its id has another length, so no preface can name it */
+    bool suspended;   /* its key was retired: it is not found by its name */
     uint64_t last_seen;
     uint64_t forgotten, highest; /* numbers of writes */
     struct p2pkv_write *oldest, *newest;

@@ -175,7 +175,8 @@ static void *run(void *argument) {
 
 /* -- what Python does to connections */
 
-uint64_t p2pkv_server_add(Server *server, int fd, enum p2pkv_transport transport, bool nodes_only) {
+uint64_t p2pkv_server_add(Server *server, int fd, enum p2pkv_transport transport, bool nodes_only,
+                          const uint8_t *proven) {
     size_t at = 0;
     while (at < server->slots_used && server->slots[at].id)
         at++;
@@ -192,7 +193,8 @@ uint64_t p2pkv_server_add(Server *server, int fd, enum p2pkv_transport transport
                                .fd = fd,
                                .transport = transport,
                                .progress = p2pkv_now_ns()};
-    leave(server, &slot->peer, GOES_ON);
+    bool refused = proven != NULL && !p2pkv_admit(&slot->peer.connection, proven);
+    leave(server, &slot->peer, refused ? DROPPED : GOES_ON);
     return id;
 }
 

@@ -1,0 +1,74 @@
+"""The node's end of ``transport/challenge.py``. Native code sees no byte of a stranger."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import socket
+from collections.abc import Callable
+
+from p2pkv.protocol import wire
+from p2pkv.server.sessions import Sessions
+from p2pkv.transport import challenge, stream
+from p2pkv.transport.guard import Guard, Refusal, Refused, Stranger
+
+
+class Challenger:
+    """Closes the socket, or calls ``admit`` with its session's id. Raises OSError."""
+
+    def __init__(
+        self, sock: socket.socket, guard: Guard, sessions: Sessions, admit: Callable[[bytes], None]
+    ) -> None:
+        self._sock = sock
+        self._guard = guard
+        self._sessions = sessions
+        self._admit = admit
+        self._received = bytearray()
+        self._session = self._expected = b""
+        self._stranger = Stranger(guard, "data", sock, self._close)
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(sock.fileno(), self._readable)
+
+    def _readable(self) -> None:
+        try:
+            if not self._session:
+                self._take_preface(self._receive(stream.PREFACE.size))
+            if not hmac.compare_digest(self._receive(len(self._expected)), self._expected):
+                raise Refused(Refusal.WRONG_KEY)
+        except BlockingIOError:
+            return
+        except Refused as e:
+            self._stranger.expel(e.reason)
+        except OSError:
+            self._close()
+        else:
+            self._stop()
+            self._admit(self._session)
+
+    def _receive(self, size: int) -> bytes:
+        data = challenge.receive(self._sock, self._received, size)
+        self._received.clear()
+        return data
+
+    def _take_preface(self, preface: bytes) -> None:
+        magic, version, self._session, token = stream.PREFACE.unpack(preface)
+        if magic not in (stream.MAGIC, challenge.MAGIC) or version != wire.VERSION:
+            raise Refused(Refusal.MALFORMED)
+        if magic == stream.MAGIC and None not in self._guard.keys:
+            raise Refused(Refusal.NO_KEY)
+        session = self._sessions.get(self._session)
+        if session is None:
+            raise Refused(Refusal.NO_SESSION)
+        if magic == challenge.MAGIC:
+            sent, self._expected = challenge.exchange(session.secret, preface, challenge.nonce())
+            self._sock.sendall(sent)
+        elif not hmac.compare_digest(session.secret, token):
+            raise Refused(Refusal.NO_SESSION)
+
+    def _stop(self) -> None:
+        self._stranger.leave()
+        self._loop.remove_reader(self._sock.fileno())
+
+    def _close(self) -> None:
+        self._stop()
+        self._sock.close()

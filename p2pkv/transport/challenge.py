@@ -1,0 +1,70 @@
+"""How both ends of a data connection prove the cluster's key without sending anything of it.
+
+::
+
+    preface    "P2KVKEYS" · version u8 · session id · client's nonce (16 bytes)      client
+    challenge  node's nonce (16 bytes) · proof                                       node
+    response   proof                                                                 client
+
+A proof is the HMAC of who gives it, the preface and the node's nonce. Its secret is derived from
+the key for one session, and comes by CURVE in the place of the token, which is shorter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+import socket
+
+MAGIC = b"P2KVKEYS"
+SECRET_BYTES = PROOF_BYTES = 32
+NONCE_BYTES = 16
+CHALLENGE_BYTES = NONCE_BYTES + PROOF_BYTES
+
+
+def nonce() -> bytes:
+    return secrets.token_bytes(NONCE_BYTES)
+
+
+def exchange(secret: bytes, preface: bytes, nodes_nonce: bytes) -> tuple[bytes, bytes]:
+    """The challenge and its response."""
+    node, client = (
+        hmac.digest(secret, who + preface + nodes_nonce, "sha256") for who in (b"N", b"C")
+    )
+    return nodes_nonce + node, client
+
+
+class Prover:
+    """The client's end, once it has sent ``preface``."""
+
+    def __init__(self, secret: bytes, preface: bytes) -> None:
+        self._secret = secret
+        self._preface = preface
+        self._received = bytearray()
+
+    def respond(self, sock: socket.socket) -> bytes:
+        """What is to be sent next. Raises as ``receive``."""
+        given = receive(sock, self._received, CHALLENGE_BYTES)
+        challenge, response = exchange(self._secret, self._preface, given[:NONCE_BYTES])
+        if not hmac.compare_digest(challenge, given):
+            raise PermissionError("what listens there has not proved the cluster's key")
+        return response
+
+    async def prove(self, sock: socket.socket) -> None:
+        """Wait for the challenge, and send the response."""
+        loop = asyncio.get_running_loop()
+        while missing := CHALLENGE_BYTES - len(self._received):
+            if not (more := await loop.sock_recv(sock, missing)):
+                break
+            self._received += more
+        await loop.sock_sendall(sock, self.respond(sock))
+
+
+def receive(sock: socket.socket, so_far: bytearray, size: int) -> bytes:
+    """So many bytes, and none beyond. Raises OSError; after BlockingIOError call it again."""
+    while len(so_far) < size:
+        if not (more := sock.recv(size - len(so_far))):
+            raise ConnectionResetError("the peer closed the connection")
+        so_far += more
+    return bytes(so_far)

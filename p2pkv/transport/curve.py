@@ -1,0 +1,116 @@
+"""The server's half of CurveZMQ, for clients that use libzmq. The boxes are libsodium's.
+
+C and S are the permanent keys of client and server, both derived from the cluster's; C' and S' are
+made for one connection, so that a key which leaks later opens nothing that was recorded.
+
+::
+
+    HELLO     version · padding · C' · nonce · box[zeros](C' to S)
+    WELCOME   nonce · box[S' · cookie](S to C')
+    INITIATE  cookie · nonce · box[C · nonce · box[C' · S](C to S') · properties](C' to S')
+    READY     nonce · box[properties](S' to C')
+    MESSAGE   nonce · box[flags · frame]                                            both ways
+
+The cookie lets a server forget a client between WELCOME and INITIATE. This one remembers, so its
+cookie is random. The box of INITIATE, made for the fresh S', is what cannot be replayed.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from struct import Struct
+
+from nacl import bindings as sodium
+from nacl.exceptions import CryptoError
+
+from p2pkv.cluster_key import Key, Keys, Purpose
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol.wire import Buffer
+from p2pkv.transport.guard import Refusal, Refused
+
+HELLO = Struct("2s72x32s8s80s")
+INITIATE = Struct("96s8s")
+VOUCH = Struct("32s16s80s")
+MESSAGE = b"\x07MESSAGE"
+MORE, COMMAND = 1, 2
+
+
+class Curve:
+    """One connection, from the body of its HELLO on. Everything raises ProtocolError."""
+
+    def __init__(self, keys: Keys, hello: bytes) -> None:
+        if len(hello) != HELLO.size or hello[:2] != b"\x01\x00":
+            raise ProtocolError("no HELLO of CurveZMQ 1.0")
+        _, self._client, self._received, box = HELLO.unpack(hello)
+        self.key, shared = self._key_of(keys, box)
+        public, self._secret = sodium.crypto_box_keypair()
+        self._shared = sodium.crypto_box_beforenm(self._client, self._secret)
+        self._cookie, nonce = secrets.token_bytes(96), secrets.token_bytes(16)
+        self._sent = 0
+        box = sodium.crypto_box_afternm(public + self._cookie, b"WELCOME-" + nonce, shared)
+        self.welcome = nonce + box
+
+    def _key_of(self, keys: Keys, box: bytes) -> tuple[Key, bytes]:
+        for key in filter(None, keys):
+            try:
+                shared = sodium.crypto_box_beforenm(self._client, key.derive(Purpose.CURVE_SERVER))
+                sodium.crypto_box_open_afternm(box, b"CurveZMQHELLO---" + self._received, shared)
+            except CryptoError:
+                continue
+            return key, shared
+        raise Refused(Refusal.WRONG_KEY)
+
+    def initiate(self, body: bytes) -> bytes:
+        """The client's properties, if it has proved the key."""
+        if len(body) < INITIATE.size:
+            raise ProtocolError("an INITIATE that is cut off")
+        cookie, nonce = INITIATE.unpack_from(body)
+        plain = self._open(b"CurveZMQINITIATE", nonce, body[INITIATE.size :])
+        if len(plain) < VOUCH.size or not hmac.compare_digest(cookie, self._cookie):
+            raise ProtocolError("an INITIATE that does not follow our WELCOME")
+        if not self._vouches(*VOUCH.unpack_from(plain)[1:]):
+            raise Refused(Refusal.WRONG_KEY)
+        return plain[VOUCH.size :]
+
+    def _vouches(self, nonce: bytes, box: bytes) -> bool:
+        """Opened with the C that we derive, whichever the client names."""
+        client, server = (
+            sodium.crypto_scalarmult_base(self.key.derive(purpose))
+            for purpose in (Purpose.CURVE_CLIENT, Purpose.CURVE_SERVER)
+        )
+        try:
+            vouched = sodium.crypto_box_open(box, b"VOUCH---" + nonce, client, self._secret)
+        except CryptoError:
+            return False
+        return hmac.compare_digest(vouched, self._client + server)
+
+    def ready(self, properties: bytes) -> bytes:
+        return self._seal(b"", b"CurveZMQREADY---", properties)
+
+    def seal(self, frame: Buffer, *, more: bool = False, command: bool = False) -> bytes:
+        """A MESSAGE. They must leave in the order in which they were sealed."""
+        flags = bytes((more * MORE | command * COMMAND,))
+        return self._seal(MESSAGE, b"CurveZMQMESSAGES", flags + frame)
+
+    def open(self, message: Buffer) -> tuple[memoryview, bool, bool]:
+        """The frame, whether more follow, and whether it is a command."""
+        plain = self._open(b"CurveZMQMESSAGEC", bytes(message[8:16]), bytes(message[16:]))
+        if message[:8] != MESSAGE or not plain:
+            raise ProtocolError("no MESSAGE")
+        return memoryview(plain)[1:], bool(plain[0] & MORE), bool(plain[0] & COMMAND)
+
+    def _seal(self, name: bytes, prefix: bytes, plain: bytes) -> bytes:
+        self._sent += 1
+        nonce = self._sent.to_bytes(8, "big")
+        return name + nonce + sodium.crypto_box_afternm(plain, prefix + nonce, self._shared)
+
+    def _open(self, prefix: bytes, nonce: bytes, box: bytes) -> bytes:
+        # Merely rising nonces would let somebody on the way cut frames out of a message.
+        if int.from_bytes(nonce, "big") != int.from_bytes(self._received, "big") + 1:
+            raise ProtocolError("a box out of its turn")
+        self._received = nonce
+        try:
+            return sodium.crypto_box_open_afternm(box, prefix + nonce, self._shared)
+        except CryptoError:
+            raise ProtocolError("a box that does not open") from None

@@ -1,0 +1,111 @@
+"""Who is let in at the ports of a node that has a key, and who was not.
+
+A connection is a *stranger* until it has proved a key. Strangers have little time, and there are
+only so many: the oldest makes way, so that silent ones cannot keep anybody out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import logging
+import socket
+import time
+from collections.abc import Callable
+from enum import StrEnum
+from itertools import product
+
+from p2pkv.cluster_key import KeyFile, Keys
+from p2pkv.errors import ProtocolError
+
+log = logging.getLogger("p2pkv.node")
+
+STRANGERS_MAX = 1024
+PROOF_S = 5.0
+TELL_S = 60.0
+"""So often the log tells of refusals for one reason."""
+PORTS = ("control", "data", "gossip", "replication", "http")
+
+
+class Refusal(StrEnum):
+    NO_KEY = "no_key"
+    WRONG_KEY = "wrong_key"
+    NO_SESSION = "no_session"
+    MALFORMED = "malformed"
+    TOO_SLOW = "too_slow"
+    CROWDED = "crowded"
+
+
+class Refused(ProtocolError):
+    def __init__(self, reason: Refusal) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+class Guard:
+    """``refusals`` and ``admits_token`` are for any thread."""
+
+    def __init__(self, file: KeyFile) -> None:
+        self.keyed = bool(file.path)
+        self.refusals = dict.fromkeys(product(PORTS, Refusal), 0) if self.keyed else {}
+        self.strangers: dict[Stranger, None] = {}
+        """Oldest first."""
+        self._file = file
+        self._told_s = dict.fromkeys(Refusal, -TELL_S)
+
+    @property
+    def keys(self) -> Keys:
+        return self._file.keys
+
+    def admits_token(self, token: str, peer: str = "a peer") -> bool:
+        given = token.encode(errors="replace")
+        if any(key is None or hmac.compare_digest(key.token.encode(), given) for key in self.keys):
+            return True
+        self.count("http", Refusal.WRONG_KEY if token else Refusal.NO_KEY, peer)
+        return False
+
+    def count(self, port: str, reason: Refusal, peer: str) -> None:
+        self.refusals[port, reason] += 1
+        if (now := time.monotonic()) - self._told_s[reason] >= TELL_S:
+            self._told_s[reason] = now
+            log.warning("refused %s at the %s port: %s", peer, port, reason.replace("_", " "))
+
+    def refused(self, reason: Refusal) -> int:
+        return sum(self.refusals.get((port, reason), 0) for port in PORTS)
+
+    def close(self) -> None:
+        for stranger in list(self.strangers):
+            stranger.close()
+
+
+class Stranger:
+    """``close`` ends its connection. Raises OSError if that is gone already."""
+
+    def __init__(
+        self, guard: Guard, port: str, sock: socket.socket, close: Callable[[], None]
+    ) -> None:
+        self.refused = False
+        self._guard = guard
+        self._port = port
+        self._peer = "a local peer" if sock.family == socket.AF_UNIX else sock.getpeername()[0]
+        self.close = close
+        self._timer = asyncio.get_running_loop().call_later(PROOF_S, self.expel, Refusal.TOO_SLOW)
+        if len(guard.strangers) >= STRANGERS_MAX:
+            next(iter(guard.strangers)).expel(Refusal.CROWDED)
+        guard.strangers[self] = None
+
+    def refuse(self, reason: Refusal) -> None:
+        """Count it, once. It may stay to be told why."""
+        if not self.refused:
+            self.refused = True
+            self._guard.count(self._port, reason, self._peer)
+
+    def expel(self, reason: Refusal) -> None:
+        self.refuse(reason)
+        self.close()
+
+    def leave(self) -> None:
+        """It was admitted, or its connection has ended."""
+        self._timer.cancel()
+        self._guard.strangers.pop(self, None)
+        self.close = lambda: None  # so that the connection's memory goes at once

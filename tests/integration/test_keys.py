@@ -1,0 +1,227 @@
+"""Clusters with a key: who gets in at which port, and changes of the key under load."""
+
+import asyncio
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+
+import psutil
+import pytest
+import zmq
+from keyside import NEW, OLD, OTHER, key_file
+
+from p2pkv import Node
+from p2pkv.cluster_key import KeyFile, ids
+from p2pkv.commands.survey import ask_nodes
+from p2pkv.config import Limits
+from p2pkv.errors import ClusterMismatch, ConfigError
+from p2pkv.protocol import wire
+from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.transport import challenge, stream
+from p2pkv.transport.zeromq import ClientSession, Link, new_client_id
+
+PING = stream.message(wire.Kind.PING, 1, 0, wire.Empty(), 0)
+
+
+@pytest.fixture(scope="module")
+def keyed(etcd, tmp_path_factory):
+    file = key_file(tmp_path_factory.mktemp("keys") / "key", NEW)
+    with Cluster(1, etcd=etcd, key_file=file) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def session(keyed):
+    """Its id and its welcome."""
+    own, file = ClientSession(new_client_id(b"c")), KeyFile(keyed["n0"].config.key_file)
+    with zmq.Context() as context:
+        hello = wire.Hello(keyed.name)
+        link = Link(context, keyed.endpoint("n0"), own, hello, Limits(), key_file=file)
+        with closing(link):
+            wait_for(link.receive, "a welcome")
+            yield own.id, link.welcome
+
+
+def stats(cluster, name="n0"):
+    config = cluster.client_config(key_file=cluster[name].config.key_file)
+    (said,) = ask_nodes(config, [cluster.endpoint(name)]).values()
+    return said.stats
+
+
+@contextmanager
+def refusing(cluster, reason, count=1):
+    name = f"refused_{reason}_total"
+    before = stats(cluster).figures[name]
+    yield
+    cluster.wait(lambda: stats(cluster).figures[name] == before + count, name, 10)
+
+
+def answer_to(sock, words):
+    with suppress(ConnectionError):
+        sock.sendall(words)
+        return sock.recv(100)
+    return b""
+
+
+@pytest.mark.parametrize(("path", "connections"), [("auto", 2), ("tcp", 1), ("zmq", 0)])
+def test_every_path_serves_who_has_the_key(keyed, path, connections):
+    with keyed.client(path=path) as kv:
+        for value in b"small", bytes(range(256)) * 8192, b"last":
+            kv.put(path, value)
+            assert kv.get(path) == kv.get(path, zero_copy=True) == value
+        keyed.wait(lambda: stats(keyed).figures["data_connections"] == connections, path, 10)
+
+
+@pytest.mark.parametrize(
+    ("keys", "said"),
+    [
+        ((), r"requires its key; set key_file \(P2PKV_KEY_FILE\)$"),
+        ((OTHER,), f"holds key {OTHER.id}, but the cluster has another"),
+        ((OTHER, OLD), "the cluster has another"),
+        ((OTHER, None), "no key in common"),
+    ],
+)
+async def test_a_client_without_the_key_is_told_and_does_not_wait(keyed, tmp_path, keys, said):
+    options = {"key_file": key_file(tmp_path / "key", *keys) if keys else "", "timeout": 9999}
+    async with keyed.async_client(**options) as akv:
+        with keyed.client(**options) as kv:
+            for _ in range(2):
+                with pytest.raises(ClusterMismatch, match=said):
+                    await asyncio.to_thread(kv.put, "k", b"v")
+                with pytest.raises(ClusterMismatch, match=said):
+                    await akv.get("k")
+
+
+async def test_a_node_with_another_key_does_not_join(keyed, tmp_path):
+    node = Node(keyed.node_config("n9", key_file=key_file(tmp_path / "key", OTHER)))
+    with pytest.raises(ConfigError, match=r"cannot join .* the cluster has another"):
+        await node.start()
+    assert "n9" not in (await asyncio.to_thread(keyed.view)).boots
+
+
+def test_every_port_refuses_who_has_no_key(keyed, session):
+    (id, welcome), record = session, keyed.view().nodes["n0"]
+    kinds = {record.control: zmq.DEALER, record.gossip: zmq.PUSH, record.replication: zmq.PUSH}
+    for (endpoint,), kind in kinds.items():
+        with zmq.Context() as context, context.socket(kind) as sock, refusing(keyed, "no_key"):
+            sock.connect(endpoint)
+    for local in False, True:
+        sock, _, _ = stream.open_data(welcome, id, local=local, patient=True)
+        with sock, refusing(keyed, "no_key"):
+            sock.settimeout(10)
+            assert not answer_to(sock, stream.preface(id, welcome.token[:16]) + PING)
+    tried = {stream.parse_endpoint(endpoint) for (endpoint,) in (*kinds, record.data)}
+    sockets = psutil.Process(keyed["n0"].pid).net_connections()
+    assert {tuple(one.laddr) for one in sockets if one.status == "LISTEN"} == tried
+
+
+def test_a_response_opens_only_the_connection_that_it_was_made_for(keyed, session):
+    id, welcome = session
+    sock, preface, prover = stream.open_data(welcome, id, local=False, patient=True)
+    with sock:
+        sock.settimeout(10)
+        sock.sendall(preface)
+        response = prover.respond(sock)
+        assert answer_to(sock, response + PING)
+    address = stream.parse_endpoint(welcome.data[0])
+    for reflected in False, True:
+        with socket.create_connection(address, 10) as sock, refusing(keyed, "wrong_key"):
+            nodes_proof = answer_to(sock, preface)[challenge.NONCE_BYTES :]
+            assert not answer_to(sock, (nodes_proof if reflected else response) + PING)
+    for why, words in ("no_session", preface.replace(id, bytes(16))), ("malformed", bytes(99)):
+        with socket.create_connection(address, 10) as sock, refusing(keyed, why):
+            assert not answer_to(sock, words)
+    with socket.create_connection(address, 10) as sock:
+        sock.sendall(preface)
+        with pytest.raises(PermissionError, match="has not proved"):
+            challenge.Prover(bytes(32), preface).respond(sock)
+
+
+@contextmanager
+def load(cluster, file):
+    """Clients on all paths, none of whose calls may fail. Yields a wait for more of them."""
+    done, rounds = threading.Event(), dict.fromkeys(("auto", "tcp", "zmq", "async"), 0)
+
+    def items(name):
+        while not done.wait(0.002):
+            n = rounds[name] = rounds[name] + 1
+            yield f"{name}-{n}", b"%8d" % n * (1 if n % 8 else 40_000)
+
+    def work(path):
+        with cluster.client(key_file=file, path=path, timeout=20) as kv:
+            for key, value in items(path):
+                assert kv.put(key, value, if_absent=True)  # 0 if it ran twice
+                assert kv.get(key, zero_copy=rounds[path] % 2 == 0) == value
+                assert kv.delete(key)
+
+    async def work_async():
+        async with cluster.async_client(key_file=file, timeout=20) as kv:
+            for key, value in items("async"):
+                keys = [key + end for end in "abc"]
+                assert all(await asyncio.gather(*(kv.put(k, value, if_absent=True) for k in keys)))
+                assert await kv.batch_get(keys) == [value] * 3
+                assert all(await asyncio.gather(*map(kv.delete, keys)))
+
+    def go_on():
+        for job, (name, begun) in zip(jobs, dict(rounds).items(), strict=True):
+            while rounds[name] < begun + 10:
+                if job.done() or done.wait(0.01):
+                    job.result()
+
+    with ThreadPoolExecutor(4) as threads:
+        jobs = [threads.submit(work, path) for path in ("auto", "tcp", "zmq")]
+        jobs.append(threads.submit(asyncio.run, work_async()))
+        try:
+            go_on()
+            yield go_on
+        finally:
+            done.set()
+        for job in jobs:
+            job.result()
+
+
+def test_a_key_is_introduced_and_changed_without_a_failed_request(etcd, tmp_path):
+    def copied():
+        buckets = cluster.wait_settled().buckets.values()
+        return all(len(bucket.record.in_sync) == 2 for bucket in buckets)
+
+    def hand_out(name, *keys):
+        key_file(tmp_path / name, *keys)
+        if name != "clients":
+            wanted = ",".join(ids(keys))
+            cluster.wait(lambda: (s := stats(cluster, name)) and s.labels["keys"] == wanted, wanted)
+        go_on()
+
+    @contextmanager
+    def shut_out(file):
+        with cluster.client(key_file=file, path="tcp") as kv:
+            assert kv.get("kept") == kv.get("kept") == b"kept"
+            yield
+            with pytest.raises(ClusterMismatch, match="no key in common"):
+                kv.get("kept")
+            with pytest.raises(ClusterMismatch, match="no key in common"):
+                kv.delete("kept")
+
+    old = key_file(tmp_path / "old", OLD)
+    with Cluster(2, etcd=etcd, replication_factor=2, bucket_count=8) as cluster:
+        with cluster.client(key_file=old) as kv, pytest.raises(ClusterMismatch, match="has none"):
+            kv.get("kept")
+        file = key_file(tmp_path / "clients", OLD, None)
+        with load(cluster, file) as go_on, cluster.client(key_file=file) as idle:
+            idle.put("kept", b"kept")
+            for node in cluster:
+                assert node.terminate() == 0
+                node.start(key_file=key_file(tmp_path / node.name, OLD, None))
+                cluster.wait(copied, "two copies")
+            buckets, view = cluster.view().buckets, idle.get("kept", zero_copy=True)
+            with shut_out(""):
+                for name in "n0", "clients", "n1":
+                    hand_out(name, OLD)
+            with shut_out(old):
+                for keys in (NEW, OLD), (NEW,):
+                    for name in "n1", "clients", "n0":
+                        hand_out(name, *keys)
+            assert idle.put("kept", b"anew") == 2
+            assert view == b"kept"
+            assert cluster.view().buckets == buckets, "a copy fell out of sync, or took over"

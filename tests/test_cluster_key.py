@@ -1,0 +1,107 @@
+"""The key file, and the commands that make it."""
+
+import json
+
+import pytest
+from keyside import NEW, OLD, key_file
+from typer.testing import CliRunner
+
+from p2pkv import Client
+from p2pkv.adapters.options import ClusterOptions
+from p2pkv.cli import app
+from p2pkv.cluster_key import KeyFile, Purpose, parse, render
+from p2pkv.config import NodeConfig, build
+from p2pkv.errors import ConfigError
+
+TEXT, SECRET = render((NEW, OLD)), NEW.secret.hex()
+
+
+def test_subkeys_differ_and_stay_what_other_versions_derive():
+    assert len({NEW.secret, *map(NEW.derive, Purpose)}) == 1 + len(Purpose)
+    assert [NEW.derive(purpose)[:4].hex() for purpose in Purpose] == [
+        "d934cfcf",
+        "5fe59654",
+        "05efa8e4",
+        "4bd623f6",
+        "b1baeba2",
+    ]
+    assert SECRET[:8] not in repr(NEW)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_a_file_is_read_however_it_was_saved(encoding, end):
+    assert parse(TEXT.replace("\n", end).encode(encoding)) == (NEW, OLD)
+
+
+def test_no_beginning_of_a_file_is_a_key_file():
+    for end in range(len(TEXT.rstrip())):
+        with pytest.raises(ValueError, match="copy it again"):
+            parse(TEXT[:end].encode())
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        (SECRET + "\n", "is not TOML at line 1"),
+        (f"[{SECRET}]\n[{SECRET}]\n", "is not TOML at line 2"),
+        (TEXT + f"{SECRET} = 1", "at most `previous`"),
+        (TEXT.replace(SECRET, SECRET[1:]), "`key` must be 64 hexadecimal digits"),
+        (TEXT.replace(SECRET, "none"), "`key` must be 64"),
+        (TEXT.replace(OLD.secret.hex(), ""), "`previous` must be 64"),
+        (TEXT.replace("version = 1", "version = 2"), "upgrade p2pkv"),
+    ],
+    ids=range(7),
+)
+def test_a_damaged_file_is_named_and_not_quoted(tmp_path, text, said):
+    (tmp_path / "key").write_text(text)
+    with pytest.raises(ConfigError, match=f"key_file = '{tmp_path}/key': .*{said}") as caught:
+        Client(seeds="tcp://127.0.0.1:1", key_file=tmp_path / "key")
+    assert SECRET[:8] not in str(caught.value)
+
+
+@pytest.mark.parametrize("path", [SECRET, TEXT, "/", "a\0b"], ids=range(4))
+def test_what_is_no_file_is_refused(path):
+    with pytest.raises(ConfigError, match="key_file") as caught:
+        KeyFile(path)
+    assert SECRET[:8] not in str(caught.value)
+
+
+def test_an_exposed_node_is_opened_by_no_change_of_its_file(tmp_path, caplog):
+    config = build(NodeConfig, {"bind": "10.0.0.7", "key_file": key_file(tmp_path / "key", OLD)})
+    file = KeyFile(config.key_file, exposed=config.needs_key)
+    (tmp_path / "key").unlink()
+    assert file.reload() == file.reload() == (OLD,)
+    key_file(tmp_path / "key", NEW, None)
+    assert file.reload() == (OLD,)
+    assert ["or set insecure" in line for line in caplog.messages] == [False, True]
+    key_file(tmp_path / "key", NEW, OLD)
+    assert file.reload() == (NEW, OLD)
+
+
+def test_engines_find_the_key_as_clients_do(monkeypatch):
+    monkeypatch.setenv("P2PKV_KEY_FILE", "a")
+    assert ClusterOptions().client_config().key_file == "a"
+    assert ClusterOptions(key_file="b").client_config().key_file == "b"
+
+
+def test_the_commands_take_a_file_through_both_steps(tmp_path, monkeypatch):
+    path = tmp_path / "key"
+    monkeypatch.setenv("P2PKV_KEY_FILE", str(path))
+
+    def run(*words):
+        result = CliRunner().invoke(app, ["keys", *words, "--json"])
+        assert KeyFile(str(path)).keys[0].secret.hex() not in result.output
+        return result.exit_code or json.loads(result.stdout)
+
+    first, none = run("add")["accepted"]
+    assert (none, path.stat().st_mode & 0o777) == ("none", 0o600)
+    assert run("add") == run("new") == 2
+    path.chmod(0o640)
+    assert run("require")["accepted"] == [first]
+    second, previous = run("add")["accepted"]
+    assert second != previous == first
+    assert run("require")["accepted"] == run("show")["accepted"] == [second]
+    assert run("token") == {"token": KeyFile(str(path)).keys[0].token}
+    assert (path.stat().st_mode & 0o777, list(tmp_path.iterdir())) == (0o640, [path])
+    assert len(run("new", str(tmp_path / "another"))["accepted"]) == 1

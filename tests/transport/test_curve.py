@@ -1,0 +1,190 @@
+"""Our CURVE server against libzmq's client, and what it allows those who have proved nothing."""
+
+import asyncio
+import os
+import socket
+from contextlib import ExitStack
+
+import pytest
+import zmq
+from keyside import NEW, OLD, OTHER, key_file
+from zmtpside import LIMITS, Listener, received, until
+
+from p2pkv.cluster_key import KeyFile
+from p2pkv.transport import guard, zmtp
+from p2pkv.transport.datagrams import Gossip
+from p2pkv.transport.guard import Guard
+from p2pkv.transport.zeromq import use_key
+from p2pkv.types import Member
+
+
+@pytest.fixture
+def context():
+    context = zmq.Context()
+    yield context
+    context.destroy(0)
+
+
+@pytest.fixture
+async def server(context, tmp_path):
+    listener = Listener(context, Guard(KeyFile(key_file(tmp_path / "key", NEW, OLD))))
+    yield listener
+    listener.socket.close()
+    assert (listener.socket.arriving, listener.socket.guard.strangers) == (0, {})
+
+
+@pytest.fixture
+def dial(context):
+    with ExitStack() as stack:
+
+        def dial(port, key, **options):
+            dealer = stack.enter_context(context.socket(zmq.DEALER))
+            use_key(dealer, key)
+            for name, value in {"linger": 0, "routing_id": b"peer", **options}.items():
+                setattr(dealer, name, value)
+            dealer.reconnect_ivl = -1
+            dealer.connect(f"tcp://127.0.0.1:{port}")
+            return dealer
+
+        yield dial
+
+
+def refusals(server):
+    return {why: count for (_, why), count in server.socket.guard.refusals.items() if count}
+
+
+@pytest.mark.parametrize("key", [NEW, OLD])
+async def test_frames_of_all_sizes_go_both_ways_between_heartbeats(server, dial, key):
+    frames = [os.urandom(size) for size in (1, 0, 222, 223, 9000, 20_000, 1 << 20)]
+    dealer = dial(server.port, key, heartbeat_ivl=1, heartbeat_timeout=10_000)
+    for _ in range(3):
+        dealer.send_multipart(frames)
+        await until(lambda: server.messages, "the message")
+        assert server.messages.pop() == (b"peer", frames)
+        server.socket.send(b"peer", frames[0], frames[1:])
+        assert await received(dealer) == frames
+    assert (server.socket.key_of(b"peer"), refusals(server)) == (key, {})
+
+
+@pytest.mark.parametrize(("key", "why"), [(None, "no_key"), (OTHER, "wrong_key")])
+async def test_who_is_refused_is_not_heard_and_takes_nobodys_place(server, dial, key, why):
+    dial(server.port, NEW).send(b"first")
+    await until(lambda: server.messages, "the message")
+    dial(server.port, key).send_multipart([bytes(10_000)] * 100)
+    await until(lambda: refusals(server) and len(server.socket) == 1, "its end")
+    assert (len(server.messages), refusals(server)) == (1, {why: 1})
+    assert server.socket.key_of(b"peer") == NEW
+
+
+async def test_the_servers_public_key_is_not_enough(server, dial):
+    dial(server.port, NEW, curve_secretkey=zmq.curve_keypair()[1]).send(b"x")
+    assert await until(lambda: refusals(server), "a refusal") == {"wrong_key": 1}
+    assert not server.messages
+
+
+@pytest.mark.parametrize("fault", ["altered", "repeated", "left out", "clear", "all again"])
+async def test_what_happens_on_the_way_is_noticed(server, dial, fault):
+    loop, sent = asyncio.get_running_loop(), bytearray()
+
+    def relay(source, target, record):
+        record += (data := source.recv(4096))
+        target.sendall(data)
+
+    with ExitStack() as stack:
+        proxy = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        dealer = dial(proxy.getsockname()[1], NEW)
+        near = stack.enter_context(proxy.accept()[0])
+        far, again = (
+            stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
+            for _ in range(2)
+        )
+        loop.add_reader(near, relay, near, far, sent)
+        loop.add_reader(far, relay, far, near, bytearray())
+        dealer.send(b"first")
+        await until(lambda: server.messages, "the message")
+        loop.remove_reader(near)
+        loop.remove_reader(far)
+        dealer.send_multipart([b"other", b"third"])
+        second, third = (near.recv(40, socket.MSG_WAITALL) for _ in range(2))
+        faults = {
+            "altered": second[:-1] + bytes([second[-1] ^ 1]) + third,
+            "repeated": sent[-40:],
+            "left out": third,
+            "clear": b"\0\1x",
+            "all again": sent,
+        }
+        (again if fault == "all again" else far).sendall(faults[fault])
+        assert await until(lambda: refusals(server), "a refusal") == {"malformed": 1}
+    assert server.messages == [(b"peer", [b"first"])]
+    assert b"first" not in sent
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        zmtp.ready({b"Socket-Type": b"DEALER"}),
+        zmtp.command(b"INITIATE", bytes(300)),
+        zmtp.command(b"HELLO", b"\1\0"),
+        zmtp.command(b"HELLO", b"\1" + bytes(193)),
+        zmtp.frame(zmtp.COMMAND, 9000) + bytes(1024),
+        zmtp.frame(zmtp.MORE, 1 << 20),
+        b"\0\1x",
+    ],
+    ids=range(7),
+)
+async def test_nothing_stands_in_for_the_handshake(server, words, caplog):
+    with socket.create_connection(("127.0.0.1", server.port)) as sock:
+        sock.sendall(zmtp.CURVE_GREETING + words)
+        assert "too_slow" not in await until(lambda: refusals(server), "a refusal")
+    assert not server.messages
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+async def test_silent_strangers_keep_nobody_out_and_do_not_stay(server, dial, monkeypatch):
+    monkeypatch.setattr(guard, "STRANGERS_MAX", 4)
+    with ExitStack() as stack:
+        for _ in range(10):
+            stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
+        dial(server.port, NEW).send(b"x")
+        await until(lambda: server.messages, "the message")
+        assert (len(server.socket), refusals(server)) == (4, {"crowded": 7})
+        monkeypatch.setattr(guard, "PROOF_S", 0.01)
+        stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))
+        await until(lambda: "too_slow" in refusals(server), "its end")
+        assert len(server.socket) == 4
+
+
+async def test_tokens_are_those_of_the_accepted_keys(server):
+    tokens = NEW.token, OLD.token, OTHER.token, NEW.secret.hex(), "\udc80", ""
+    assert list(map(server.socket.guard.admits_token, tokens)) == [True] * 2 + [False] * 4
+    assert Guard(KeyFile()).admits_token("")
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+async def test_gossip_sees_no_breach_while_the_key_changes(context, tmp_path, order):
+    files = [KeyFile(key_file(tmp_path / str(i), OLD)) for i in range(2)]
+    heard, broken = [], []
+    sender, receiver = both = [
+        Gossip(context, LIMITS, b"c", {b"k": heard.append}, broken.append, guard=Guard(file))
+        for file in files
+    ]
+    sender.add(Member("b", 1), f"tcp://127.0.0.1:{receiver.bind('127.0.0.1')}")
+    receiver.start()
+
+    def talk():
+        for gossip in both:
+            gossip.follow_keys()
+        sender.send_all(b"k", b"")
+        return len(heard) >= 50
+
+    try:
+        for keys in (NEW, OLD), (NEW,):
+            for i in order:
+                key_file(tmp_path / str(i), *keys)
+                files[i].reload()
+                heard.clear()
+                await until(talk, "messages")
+        assert not broken
+    finally:
+        for gossip in both:
+            gossip.close()
