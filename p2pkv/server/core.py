@@ -19,9 +19,12 @@ from p2pkv.server.sessions import Sessions
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
+Found = bytes | list[Object | None]
+"""A small payload; or else by key, held, the objects whose values are sent or located."""
+
 _read: Final = builtin("p2pkv_py_read")
 _stage: Final = builtin("p2pkv_py_stage")
-_READ: Final = Decoder(tuple[Raw, int, list[Object | None]])
+_READ: Final = Decoder(tuple[Raw, int, Found])
 _STAGED: Final = Decoder(list[Object | Status])
 
 
@@ -59,13 +62,10 @@ class Core:
         """Of the ring: answers on data connections carry it from here on."""
         self._service.revision = revision
 
-    def read(
-        self, kind: Kind, body: wire.Body, refused: bytes, now: int
-    ) -> tuple[int, Any, list[Object | None]]:
-        """Kind and body that answer a GET, EXISTS or MATCH; and by key, held, the objects whose
-        values are sent or located."""
-        answer, told, held = _READ.decode(self._call(_read, kind, body, refused, now))
-        return told, wire.decode_body(told, answer), held
+    def read(self, kind: Kind, body: wire.Body, refused: bytes, now: int) -> tuple[int, Any, Found]:
+        """Kind and body that answer a GET, EXISTS or MATCH, and what goes with them."""
+        answer, told, found = _READ.decode(self._call(_read, kind, body, refused, now))
+        return told, wire.decode_body(told, answer), found
 
     def stage(
         self, put: wire.Put, frames: Frames, refused: bytes, now: int

@@ -139,7 +139,10 @@ class DataServer:
             if not happened:
                 break
             for event in happened:
-                self._take(event)
+                try:
+                    self._take(event)
+                except Exception:  # other connections wait for the events behind it
+                    log.exception("an event of a data connection failed")
         if served in self._peers:
             self._linger.after(served, self._peers[served].session[:1] != NODE)
 

@@ -15,7 +15,7 @@ from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.core import Core
+from p2pkv.server.core import Core, Found
 from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.store.objects import Object, Reason
@@ -57,6 +57,8 @@ class Reading:
         if starts != lengths or starts not in (0, len(body.keys)):
             raise ProtocolError(f"{starts} starts, {lengths} lengths for {len(body.keys)} keys")
         kind, values, held = self._ask_core(Kind.GET, body, now)
+        if isinstance(held, bytes):
+            return kind, values, (held,) if held else ()
         with self._releasing(held):
             offsets = values.offsets or [0] * len(held)
             if body.hold and values.offsets:
@@ -85,7 +87,7 @@ class Reading:
         packing = FRAMES if session.shared is None else STREAM
         return Payload(self._store, packing, self._limits.message_bytes_max)
 
-    def _ask_core(self, kind: Kind, body: Any, now: int) -> tuple[int, Any, list[Object | None]]:
+    def _ask_core(self, kind: Kind, body: Any, now: int) -> tuple[int, Any, Found]:
         return self._core.read(kind, body, self._admission.admit(body.keys, now)[1], now)
 
     @contextmanager

@@ -174,7 +174,27 @@ static bool take_request(PyObject *const *args, struct p2pkv_request *request) {
     return true;
 }
 
-/* (body, kind, for each key a held object or None) */
+static void add_copied(struct p2pkv_packer *out, struct p2pkv_store *store,
+                       const struct p2pkv_request *get) {
+    p2pkv_add_bytes_length(out, get->bytes);
+    P2PKV_EACH(item, get) {
+        if (item->ref && !item->located)
+            p2pkv_add_packed(out, p2pkv_arena(store) + item->offset + item->start, item->size);
+    }
+}
+
+static void add_held(struct p2pkv_packer *out, struct p2pkv_store *store,
+                     const struct p2pkv_request *get) {
+    p2pkv_add_array(out, get->count);
+    P2PKV_EACH(item, get) {
+        p2pkv_hold(store, item->ref);
+        p2pkv_add_object(out, store, item->ref);
+    }
+}
+
+enum { COPIED_MAX = 32 << 10 }; /* bytes that are copied sooner than Python deals with objects */
+
+/* (body, kind, the payload or else for each key a held object or None) */
 BINDING(read) {
     struct p2pkv_service *service = address(args[0]);
     struct p2pkv_request request = {0};
@@ -185,11 +205,8 @@ BINDING(read) {
         p2pkv_look_up(service->store, &request, now);
         p2pkv_add_array(&out, 3);
         p2pkv_add_uint(&out, p2pkv_answer_read(service, &request, &out, now));
-        p2pkv_add_array(&out, request.count);
-        P2PKV_EACH(item, &request) {
-            p2pkv_hold(service->store, item->ref);
-            p2pkv_add_object(&out, service->store, item->ref);
-        }
+        bool copied = request.bytes <= COPIED_MAX && !request.hold;
+        (copied ? add_copied : add_held)(&out, service->store, &request);
         p2pkv_unlock(service->store);
     }
     free(request.items);
