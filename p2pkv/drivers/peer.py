@@ -128,13 +128,19 @@ class NodePeer:
                 self.connection.submit(call)
                 return True
             coming = self._attaching or self.connection is not None
-            if coming and (self._home.blocking or self._wanted == "ucx"):
+            if coming and self._waits_for_data:
                 return False
             return self._send_control(call)
         except (ConfigError, DeviceError, TooManyOpenFiles, _NoUcx) as e:
             call.error = e if type(e) is ConfigError else None
             call.answer(Lost(str(e)))
             return True
+
+    @property
+    def _waits_for_data(self) -> bool:
+        """With a key, large values on the control link would keep the node busy with CURVE."""
+        keyed = bool(self._home.config.key_file) and self.link.session.of_client
+        return self._home.blocking or keyed or self._wanted == "ucx"
 
     # -- the control link
 
