@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import select
 import socket
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -118,6 +119,15 @@ class Stream:
 
     def _read_soon(self) -> None:
         self._again = self._again or self._loop.call_soon(self._readable)
+
+    @staticmethod
+    def notice_resets(streams: Iterable[Stream]) -> None:
+        """uvloop tells of a reset only once, and that turn may end at the bytes before it."""
+        reading, poll = {s._fd: s for s in streams if s._reading}, select.poll()
+        for fd in reading:
+            poll.register(fd, select.POLLHUP)
+        for fd, _ in poll.poll(0):
+            reading[fd]._read_soon()
 
     def _stop_reading(self) -> None:
         if self._reading:

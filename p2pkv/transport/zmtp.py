@@ -585,6 +585,7 @@ class ServerSocket:
             late = not peer.ready and now - peer.began_ns > HANDSHAKE_MS * MILLISECOND_NS
             if late or (peer.busy and peer.stands_still(now, self._stall_ns)):
                 peer.close()
+        Connection.notice_resets(self._peers)
         self._sweeping = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def know(self, peer: _Peer) -> None:

@@ -12,7 +12,9 @@ import socket
 import struct
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from functools import partial
+from socket import create_connection
 from typing import Any
 
 import pytest
@@ -597,3 +599,20 @@ async def test_strangers_take_little_memory_all_together_and_keep_none(
     for stranger in strangers:
         stranger.close()
     await until(lambda: not server.arriving, "that nothing is kept of them")
+
+
+def test_a_reset_right_behind_a_message_is_noticed_on_uvloop(monkeypatch: Any) -> None:
+    monkeypatch.setattr("p2pkv.transport.zmtp.SWEEP_S", 0.01)
+
+    async def run() -> None:
+        heard: list[object] = []
+        with closing(ServerSocket(LIMITS, Role.PULL)) as server:
+            port = server.bind("127.0.0.1")
+            server.start(lambda _, frames: heard.append(frames))
+            with create_connection(("127.0.0.1", port)) as sock:  # closed unread: a reset
+                sock.sendall(zmtp.GREETING + zmtp.ready({b"Socket-Type": b"PUSH"}) + b"\0\1a")
+                await until(lambda: heard, "the first message")
+                sock.sendall(b"\0\1b")
+            await until(lambda: not len(server), "the connection's end")
+
+    pytest.importorskip("uvloop").run(run())
