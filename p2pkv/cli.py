@@ -27,6 +27,8 @@ from p2pkv.commands import (
     ring,
     scrub,
     status,
+    top,
+    trace,
     up,
 )
 from p2pkv.commands.output import EXIT_CODES, INTERRUPTED, command
@@ -74,6 +76,8 @@ _COMMANDS: dict[str, Callable[..., None]] = {
     "down": up.down,
     "node": node.node,
     "status": status.status,
+    "top": top.top,
+    "trace": trace.trace,
     "get": data.get,
     "put": data.put,
     "exists": data.exists,

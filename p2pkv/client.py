@@ -479,6 +479,10 @@ class Client(BaseClient, TensorCalls):
         """What each node says of itself, by ``node@boot``."""
         return self._driver.run(self._ops.stats(timeout))
 
+    def report_usage(self, usage: wire.Usage, *, timeout: float | None = None) -> bool:
+        """For adapters: add to the cluster's metrics of engines. False: no node has taken it."""
+        return self._driver.run(self._ops.report_usage(usage, timeout))
+
     def drain(self, node: str, *, draining: bool = True, timeout: float | None = None) -> None:
         """Let a node (by id) give all its buckets and copies to the others, in the background.
 

@@ -214,6 +214,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Between nodes: who is alive."""
     replication_port: Port = 0
     """Between nodes: heartbeats and read leases."""
+    http_address: str = "127.0.0.1:0"
+    """``ADDRESS:PORT`` for metrics, health checks and the status page, or ``off``."""
     advertise: str = ""
     """Address that others connect to, if it is not ``bind`` (required with a wildcard bind)."""
     key_file: str = ""
@@ -354,11 +356,29 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             raise _error("advertise", "", f"an address, since bind is {self.bind}")
         if self.needs_key and not self.key_file:
             allowed = "a loopback address, unless insecure is set, or key_file (see `p2pkv keys`)"
-            raise _error("bind", self.bind, allowed)
+            raise _error(self.exposed, getattr(self, self.exposed), allowed)
 
     @property
     def needs_key(self) -> bool:
-        return not (self.insecure or _address("bind", self.bind).is_loopback)
+        return bool(self.exposed) and not self.insecure
+
+    @property
+    def exposed(self) -> str:
+        """The first field by which the node listens beyond loopback; empty if none."""
+        places = {"bind": self.bind} | ({"http_address": self.http[0]} if self.http else {})
+        beyond = [name for name, place in places.items() if not _address(name, place).is_loopback]
+        return beyond[0] if beyond else ""
+
+    @property
+    def http(self) -> tuple[str, int] | None:
+        """Address and port; None: off."""
+        if self.http_address == "off":
+            return None
+        found = re.fullmatch(r"(?:([\d.]+)|\[(.+)\]):(\d{1,5})", self.http_address)
+        if not found or int(found[3]) > 65535:
+            allowed = "an IP address and a port, such as 0.0.0.0:7405 or [::1]:7405, or off"
+            raise _error("http_address", self.http_address, allowed)
+        return found[1] or found[2], int(found[3])
 
     @property
     def advertised(self) -> str:

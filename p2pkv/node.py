@@ -31,6 +31,9 @@ from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.members import Event, Left
 from p2pkv.membership.messages import Digest, Status
 from p2pkv.membership.swim import Swim
+from p2pkv.monitoring.http_server import HttpServer
+from p2pkv.monitoring.monitor import Monitor
+from p2pkv.monitoring.site import Site
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery, joining
 from p2pkv.placement.authority import Authority, EtcdAuthority
@@ -39,7 +42,6 @@ from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.records import Meta, View
-from p2pkv.placement.resets import Resets
 from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
@@ -91,6 +93,8 @@ class Node:
         self.config = config
         self.member: Member | None = None
         self.endpoint = ""
+        self.http_url = ""
+        """Of its metrics and status page; empty if ``http_address`` is off."""
         self._authority = authority
         self._random = random.Random()
         self._stopping = asyncio.Event()
@@ -187,7 +191,9 @@ class Node:
                 await asyncio.to_thread(keying.check_fit, config, await authority.load())
             lock = HostLock.acquire(meta.fingerprint, config.node_id)
             try:
-                await self._run_alone(authority, meta)
+                with closing(HttpServer(config)) as self._http:
+                    self.http_url = self._http.url
+                    await self._run_alone(authority, meta)
             finally:
                 lock.release()
         finally:
@@ -261,6 +267,7 @@ class Node:
                 try:
                     await self._serve(authority)
                 finally:
+                    self._site.close()
                     self._close_gates()
                     self._last_stats = self.stats()
                     await self._driver.aclose()
@@ -289,8 +296,9 @@ class Node:
         self._compose_server(member, meta, arena)
         self._compose_replication(authority, member)
         self._compose_placement(authority)
+        self._monitor = Monitor(self._make_metrics(), self._planner, self._driver, self.http_url)
+        self._site = Site(self._monitor, self._listeners.guard)
         self._route_requests()
-        self._metrics = self._make_metrics()
         self._last_stats = None
 
         self._register_contacts(gap=True)
@@ -407,7 +415,6 @@ class Node:
         """What says in etcd where buckets belong."""
         view = self._cluster_view
         limits = PlannerLimits(rebuild_delay_s=self.config.rebuild_delay_s)
-        self._resets = Resets()
         self._planner = ElectedPlanner(authority, view, self._fencing, self._link_monitor, limits)
         self._write_back = WriteBack(authority, view, self._renewed, self._random)
         self._draining = Draining(authority, view, self._sessions, self.liveness, self._random)
@@ -422,6 +429,7 @@ class Node:
             self._scrub.handlers,
             self._draining.handlers,
             self._reach.handlers,
+            self._monitor.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
             OneSided(self._fabric, self._sessions, self._store).handlers,
         ):
@@ -431,7 +439,6 @@ class Node:
         return Metrics(
             config=self.config,
             cluster_view=self._cluster_view,
-            resets=self._resets,
             detector=self.liveness,
             heartbeats=self._heartbeats,
             store=self._store,
@@ -476,6 +483,7 @@ class Node:
     async def _serve(self, authority: Authority) -> None:
         """Run all tasks until ``stop``, or until one of them fails."""
         self._listeners.start(self._frontend, self._handlers)
+        self._http.start(self._site.respond)
         assert self._ready is not None
         async with asyncio.TaskGroup() as group:
             jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [
@@ -492,6 +500,7 @@ class Node:
                 self._scrub.run,
                 self.liveness.run,
                 self._link_prober.run,
+                self._monitor.run,
             ]
             tasks = [group.create_task(job(), name=job.__qualname__) for job in jobs]
             if not self._ready.done():
@@ -544,7 +553,6 @@ class Node:
             self._handlers.sharing.quarantine.reap(now)
             self._listeners.data.drop_stalled(now)
             self._open_gates()
-            self._resets.report()
             await asyncio.sleep(HOUSEKEEPING_S)
 
     def _open_gates(self) -> None:
@@ -567,7 +575,7 @@ class Node:
         """Records of buckets that the cluster does not have were written by hand."""
         count = self._cluster_view.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
-        self._resets.observe(ours)
+        self._monitor.hear(ours)
         self._replicas.adopt(ours, clock.monotonic())
 
     def _on_ring_change(self) -> None:
@@ -623,7 +631,7 @@ class Node:
 
     def stats(self) -> wire.NodeStats:
         """Labels and figures of this node; units end the names, counters end in ``_total``."""
-        return self._last_stats or self._metrics.collect(clock.monotonic())
+        return self._last_stats or self._monitor.stats()
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """The client's calls, from within this process: no socket for this node's own share."""

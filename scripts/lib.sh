@@ -154,3 +154,32 @@ unpack_etcd() (
 download_etcd() {
     timeout 180 apt-get -qq download etcd-server etcd-client >/dev/null 2>&1
 }
+
+# unpack_monitoring_tools VENV: Debian's Prometheus and Chromium, with the libraries that this machine
+# lacks, as programs of VENV. Nothing is installed, so no service starts. False if that fails.
+unpack_monitoring_tools() (
+    local venv=$1 packages package program
+    [ ! -x "$venv/bin/chromium-headless-shell" ] || return 0
+    mkdir -p "$venv/tools" && cd "$venv/tools" || return 1
+    apt-cache show chromium-headless-shell >/dev/null 2>&1 || ! can_use_apt || apt_update_once
+    packages=$(apt-get install -s --no-install-recommends chromium-headless-shell |
+        awk '/^Inst/ { print $2 }') || return 1
+    # shellcheck disable=SC2086
+    timeout 120 apt-get -qq download $packages prometheus chromium-{common,headless-shell} \
+        fonts-dejavu-core >/dev/null 2>&1 || return 1
+    apt-get -qq download promtool >/dev/null 2>&1 || true # apart since Debian 13
+    for package in ./*.deb; do
+        dpkg-deb -x "$package" . && rm "$package" || return 1
+    done
+    echo "<fontconfig><dir>$PWD/usr/share/fonts</dir><cachedir>$PWD</cachedir></fontconfig>" >fonts.conf
+    local lib=lib/$HOSTTYPE-linux-gnu
+    for program in usr/bin/{prometheus,promtool} usr/lib/chromium/chromium-headless-shell; do
+        cat >"$venv/bin/${program##*/}" <<END
+#!/bin/sh
+export LD_LIBRARY_PATH="$PWD/$lib:$PWD/usr/$lib:$PWD/usr/$lib/pulseaudio"
+[ -e /etc/fonts/fonts.conf ] || export FONTCONFIG_FILE="$PWD/fonts.conf"
+exec "$PWD/$program" "\$@"
+END
+        chmod +x "$venv/bin/${program##*/}"
+    done
+)

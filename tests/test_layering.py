@@ -14,7 +14,7 @@ ORDER = """
     < cluster_key < _native
     < protocol < ring < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication < drivers < replicas < server | tensors < client < async_client
-    < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing
+    < monitoring < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing
 """
 """A module imports from its own package and from what stands before a ``<``."""
 LEVEL = {name.strip(): n for n, names in enumerate(ORDER.split("<")) for name in names.split("|")}

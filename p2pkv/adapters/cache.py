@@ -28,6 +28,7 @@ from p2pkv.adapters.hits import HitCounter
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.probing import TROUBLE, Guard, NotAsked
+from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.client import Client
 from p2pkv.config import CacheConfig
@@ -79,6 +80,7 @@ class Cache:
     ) -> None:
         self.client = client
         self.config = config = config or CacheConfig()
+        self.usage = Reporter(client)
         self._owned = owned
         self._notices = Notices(log)
         self._announcer = Announcer(client)
@@ -91,7 +93,8 @@ class Cache:
         self._loads = Workers("p2pkv-loads", config.threads, backlog_limits(config))
         self._lookups = Workers("p2pkv-lookups", config.threads, backlog_limits(config))
         """Not those of loads: an answer of a few bytes must not wait behind gigabytes."""
-        self._parts = (self._stores, self._loads, self._lookups, self._guard, self._announcer)
+        workers = self._stores, self._loads, self._lookups
+        self._parts = (*workers, self._guard, self._announcer, self.usage)
         end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
 
@@ -112,6 +115,7 @@ class Cache:
     def announce(self, fingerprint: Fingerprint) -> None:
         """Keep a record of this engine's fingerprint in the cluster, and log in what those of other
         engines with its model differ. Raises ConfigError if its digest stands for another one."""
+        self.usage.count_as(fingerprint)
         self._announcer.announce(fingerprint)
 
     # -- whether keys are there
@@ -131,16 +135,19 @@ class Cache:
     def _exists(self, keys: Sequence[Key], request: Hashable) -> list[Any]:
         timeout = self.config.lookup_timeout_s
         outcomes = self.ask(keys, lambda i: self.client.batch_exists(_of(keys, i), timeout=timeout))
-        self.count(outcomes, request=request)
+        self.count(outcomes, request=request, keys=keys)
         return outcomes
 
-    def count(self, outcomes: Sequence[Any], *, request: Hashable = None) -> None:
+    def count(
+        self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = ()
+    ) -> None:
         """Have a lookup that was made by ``ask`` in figures and log; True is a hit."""
         hits = _prefix(outcomes)
         unavailable = sum(isinstance(outcome, TROUBLE) for outcome in outcomes[hits:])
         with self._lock:
-            self._hits.resolved(request, hits, len(outcomes) - hits, unavailable)
+            found, missed = self._hits.resolved(request, hits, len(outcomes) - hits, unavailable)
             report = self._hits.report(clock.monotonic())
+        self.usage.count(keys, found=found, missed=missed)
         if unavailable:
             self._notices.tell_outcomes("lookup", [o for o in outcomes if type(o) is not NotAsked])
         if report:
@@ -168,7 +175,7 @@ class Cache:
     def get(self, keys: Sequence[Key]) -> list[Any]:
         """Values as bytes, None for a miss; within ``unsized_timeout_s``."""
         timeout = self.config.unsized_timeout_s
-        return self.ask(keys, lambda i: self.client.batch_get(_of(keys, i), timeout=timeout))
+        return self._load(keys, lambda i: self.client.batch_get(_of(keys, i), timeout=timeout))
 
     def load(
         self,
@@ -191,7 +198,13 @@ class Cache:
                 timeout=timeout,
             )
 
-        return self.ask(keys, call)
+        return self._load(keys, call)
+
+    def _load(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any]) -> list[Any]:
+        outcomes = self.ask(keys, call)
+        loaded = sum([o is not None and not isinstance(o, P2PKVError) for o in outcomes])
+        self.usage.count(keys, loaded=loaded)
+        return outcomes
 
     def store(
         self, keys: Sequence[Key], values: Sequence[Any], *, ttl: float | None = None,
@@ -213,6 +226,8 @@ class Cache:
             ),
         )
         self._remember(keys, outcomes, 0 if ttl is None else _ns(ttl))
+        failed = sum([isinstance(outcome, P2PKVError) for outcome in outcomes])
+        self.usage.count(keys, saved=len(keys) - failed - outcomes.count(0), dropped=failed)
         return outcomes
 
     def _store_missing(
@@ -355,7 +370,8 @@ class Cache:
                 )
                 self._history.note(names, note)
 
-    def _dropped(self, keys: Iterable[Key], why: str) -> None:
+    def _dropped(self, keys: Sequence[Key], why: str) -> None:
+        self.usage.count(keys, dropped=len(keys))
         self._notices.tell_dropped("put", why)
         note = Note(Fate.DROPPED, clock.monotonic(), detail=why)
         with self._lock:
@@ -418,7 +434,7 @@ class Cache:
 
 
 def _close(
-    parts: Iterable[Workers | Guard | Announcer], client: Client | None, timeout_s: float
+    parts: Iterable[Workers | Guard | Announcer | Reporter], client: Client | None, timeout_s: float
 ) -> None:
     end = time.monotonic() + timeout_s
     ended = [part.close(max(0.0, end - time.monotonic())) for part in parts]

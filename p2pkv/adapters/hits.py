@@ -28,11 +28,13 @@ class HitCounter:
         """The three totals at the last report."""
         self._report_at = 0
 
-    def resolved(self, request: Hashable, hits: int, misses: int, unavailable: int = 0) -> None:
+    def resolved(
+        self, request: Hashable, hits: int, misses: int, unavailable: int = 0
+    ) -> tuple[int, int]:
         """An answer for the first ``hits + misses`` blocks of a request, hits first.
 
         None is a request of its own. A request that asks for more blocks than before is counted
-        for those that are new.
+        for those that are new. Returns the hits and misses that were counted.
         """
         seen = self._seen(request, hits + misses) if request is not None else 0
         new_hits = max(0, hits - seen)
@@ -40,6 +42,7 @@ class HitCounter:
         self.hits_total += new_hits
         self.misses_total += new_misses
         self.unavailable_total += min(unavailable, new_misses)
+        return new_hits, new_misses
 
     def _seen(self, request: Hashable, total: int) -> int:
         seen = self._counted.pop(request, 0)

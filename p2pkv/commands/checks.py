@@ -6,24 +6,31 @@ import asyncio
 import os
 import platform
 import resource
+import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from importlib import metadata
+from statistics import median
+from urllib.parse import urlsplit
 
 import msgspec
 
-from p2pkv.commands import survey
-from p2pkv.commands.output import Failure, size
-from p2pkv.commands.survey import Said
+from p2pkv.commands.output import size
 from p2pkv.config import ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
+from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.placement.records import View
+from p2pkv.monitoring.findings import ERROR, findings, slow_etcd
+from p2pkv.monitoring.observation import Buckets, Observation
+from p2pkv.placement.etcd_view import Keys
 
 ETCD_RECOMMENDED = (3, 6, 14)
 FILES_NEEDED = 8192
-LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer", "rich")
+CONNECT_S = 2.0
+LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer", "rich", "h11",
+             "prometheus-client", "pynacl")  # fmt: skip
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -161,29 +168,33 @@ def _open_files() -> Check:
 # -- the cluster ----------------------------------------------------------------------------------
 
 
-def cluster(config: ClientConfig) -> Iterator[Check]:
-    """etcd and the nodes, as far as they can be reached."""
+def etcd(config: ClientConfig) -> Iterator[Check]:
+    """Each member of it."""
     if config.etcd is not None:
         for endpoint in config.etcd.endpoints:
-            yield asyncio.run(_etcd(config.etcd, endpoint))
-    yield from _nodes(config)
+            yield asyncio.run(_etcd(config.etcd, endpoint, config.cluster))
 
 
-async def _etcd(config: EtcdConfig, endpoint: str) -> Check:
-    from p2pkv.etcd.client import EtcdClient
+async def _etcd(config: EtcdConfig, endpoint: str, cluster: str) -> Check:
 
     name = f"etcd {endpoint}"
     try:
         only = msgspec.structs.replace(config, endpoints=(endpoint,))
         async with EtcdClient(only, patient=False) as client:
-            await client.status()
-            started = time.perf_counter()
             version = (await client.status()).version
+            took_s = median([await _time_read(client, Keys(cluster).meta) for _ in range(3)])
     except P2PKVError as e:
         return Check(name, "failed", str(e), "start etcd, or correct --etcd-endpoints")
-    found = f"version {version}, {(time.perf_counter() - started) * 1e3:.1f} ms"
-    remedy = etcd_advice(version)
+    found = f"version {version}, {took_s * 1e3:.1f} ms"
+    remedy = "; ".join(filter(None, [*map(str, slow_etcd(took_s)), etcd_advice(version)]))
     return Check(name, "note" if remedy else "ok", found, remedy)
+
+
+async def _time_read(client: EtcdClient, key: bytes) -> float:
+    """A read needs the leader and a quorum, as a failover does."""
+    started = time.perf_counter()
+    await client.get(key)
+    return time.perf_counter() - started
 
 
 def etcd_advice(version: str) -> str:
@@ -201,39 +212,35 @@ def etcd_advice(version: str) -> str:
     return ""
 
 
-def _nodes(config: ClientConfig) -> Iterator[Check]:
+def cluster(seen: Observation) -> Iterator[Check]:
+    """The nodes and the ring. What is to be done about them is in the findings that follow."""
+    for who, said in seen.nodes.items():
+        found = f"{said.round_trip_us / 1e3:.1f} ms" if said.stats else said.reason
+        state = "ok" if said.label("serving") == "true" else "failed"
+        yield Check(f"node {who}", state, f"{seen.places[who]}, {found}")
+    if seen.view is not None:
+        records = [r for n, r in seen.view.nodes.items() if f"{n}@{r.boot}" in seen.answering]
+        with ThreadPoolExecutor(16) as threads:
+            yield from filter(None, threads.map(_data_port, [r.data[0] for r in records if r.data]))
+        yield _ring(seen.buckets)
+    for finding in findings(seen):
+        state = "failed" if finding.level == ERROR else "note"
+        yield Check(finding.topic, state, finding.message, finding.remedy)
+
+
+def _data_port(endpoint: str) -> Check | None:
     try:
-        view = survey.read_view(config) if config.etcd is not None else None
-    except (Failure, P2PKVError) as e:
-        yield Check("nodes", "failed", str(e), "start nodes (`p2pkv node`, or `p2pkv up` to try)")
-        return
-    places = survey.control_endpoints(view) if view else {e: e for e in config.seeds}
-    said = survey.ask_nodes(config, list(places.values()))
-    if not places:
-        yield Check("nodes", "failed", "none is registered", "start some with `p2pkv node`")
-    for who, place in places.items():
-        yield _node(str(who), place, said[place])
-    if view is not None:
-        yield _ring(view)
+        place = urlsplit(endpoint)
+        socket.create_connection((place.hostname, place.port or 0), CONNECT_S).close()
+    except (OSError, ValueError) as e:
+        remedy = "open `data_port` in the firewalls; until then values take a slower way"
+        return Check("reach", "note", f"{endpoint} is out of reach from here: {e}", remedy)
+    return None
 
 
-def _node(who: str, place: str, said: Said) -> Check:
-    name = f"node {said.stats.member if said.stats else who}"
-    if said.stats is None:
-        remedy = "is the process there, and does a firewall let this machine reach the address?"
-        return Check(name, "failed", f"{place}: {said.reason}", remedy)
-    found = f"{place}, {said.round_trip_us / 1e3:.1f} ms"
-    if said.stats.labels.get("serving") != "true":
-        return Check(name, "failed", f"{found}, not serving", "it has lost etcd: see its log")
-    return Check(name, "ok", found)
-
-
-def _ring(view: View) -> Check:
-    buckets = survey.count_buckets(view)
+def _ring(buckets: Buckets) -> Check:
     found = (
         f"{buckets.total} buckets, {buckets.moving} moving, {buckets.without_owner} without "
         f"owner, {buckets.lost_owner} whose owner is gone"
     )
-    if not buckets.without_owner + buckets.lost_owner:
-        return Check("ring", "ok", found)
-    return Check("ring", "failed", found, "; ".join(survey.advice(view)))
+    return Check("ring", "failed" if buckets.without_owner + buckets.lost_owner else "ok", found)

@@ -30,7 +30,7 @@ def open_client(config: ClientConfig) -> Client:
     return Client.from_config(config)
 
 
-def _key(text: str, is_hex: bool) -> bytes:
+def parse_key(text: str, is_hex: bool) -> bytes:
     if not is_hex:
         return text.encode("utf-8", "surrogateescape")
     try:
@@ -39,7 +39,7 @@ def _key(text: str, is_hex: bool) -> bytes:
         raise Failure(f"KEY = {text!r}: must be hexadecimal digits, with --hex", USAGE) from None
 
 
-def _names(key: bytes) -> dict[str, str]:
+def key_names(key: bytes) -> dict[str, str]:
     return {"key": key.decode("utf-8", "backslashreplace"), "key_hex": key.hex()}
 
 
@@ -78,12 +78,12 @@ def put(
 
     ttl_s = None if ttl is None else number("ttl", ttl, 0.001, TTL_S_MAX)
     data = _value(value, file, config.limits.value_bytes_max)
-    name = _key(key, is_hex)
+    name = parse_key(key, is_hex)
     with open_client(config) as kv, progress(f"storing {len(data)} bytes"):
         copies = kv.put(name, data, if_absent=if_absent, write_once=write_once,
                         soft_pin=soft_pin, hard_pin=hard_pin, ttl=ttl_s)  # fmt: skip
     if as_json:
-        print_json({**_names(name), "bytes": len(data), "copies": copies})
+        print_json({**key_names(name), "bytes": len(data), "copies": copies})
     elif not copies:
         say("not stored: the key is there already")
     raise typer.Exit(0 if copies else FAILED)
@@ -130,7 +130,7 @@ def get(
 
     With --json: {"key", "key_hex", "found", "bytes", "value_base64"}.
     """
-    name = _key(key, is_hex)
+    name = parse_key(key, is_hex)
     with open_client(config) as kv, progress("reading"):
         value = kv.get(name)
     if value is not None and output is not None:
@@ -156,7 +156,7 @@ def _write(path: str, value: bytes) -> None:
 
 
 def _print_value(key: bytes, value: bytes | None, inline: bool) -> None:
-    shown: dict[str, Any] = {**_names(key), "found": value is not None}
+    shown: dict[str, Any] = {**key_names(key), "found": value is not None}
     shown["bytes"] = len(value) if value is not None else None
     text = base64.b64encode(value).decode() if value is not None and inline else None
     print_json({**shown, "value_base64": text})
@@ -168,7 +168,7 @@ def exists(config: ClientConfig, *, keys: Keys, is_hex: Hex = False, as_json: Js
 
     With --json: {"keys": [{"key", "key_hex", "exists"}]}.
     """
-    names = [_key(key, is_hex) for key in keys]
+    names = [parse_key(key, is_hex) for key in keys]
     with open_client(config) as kv, progress("asking"):
         found = kv.batch_exists(names)
     _print_flags(names, found, as_json, "exists", ("there", "not there"))
@@ -194,13 +194,13 @@ def delete(
         raise Failure("KEY... and --prefix: give one of them", USAGE)
     with open_client(config) as kv, progress("deleting"):
         if prefix is not None:
-            count = kv.delete_range(_key(prefix, is_hex))
+            count = kv.delete_range(parse_key(prefix, is_hex))
             if as_json:
                 print_json({"deleted": count})
             else:
                 print(f"{count} deleted")
             return
-        names = [_key(key, is_hex) for key in keys or ()]
+        names = [parse_key(key, is_hex) for key in keys or ()]
         found = kv.batch_delete(names)
     _print_flags(names, found, as_json, "deleted", ("deleted", "was not there"))
     raise typer.Exit(0 if all(found) else MISS)
@@ -210,11 +210,11 @@ def _print_flags(
     keys: list[bytes], flags: list[bool], as_json: bool, field: str, words: tuple[str, str]
 ) -> None:
     if as_json:
-        results = [{**_names(k), field: f} for k, f in zip(keys, flags, strict=True)]
+        results = [{**key_names(k), field: f} for k, f in zip(keys, flags, strict=True)]
         print_json({"keys": results})
         return
     for key, flag in zip(keys, flags, strict=True):
-        print(f"{_names(key)['key']}\t{words[0] if flag else words[1]}")
+        print(f"{key_names(key)['key']}\t{words[0] if flag else words[1]}")
 
 
 @with_connection
@@ -237,15 +237,15 @@ def scan(
     if values and not as_json:
         raise Failure("--values: needs --json", USAGE)
     count = None if limit is None else whole("limit", limit, 1, 1 << 40)
-    start = _key(prefix, is_hex)
+    start = parse_key(prefix, is_hex)
     with open_client(config) as kv:
         if values:
             for key, value in islice(kv.scan(start), count):
                 text = base64.b64encode(value).decode()
-                print_json({**_names(key), "bytes": len(value), "value_base64": text})
+                print_json({**key_names(key), "bytes": len(value), "value_base64": text})
             return
         for key, size in islice(kv.scan_keys(start), count):
             if as_json:
-                print_json({**_names(key), "bytes": size})
+                print_json({**key_names(key), "bytes": size})
             else:
-                print(f"{_names(key)['key']}\t{size}")
+                print(f"{key_names(key)['key']}\t{size}")

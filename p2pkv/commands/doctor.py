@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
-from p2pkv.commands.output import FAILED, print_json, print_table, progress
+from p2pkv.commands.output import FAILED, Failure, print_json, print_table, progress
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, parse_size
 from p2pkv.errors import P2PKVError
@@ -44,11 +45,12 @@ def doctor(
     from p2pkv.commands import checks as look
 
     memory_bytes = parse_size(memory, "memory")
-    paths: list[Way] = []
     with progress("checking"):
-        checks = [*look.machine(memory_bytes), *look.cluster(config)]
-        if measure and any(c.state == "ok" for c in checks if c.check.startswith("node ")):
-            paths = _measure(config, checks)
+        checks = [*look.machine(memory_bytes), *look.etcd(config)]
+        seeds = _check_cluster(config, checks)
+        paths = (
+            _measure(replace(config, etcd=None, seeds=seeds), checks) if measure and seeds else []
+        )
     failed = sum(check.state == "failed" for check in checks)
     if as_json:
         print_json({"checks": checks, "paths": paths, "failed": failed})
@@ -56,6 +58,21 @@ def doctor(
         _print_checks(checks)
     if failed:
         raise typer.Exit(FAILED)
+
+
+def _check_cluster(config: ClientConfig, checks: list[Check]) -> tuple[str, ...]:
+    """Adds its checks; returns the endpoints of the nodes that answer."""
+    from p2pkv.commands import survey
+    from p2pkv.commands.checks import Check, cluster
+
+    try:
+        seen = survey.observe(config)
+    except (Failure, P2PKVError) as e:
+        remedy = "start nodes (`p2pkv node`, or `p2pkv up` to try)"
+        checks.append(Check("nodes", "failed", str(e), remedy))
+        return ()
+    checks += cluster(seen)
+    return tuple(seen.places[who] for who in seen.answering)
 
 
 def _measure(config: ClientConfig, checks: list[Check]) -> list[Way]:

@@ -108,8 +108,12 @@ class LocalCluster:
     def _config_of(self, index: int) -> NodeConfig:
         """Ports that are fixed are those of the first node; the next node's follow them."""
         fixed = {name: port for name in PORTS if (port := getattr(self.config, name))}
+        if self.config.http and self.config.http[1]:
+            fixed["http_address"] = self.config.http[1]
         span = max(fixed.values(), default=0) - min(fixed.values(), default=0) + 1
-        ports = {name: port + index * span for name, port in fixed.items()}
+        ports: dict[str, object] = {name: port + index * span for name, port in fixed.items()}
+        if http_port := ports.get("http_address"):
+            ports["http_address"] = f"{self.config.http_address.rpartition(':')[0]}:{http_port}"
         return replace(self.config, node_id=f"n{index + 1}", **ports)
 
     def unused_settings(self) -> Iterator[str]:

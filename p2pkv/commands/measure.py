@@ -7,18 +7,21 @@ import socket
 import statistics
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from typing import Any
 
 import msgspec
 
-from p2pkv import ring
+from p2pkv import clock, ring
 from p2pkv.client import Client
 from p2pkv.commands.checks import Check
 from p2pkv.commands.output import size
 from p2pkv.config import ClientConfig, replace
 from p2pkv.drivers.blocking_driver import SocketDriver
-from p2pkv.errors import P2PKVError
-from p2pkv.protocol.wire import NodeStats, Welcome
+from p2pkv.errors import P2PKVError, Unreachable
+from p2pkv.operations.routing import Router
+from p2pkv.protocol.requests import Exchange, Lost, Operation, Request
+from p2pkv.protocol.wire import Empty, Kind, NodeStats, Routes, Welcome
 from p2pkv.transport import ucx_library
 from p2pkv.transport.paths import Ability, choose
 from p2pkv.transport.shared_memory import ON_THIS_HOST, why_not_mapped
@@ -129,6 +132,27 @@ def _measured(kv: Client, wanted: str, said: NodeStats, keys: Sequence[str]) -> 
         get_bytes_per_s=get,
         put_bytes_per_s=put,
     )
+
+
+def path_to(config: ClientConfig, node: NodeStats) -> str | None:
+    """The path that a client here takes to it; None if it finds none."""
+
+    def greet() -> Operation[None]:
+        (answer,) = yield Exchange(
+            [Request(node.labels["endpoint"], Kind.ROUTES, Routes(0))], deadline
+        )
+        if isinstance(answer, Lost) or answer.kind != Kind.TABLE:
+            raise Unreachable(f"{node.member} does not tell the ring")
+        router.install(answer.body)
+        for _ in range(WARM_UPS):
+            yield Exchange([Request(node.member, Kind.PING, Empty())], deadline)
+
+    router = Router()
+    deadline = clock.monotonic() + clock.seconds(config.timeout_s)
+    with closing(SocketDriver(config, router)) as driver, suppress(P2PKVError):
+        driver.run(greet())
+        return driver.path_to(node.member)
+    return None
 
 
 def _path_of(kv: Client, member: Member) -> str:

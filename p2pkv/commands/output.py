@@ -13,6 +13,7 @@ from typing import Any
 import typer
 
 from p2pkv import errors
+from p2pkv.monitoring.words import size as size
 
 OK = 0
 FAILED = 1
@@ -153,12 +154,3 @@ def progress(text: str) -> Iterator[None]:
         timer.cancel()
         timer.join()
         status.stop()
-
-
-def size(number: float) -> str:
-    """``3.2 MiB``."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if abs(number) < 1024:
-            return f"{number:.0f} B" if unit == "B" else f"{number:.1f} {unit}"
-        number /= 1024
-    return f"{number:.1f} TiB"

@@ -83,8 +83,9 @@ def _check_number(wanted: int, view: View) -> None:
 def _check_nodes(config: ClientConfig, view: View) -> None:
     """A node that does not know the setting would undo it whenever it is elected to plan."""
     from p2pkv.commands import survey
+    from p2pkv.monitoring.observation import control_endpoints
 
-    places = survey.control_endpoints(view)
+    places = control_endpoints(view)
     answers = survey.ask_nodes(config, list(places.values()))
     for member, place in places.items():
         said = answers[place]

@@ -72,7 +72,7 @@ def show(
 
 
 def _records(view: View) -> list[dict[str, Any]]:
-    from p2pkv.commands.survey import moving
+    from p2pkv.monitoring.observation import moving
 
     return [
         {

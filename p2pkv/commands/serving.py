@@ -87,9 +87,11 @@ async def _first(task: asyncio.Task[None] | asyncio.Task[bool], event: asyncio.E
 
 def _announce(node: Node, as_json: bool) -> None:
     log.info("%s serves at %s", node.member, node.endpoint)
+    if node.http_url:
+        log.info("status page and /metrics at %s", node.http_url)
     if as_json:
         event = {"event": "ready", "member": str(node.member), "endpoint": node.endpoint}
-        print_json({**event, "pid": os.getpid()})
+        print_json({**event, "pid": os.getpid(), "http": node.http_url or None})
 
 
 async def _drain(node: Node, stop: asyncio.Event) -> End:

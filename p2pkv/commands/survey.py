@@ -1,43 +1,50 @@
-"""What etcd and the nodes say of a cluster, gathered for ``status``, ``ring`` and ``doctor``."""
+"""What etcd and the nodes say of a cluster, gathered for commands."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Self, TypeVar
 
 import msgspec
 
-from p2pkv import clock, config_sources
+from p2pkv import config_sources
 from p2pkv.commands.output import MISS, USAGE, Failure
-from p2pkv.config import ClientConfig
-from p2pkv.drivers.blocking_driver import SocketDriver
+from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, load
+from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.host import local_state
+from p2pkv.monitoring.observation import Observation, control_endpoints
+from p2pkv.monitoring.polling import Poller, document
+from p2pkv.monitoring.reports import Said, Trace
 from p2pkv.operations.routing import Router
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
 from p2pkv.placement.discovery import no_such_cluster
-from p2pkv.placement.links import Links
-from p2pkv.placement.planner import copies, registered
-from p2pkv.placement.records import BucketRecord, View
-from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
-from p2pkv.protocol.wire import Empty, Kind, NodeStats
-from p2pkv.types import BucketId, Member, NodeId
+from p2pkv.placement.records import View
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
+from p2pkv.transport.zeromq import endpoint_of
+from p2pkv.types import NodeId
 
 T = TypeVar("T")
 
 
 def read_view(config: ClientConfig) -> View:
     """The cluster's records. Raises AuthorityUnavailable, and Failure without etcd or cluster."""
+    return asyncio.run(_read_view(config))
+
+
+async def _read_view(config: ClientConfig) -> View:
     if config.etcd is None:
         raise Failure("this needs etcd: give --etcd-endpoints instead of --seeds", USAGE)
     origin = config_sources.origins(config).get("etcd.endpoints", "")
     try:
-        view = asyncio.run(discover(config.etcd, config.cluster))
+        view = await discover(config.etcd, config.cluster)
     except (AuthorityUnavailable, ConfigError) as e:
         raise type(e)(f"{e}; etcd's address is from {origin}" if origin else str(e)) from None
     if view.meta is None:
-        names = asyncio.run(clusters(config.etcd))
+        names = await clusters(config.etcd)
         raise Failure(no_such_cluster(config.cluster, config.etcd, origin, names).why, MISS)
     return view
 
@@ -53,44 +60,91 @@ def change(config: ClientConfig, how: Callable[[EtcdAuthority], Awaitable[T]]) -
     return asyncio.run(run())
 
 
-class Said(msgspec.Struct, frozen=True):
-    """A node's answer: its figures, or why there are none."""
+class Observer:
+    """Looks at a cluster: first by etcd if that answers, from then on by the nodes that it saw."""
 
-    stats: NodeStats | None
-    reason: str
-    round_trip_us: float
-    """Of a request on a connection that is open."""
+    def __init__(self, config: ClientConfig) -> None:
+        self._config = config
+        self._driver = AsyncDriver(config, Router())
+        self._poller = Poller(self._driver, config.timeout_s)
+        self._known: Sequence[str] = ()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *reason: object) -> None:
+        self._poller.close()
+        await self._driver.aclose()
+
+    async def observe(self) -> Observation:
+        """Raises as ``read_view`` does, but AuthorityUnavailable only if no node is known."""
+        config = self._config
+        seen = await self._by_nodes(self._known or config.seeds)
+        if config.etcd is not None and seen.view is None:
+            seen = await self._by_etcd(config.etcd)
+        self._known = list(seen.answers) if seen.answering else ()
+        return seen
+
+    async def _by_etcd(self, etcd: EtcdConfig) -> Observation:
+        cluster = self._config.cluster
+        try:
+            view = await _read_view(self._config)
+        except AuthorityUnavailable as e:
+            known = {*local_state.noted_nodes(cluster, etcd.endpoints), *_node_here(cluster)}
+            if not known:
+                raise AuthorityUnavailable(f"{e}; --seeds asks nodes without etcd") from None
+            return await self._by_nodes(sorted(known), str(e))
+        places = list(control_endpoints(view).values())
+        local_state.note_nodes(cluster, etcd.endpoints, places)
+        return Observation(cluster, view, await self.ask(places))
+
+    async def _by_nodes(self, places: Sequence[str], etcd_error: str = "") -> Observation:
+        """The records are those of the node that heard of etcd last."""
+        answers = await self.ask(places)
+        able = [place for place, said in answers.items() if said.report.events]
+        view = None
+        if able:
+            best = min(able, key=lambda place: answers[place].figure("etcd_contact_age_s"))
+            view = (await self._poller.inspect(best, records=True)).report.view
+        if view is not None:
+            own = [said.label("endpoint") for said in answers.values() if said.stats]
+            answers = await self.ask([*control_endpoints(view).values(), *own])
+        return Observation(self._config.cluster, view, answers, etcd_error)
+
+    async def ask(self, endpoints: Sequence[str]) -> dict[str, Said]:
+        return await self._poller.latest(endpoints)
+
+    async def trace(self, seen: Observation, key: bytes) -> dict[str, Trace]:
+        """What each member knows of a key; any of them may have had it once."""
+        asked = (
+            self._poller.ask(seen.places[who], Kind.TRACE, wire.Trace(key))
+            for who in seen.answering
+        )
+        answers = zip(seen.answering, await asyncio.gather(*asked), strict=True)
+        return {who: told for who, answer in answers if (told := document(answer, Trace))}
+
+
+def _node_here(cluster: str) -> list[str]:
+    """Where this host's node listens, if the environment or its file fixes that."""
+    with suppress(ConfigError):
+        node = load(NodeConfig, {})
+        if node.cluster == cluster and node.control_port:
+            return [endpoint_of(node.advertised, node.control_port)]
+    return []
+
+
+def observe(config: ClientConfig) -> Observation:
+    """See ``Observer.observe``."""
+    return asyncio.run(_once(config, Observer.observe))
 
 
 def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, Said]:
-    """Ask each endpoint, all at once. Silence and refusals are answers too."""
-    if not endpoints:
-        return {}
-    driver = SocketDriver(config, Router())
-    try:
-        with ThreadPoolExecutor(min(len(endpoints), config.connections_max, 16)) as threads:
-            said = threads.map(lambda e: driver.run(_ask(e, config.timeout_s)), endpoints)
-            return dict(zip(endpoints, said, strict=True))
-    finally:
-        driver.close()
+    return asyncio.run(_once(config, lambda observer: observer.ask(endpoints)))
 
 
-def _ask(endpoint: str, timeout_s: float) -> Operation[Said]:
-    """Twice, since the first time includes making the connection."""
-    deadline = clock.monotonic() + clock.seconds(timeout_s)
-    (answer,) = yield Exchange([Request(endpoint, Kind.STATS, Empty())], deadline)
-    started = clock.monotonic()
-    if isinstance(answer, Reply):
-        (answer,) = yield Exchange([Request(endpoint, Kind.STATS, Empty())], deadline)
-    return _said(answer, (clock.monotonic() - started) / 1e3)
-
-
-def _said(answer: Answer, round_trip_us: float) -> Said:
-    if not isinstance(answer, Reply):
-        return Said(None, answer.reason, 0.0)
-    if answer.kind != Kind.NODE_STATS:
-        return Said(None, getattr(answer.body, "message", "an unexpected answer"), 0.0)
-    return Said(answer.body, "", round_trip_us)
+async def _once(config: ClientConfig, how: Callable[[Observer], Awaitable[T]]) -> T:
+    async with Observer(config) as observer:
+        return await how(observer)
 
 
 class Share(msgspec.Struct):
@@ -101,71 +155,6 @@ class Share(msgspec.Struct):
     """Where the plan wants them."""
     arriving: int = 0
     leaving: int = 0
-
-
-class Buckets(msgspec.Struct):
-    """The ring as a whole, in buckets."""
-
-    total: int
-    without_owner: int = 0
-    """No node has ever been given them."""
-    moving: int = 0
-    """Owned by another node than the plan wants."""
-    lost_owner: int = 0
-    """Owned by a node that is not registered any more."""
-    short_of_copies: int = 0
-    """Served, with fewer copies than the cluster is to keep."""
-    reset: int = 0
-    """Have started again empty since the cluster was created."""
-
-
-def count_buckets(view: View) -> Buckets:
-    """How many buckets are not as they should be."""
-    total = view.meta.bucket_count if view.meta else 0
-    factor = view.replication_factor
-    alive = registered(view)
-    buckets = Buckets(total)
-    for bucket in map(BucketId, range(total)):
-        versioned = view.buckets.get(bucket)
-        if versioned is None:
-            buckets.without_owner += 1
-        elif versioned.record.primary not in alive:
-            buckets.lost_owner += 1
-        elif moving(versioned.record):
-            buckets.moving += 1
-        if versioned is not None and len(alive.intersection(versioned.record.in_sync)) < factor:
-            buckets.short_of_copies += 1
-        if versioned is not None and versioned.record.generation > 1:
-            buckets.reset += 1
-    return buckets
-
-
-def advice(view: View) -> Iterator[str]:
-    """What an operator should know of the cluster's records, and do about it."""
-    alive = registered(view)
-    if not alive:
-        yield "no node is registered: start some with `p2pkv node`"
-    if broken := Links(view).broken:
-        pairs = ", ".join(f"{a} and {b}" for a, b in broken)
-        yield f"{pairs} do not reach each other: check their addresses, firewalls and links"
-    orphans = [held for v in view.buckets.values() if alive.isdisjoint(held := copies(v.record))]
-    awaited = {m.node for held in orphans for m in held if view.boots.get(m.node, 0) <= m.boot}
-    if alive and awaited:
-        commands = " and ".join(f"`p2pkv forget {node}`" for node in sorted(awaited))
-        yield (
-            f"{len(orphans)} buckets have no copy on a running node. They start again empty after "
-            "reset_after_s if half of the nodes are left. Else, or sooner: start the missing nodes "
-            f"again or, if they are dead, run {commands}"
-        )
-    if reset := count_buckets(view).reset:
-        yield f"{reset} buckets have started again empty since the cluster was created"
-    if view.replication_factor == 1 < len(alive):
-        yield "there is one copy of each value: `p2pkv replicas 2` lets it outlive its node"
-
-
-def moving(record: BucketRecord) -> bool:
-    """Whether the bucket is not where the plan wants it."""
-    return record.assigned[:1] != (record.primary.node,)
 
 
 def shares(view: View) -> dict[NodeId, Share]:
@@ -182,8 +171,3 @@ def shares(view: View) -> dict[NodeId, Share]:
             owner.leaving += 1
             target.arriving += 1
     return result
-
-
-def control_endpoints(view: View) -> Mapping[Member, str]:
-    """Where each registered node is asked."""
-    return {Member(n, r.boot): r.control[0] for n, r in view.nodes.items() if r.control}

@@ -67,6 +67,7 @@ class Entry:
         "digest",
         "incarnation",
         "member",
+        "round_trips_ns",
         "since_ns",
         "status",
     )
@@ -81,6 +82,11 @@ class Entry:
         self.by = NodeId("")
         """The last that was heard to suspect it."""
         self.digest = Digest()
+        self.round_trips_ns: tuple[int, ...] = ()
+        """Of the latest probes; one without an answer counts with the time that it was given."""
+
+    def note_round_trip(self, took_ns: int) -> None:
+        self.round_trips_ns = (*self.round_trips_ns[-6:], took_ns)
 
     def rumor(self) -> Rumor:
         """What is believed, for others."""

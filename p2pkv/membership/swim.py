@@ -310,7 +310,7 @@ class Swim:
 
     def _probe(self, entry: Entry, now: int, indirect_after_ns: int) -> None:
         ends_ns = now + self._awareness.scale(self._interval_ns)
-        probe = Probe(entry.member, now + indirect_after_ns, ends_ns)
+        probe = Probe(entry.member, now + indirect_after_ns, ends_ns, now)
         seq = self._probing.begin(probe)
         self._send(entry, Ping(*self._header(entry), seq, entry.member))
         if not indirect_after_ns:
@@ -347,6 +347,7 @@ class Swim:
     def _fail(self, seq: int, probe: Probe, entry: Entry, now: int) -> None:
         """Nobody had an answer. If helpers kept silent too, this node doubts itself."""
         del self._probing.probes[seq]
+        entry.note_round_trip(now - probe.began_ns)
         self._awareness.worse(probe.asked - probe.nacks if probe.asked else 1)
         self._roster.suspect(entry, now)
 
@@ -372,8 +373,10 @@ class Swim:
             alive = self._roster.find(ack.sender)
             first = alive.rumor() if alive is not None and alive.status == Status.ALIVE else None
             self._send(asker, Ack(*self._header(asker, first), relay.seq))
-        if self._probing.probes.pop(ack.seq, None) is not None:
+        if probe := self._probing.probes.pop(ack.seq, None):
             self._awareness.better()
+            if target := self._roster.find(probe.target):
+                target.note_round_trip(now - probe.began_ns)
 
     def _denied(self, nack: Nack) -> None:
         probe = self._probing.probes.get(nack.seq)

@@ -56,7 +56,7 @@ from p2pkv.operations.routing import (
 from p2pkv.operations.scans import ScanCursor
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING
-from p2pkv.protocol.requests import Begun, Lost, Operation, Reply, Request, Source
+from p2pkv.protocol.requests import Begun, Exchange, Lost, Operation, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions
 from p2pkv.types import Member
@@ -80,6 +80,7 @@ class Operations:
         self.clock = clock
         self.random = random
         self.copy = copy
+        self._reports_failed = 0
         self.router = router or Router()
         self.memory = RegisteredMemory()
         self.any_copy = config.read == "any"
@@ -500,6 +501,19 @@ class Operations:
             for m, a in zip(chosen, answers, strict=True)
             if isinstance(a, Reply) and a.kind == Kind.SCRUBBED
         }
+
+    def report_usage(self, usage: wire.Usage, timeout: float | None = None) -> Operation[bool]:
+        """Whether it may have been counted. Any node will do; after a failure it is the next."""
+        table = self.router.table
+        if table is None or not (members := table.reachable()):
+            return False
+        turn = ring.bucket_of(usage.fingerprint.encode(), table.bucket_count) + self._reports_failed
+        request = Request(table.endpoints[members[turn % len(members)]][0], Kind.USAGE, usage)
+        (answer,) = yield Exchange([request], self.context(timeout).deadline)
+        if isinstance(answer, Reply) and answer.kind == Kind.PONG:
+            return True
+        self._reports_failed += 1
+        return isinstance(answer, Lost) and request.sent and not answer.unconnected
 
     def stats(self, timeout: float | None = None) -> Operation[dict[str, wire.NodeStats]]:
         """What each node says of itself, by ``node@boot``, without those that do not answer."""

@@ -48,6 +48,11 @@ class ElectedPlanner:
         """Something has changed."""
         self._wanted.set()
 
+    def queued(self) -> int:
+        """See ``Planner.queued``; 0 unless this node is elected."""
+        view = self._cluster_view.view
+        return self._planner.queued(view) if view.planner == self._cluster_view.me else 0
+
     async def run(self) -> None:
         """Stand for election, and plan while elected, until cancelled."""
         while True:

@@ -146,6 +146,15 @@ class Planner:
         """Whether a change of the nodes waits for ``settle_s`` to pass."""
         return self._changed_ns is not None
 
+    def queued(self, view: View) -> int:
+        """Buckets that have all their copies, and wait for their turn to move."""
+        records = ((view.buckets.get(BucketId(b)), wanted) for b, wanted in enumerate(self._target))
+        return sum(
+            len(found.record.in_sync) >= len(wanted) and not _same(wanted, found.record.assigned)
+            for found, wanted in records
+            if found and wanted and wanted != found.record.assigned
+        )
+
     def _returning(self, view: View, now: int) -> bool:
         """Whether nodes may still write back what etcd has lost, and register again."""
         history = view.history

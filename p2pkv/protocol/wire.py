@@ -136,6 +136,9 @@ class Kind(IntEnum):
     ATTACH = 40
     CANCEL = 41
     UNREACHED = 42
+    INSPECT = 43
+    TRACE = 44
+    USAGE = 45
     VALUES = 50
     STATUSES = 51
     MATCHED = 52
@@ -148,6 +151,7 @@ class Kind(IntEnum):
     CHECKED = 59
     SCRUBBED = 60
     ATTACHED = 61
+    DOCUMENT = 62
     SNAPSHOT = 70
     SNAPSHOT_ACK = 71
     REPLICATE = 72
@@ -583,6 +587,41 @@ class Unreached(Body, frozen=True):
     member: Member
 
 
+class Inspect(Body, frozen=True):
+    """Asks for a node's report. Sent to an endpoint, as are the next two: see ``Unreached``."""
+
+    records: bool = False
+    """With its copy of what stands in etcd."""
+
+
+class Trace(Body, frozen=True):
+    """Asks what a node knows of a key, whether or not it serves it."""
+
+    key: Key
+
+
+USAGE = tuple(
+    f"{outcome}_{unit}"
+    for unit in ("keys", "tokens")
+    for outcome in ("found", "missed", "loaded", "saved", "dropped")
+)
+
+
+class Usage(Body, frozen=True):
+    """What an engine did since it last told. Answered by PONG."""
+
+    fingerprint: Name
+    model: Name
+    counts: Annotated[dict[Name, Size], Limit(max_length=64)]
+    """By USAGE; other names are passed over."""
+
+
+class Document(Body, frozen=True):
+    """Answers INSPECT and TRACE: one of ``monitoring.reports``, as MessagePack."""
+
+    content: bytes
+
+
 class NodeStats(Body, frozen=True):
     """What one node says of itself. Names of figures end in their unit."""
 
@@ -747,6 +786,9 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.ATTACH: Attach,
     Kind.CANCEL: Cancel,
     Kind.UNREACHED: Unreached,
+    Kind.INSPECT: Inspect,
+    Kind.TRACE: Trace,
+    Kind.USAGE: Usage,
     Kind.VALUES: Values,
     Kind.STATUSES: Statuses,
     Kind.MATCHED: Matched,
@@ -759,6 +801,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.CHECKED: Checked,
     Kind.SCRUBBED: Scrubbed,
     Kind.ATTACHED: Attached,
+    Kind.DOCUMENT: Document,
     Kind.SNAPSHOT: Snapshot,
     Kind.SNAPSHOT_ACK: SnapshotAck,
     Kind.REPLICATE: Replicate,

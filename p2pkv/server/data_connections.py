@@ -32,6 +32,7 @@ from p2pkv.server.handlers import Handlers
 from p2pkv.server.linger import Linger
 from p2pkv.server.peer_requests import Arriving
 from p2pkv.server.sessions import Shared
+from p2pkv.server.traffic import TRANSPORTS
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.guard import Guard
 from p2pkv.transport.stream import configure, room
@@ -127,7 +128,7 @@ class DataServer:
         """``proven``: the connection's session, if its preface has been read."""
         id = _add(self._server, sock.fileno(), transport, last, proven)
         if id:
-            self._peers[id] = _Peer(self._server, id, sock, self._handlers)
+            self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers)
         else:
             self.dropped += 1
             sock.close()
@@ -199,11 +200,14 @@ def _prepare(sock: socket.socket) -> Transport:
 class _Peer:
     """Keeps what native code uses of Python's for one connection: its socket, and payloads."""
 
-    def __init__(self, server: int, id: int, sock: socket.socket, handlers: Handlers) -> None:
+    def __init__(
+        self, server: int, id: int, sock: socket.socket, transport: Transport, handlers: Handlers
+    ) -> None:
         self.session = b""
         self._server = server
         self._id = id
         self._sock = sock
+        self._over = TRANSPORTS[transport]
         self._handlers = handlers
         self._shared: Shared = {}
         self._arriving: Arriving | None = None
@@ -224,7 +228,9 @@ class _Peer:
         if isinstance(event, events.Requested):
             self._begin(event, now)
         elif isinstance(event, events.Sealed):
-            self._answer(event.request, self._handlers.take_sealed(event, now))
+            response = self._handlers.take_sealed(event, now)
+            self._answer(event.request, response)
+            self._handlers.traffic.count(event.kind, event, self._over, now, response)
         elif isinstance(event, events.Arrived):
             self._finish(now)
         else:
@@ -248,6 +254,7 @@ class _Peer:
         )
         self._arriving, self._targets = None, []
         self._answer(head.request, response)
+        self._handlers.traffic.count(head.kind, head.body, self._over, now, response)
 
     def _answer(self, request: int, response: Response | Deferred) -> None:
         if isinstance(response, Deferred):

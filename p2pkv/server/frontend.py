@@ -106,6 +106,7 @@ class Frontend:
             return
         else:
             response = self._handlers.respond(session_id, head, frames[1:], now)
+            self._handlers.traffic.count(head.kind, head.body, "zmq", now, response)
         if isinstance(response, Deferred):
             response.then(lambda answer: self._answer(session_id, head.request, answer))
         else:
@@ -155,6 +156,7 @@ class Frontend:
             body = msgspec.structs.replace(body, checksums=Checksums.NONE)  # nothing is sent
         head = wire.Head(request.kind, 0, 0, body)
         response = self._handlers.respond(self._own.id, head, request.payload, now)
+        self._handlers.traffic.count(head.kind, body, "local", now, response)
         if isinstance(response, Deferred):
             response.then(lambda late: answer(self._reply(late)))
         else:

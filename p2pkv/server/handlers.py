@@ -32,6 +32,7 @@ from p2pkv.server.ranges import Ranges
 from p2pkv.server.reads import Reading
 from p2pkv.server.sessions import FORGOTTEN, Session, Sessions, Shared
 from p2pkv.server.shared_extents import Sharing
+from p2pkv.server.traffic import Traffic
 from p2pkv.server.writes import Writing
 from p2pkv.store.objects import Object
 from p2pkv.ucx_transfer import Busy
@@ -68,6 +69,7 @@ class Handlers:
         self.core = Core(store, sessions, limits, bucket_count, arriving)
         self.requests: dict[int, int] = {}
         """How many came here, by kind."""
+        self.traffic = Traffic()
         self.admission = Admission(journal.replicas, limits, bucket_count, may_serve)
         self.arrivals = Arrivals(store, arriving)
         self.sharing = Sharing(

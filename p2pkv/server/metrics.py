@@ -18,7 +18,6 @@ from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import Status
 from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.resets import Resets
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.wire import Kind
@@ -49,7 +48,6 @@ class Metrics:
 
     config: NodeConfig
     cluster_view: ClusterView
-    resets: Resets
     detector: FailureDetector
     heartbeats: Heartbeats
     store: Store
@@ -130,7 +128,6 @@ class Metrics:
         replicas, factor = self.journal.replicas, self.cluster_view.view.replication_factor
         return {
             "replication_factor": factor,
-            "buckets_reset_total": self.resets.total,
             "buckets_owned": self.cluster_view.owned,
             "buckets_backed_up": self.cluster_view.held - self.cluster_view.owned,
             "buckets_served": len(replicas.served),

@@ -13,6 +13,7 @@ from vllmside import BLOCK, FINGERPRINT, Memory, Request, chain, request
 from p2pkv.adapters.announcing import check_same, others_of_model
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.vllm.identity import fingerprint
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options, read
@@ -34,6 +35,8 @@ class Store:
     """Stands for a Cache: answers at once, from a set of keys."""
 
     def __init__(self, keys: Iterable[bytes] = ()) -> None:
+        self.usage = Reporter(None)  # type: ignore[arg-type]
+        self.usage.close(0)  # there is no cluster to tell
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
         self.config = CacheConfig(threads=1)
         self.asked = 0

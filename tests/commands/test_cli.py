@@ -32,6 +32,8 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import local_state as state
 from p2pkv.host.orphans import remove_ownerless
 from p2pkv.host.processes import start_time
+from p2pkv.monitoring.findings import findings
+from p2pkv.monitoring.observation import Buckets, Observation
 from p2pkv.placement.records import BucketRecord, LinkReport, Meta, NodeRecord, Versioned, View
 from p2pkv.tensors import cuda
 from p2pkv.testing.cluster import Cluster
@@ -349,14 +351,12 @@ def a_view() -> View:
 
 
 def test_buckets_are_counted_by_what_is_wrong_with_them() -> None:
-    counted = survey.count_buckets(a_view())
-    assert counted == survey.Buckets(
-        total=8, without_owner=3, moving=1, lost_owner=2, short_of_copies=2
-    )
+    counted = Observation("c", a_view(), {}).buckets
+    assert counted == Buckets(total=8, without_owner=3, moving=1, lost_owner=2, short_of_copies=2)
 
 
 def test_status_says_what_to_do_about_buckets_without_a_copy() -> None:
-    waiting, one_copy = survey.advice(a_view())
+    waiting, _, one_copy = map(str, findings(Observation("c", a_view(), {})))
     assert waiting.startswith("2 buckets have no copy")
     assert waiting.endswith("run `p2pkv forget gone`")
     assert "`p2pkv replicas 2`" in one_copy
@@ -365,7 +365,9 @@ def test_status_says_what_to_do_about_buckets_without_a_copy() -> None:
 def test_status_names_the_links_that_are_broken() -> None:
     view = a_view()
     view.links[NodeId("b")] = LinkReport(boot=1, unheard=((Member.parse("a@2"), 1),))
-    assert next(survey.advice(view)).startswith("a and b do not reach each other")
+    assert "a and b do not reach each other" in [
+        f.message for f in findings(Observation("c", view, {}))
+    ]
 
 
 def test_shares_tell_what_arrives_and_leaves() -> None:
@@ -509,20 +511,23 @@ def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None
     """On an address of their own, where the ports are free."""
     address = f"127.7.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
     ports = "".join(f"{name} = {17400 + n}\n" for n, name in enumerate(PORTS))
+    ports += f'http_address = "{address}:17405"'
     file = tmp_path / "p2pkv.toml"
     file.write_text(f'cluster = "filed"\nbucket_count = 8\nbind = "{address}"\n{ports}')
     environ = {"P2PKV_CONFIG": str(file), "P2PKV_MEMORY_LIMIT_BYTES": "24Mi", "P2PKV_NODE_ID": "x"}
     command = Command("up", "--json", "--nodes=2", environ=environ)
-    pids = pids_of(command.line())
+    ready = command.line()
+    assert ready["http"] == [f"http://{address}:17405", f"http://{address}:17411"]
+    pids = pids_of(ready)
     said = json.loads(invoke("status", "--json", "--config", str(file)).stdout)
     assert said["buckets"]["total"] == 8
     assert [n["memory_limit_bytes"] for n in said["nodes"]] == [24 << 20] * 2
-    for name, first in (("n1", 17400), ("n2", 17405)):
+    for name, first in (("n1", 17400), ("n2", 17406)):
         sockets = psutil.Process(pids[name]).net_connections()
         listening = {s.laddr.port for s in sockets if s.status == psutil.CONN_LISTEN}
-        assert listening == {first, first + 1, first + 3, first + 4}, "all but read_port"
+        assert listening == {first, first + 1, first + 3, first + 4, first + 5}, "no read_port"
     assert command.said("node_id = 'x' (from P2PKV_NODE_ID) is not taken")
-    third = Command("node", environ=environ)
+    third = Command("node", "--http-address=off", environ=environ)
     assert third.end() == 2
     assert third.said(f"already in use: correct control_port = 17400 (from {file})")
     assert invoke("down", "--config", str(file)).exit_code == 0
@@ -679,7 +684,7 @@ def test_a_node_takes_file_environment_and_options_in_this_order(
         (shown,) = status["nodes"]
         assert (shown["host"], shown["zone"]) == ("from environment", "from file")
         assert shown["memory_limit_bytes"] == 16 << 20
-        assert status["buckets"] is None
+        assert status["buckets"]["total"] == 1024
     finally:
         assert command.end(signal.SIGINT) == 0
 

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import threading
+from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
@@ -10,6 +11,7 @@ import psutil
 import pytest
 import zmq
 from keyside import NEW, OLD, OTHER, key_file
+from onduty import get
 
 from p2pkv import Node
 from p2pkv.cluster_key import KeyFile, ids
@@ -112,8 +114,21 @@ def test_every_port_refuses_who_has_no_key(keyed, session):
             sock.settimeout(10)
             assert not answer_to(sock, stream.preface(id, welcome.token[:16]) + PING)
     tried = {stream.parse_endpoint(endpoint) for (endpoint,) in (*kinds, record.data)}
+    url = stats(keyed).labels["http"]
+    with refusing(keyed, "no_key", 4):
+        assert {get(url, path)[0] for path in ("/", "/status", "/metrics", "/targets")} == {401}
+    tried.add(stream.parse_endpoint(url.replace("http", "tcp")))
     sockets = psutil.Process(keyed["n0"].pid).net_connections()
     assert {tuple(one.laddr) for one in sockets if one.status == "LISTEN"} == tried
+
+
+def test_http_takes_the_token_from_programs_and_browsers(keyed):
+    url = stats(keyed).labels["http"]
+    assert [get(url, path) for path in ("/live", "/ready")] == [(200, "live\n"), (200, "ready\n")]
+    for good in f"Bearer {NEW.token}", b"Basic " + b64encode(f"any:{NEW.token}".encode()):
+        assert '"state":"serving"' in get(url, "/status", Authorization=good)[1]
+    for bad in f"Bearer {OLD.token}", "Basic x", b"Bearer \xff":
+        assert get(url, "/status", Authorization=bad)[0] == 401
 
 
 def test_a_response_opens_only_the_connection_that_it_was_made_for(keyed, session):

@@ -91,6 +91,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             log.error("%s", why)
         if name == KV and keys[0].rank == 0:  # stages of a pipeline may differ from each other
             self._cache.announce(keys[0].fingerprint)
+        if name == KV:
+            self._cache.usage.count_as(keys[0].fingerprint, tokens=self._config.tp_rank == 0)
 
     # -- whether pages are there
 

@@ -238,6 +238,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if dropped:
             self._notices.tell_dropped("save", "saves hold all that saving_share_max allows")
             self._tally.add(save_failed_blocks=dropped)
+            self._cache.usage.add("dropped", dropped, dropped)
         counts = self._tally.take()
         return Stats(data=counts) if counts else None
 

@@ -104,6 +104,7 @@ class Working:
             assert plan.fingerprint is not None
             self._keys = BlockKeys(plan.fingerprint, self._rank, self._options.blocks_per_group)
             self._fingerprint = plan.fingerprint
+            self._cache.usage.count_as(plan.fingerprint, tokens=self._writer)
         return self._keys
 
     # -- loads
@@ -173,6 +174,7 @@ class Working:
 
         def drop(why: str) -> None:
             self._notices.tell_dropped("save", why)
+            self._cache.usage.add("dropped", len(blocks), 0 if self._rank else len(blocks))
             self._save_ended(save.job, len(blocks))
 
         if not self._saves.submit(Job(run, drop), 0):

@@ -1,0 +1,80 @@
+"""Tells a node what an engine found, loaded, saved and dropped, for the cluster's metrics."""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+
+from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.client import Client
+from p2pkv.errors import P2PKVError
+from p2pkv.operations.arguments import Key
+from p2pkv.protocol.wire import Usage
+
+EVERY_S = 2.0
+TIMEOUT_S = 0.25
+
+
+class Reporter:
+    """Any thread may count. Its own thread starts with the first count, and nobody waits for it."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._names = "none", ""
+        self._first_rank = b""
+        self._block_tokens = 0
+        self._lock = threading.Lock()
+        self._counts: Counter[str] = Counter()
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def count_as(self, fingerprint: Fingerprint, *, tokens: bool = True) -> None:
+        """``tokens``: not where another process of the engine handles the very same keys."""
+        self._names = fingerprint.digest(), fingerprint.model[-256:]
+        self._first_rank = f"{BlockKeys(fingerprint).prefix}0.".encode()
+        self._block_tokens = fingerprint.block_tokens if tokens else 0
+
+    def count(self, keys: Sequence[Key], **outcomes: int) -> None:
+        """So many of these keys were ``found``, ``missed``, ``loaded``, ``saved``, ``dropped``.
+
+        A block has a key for each rank; its tokens count with that of the first.
+        """
+        first, blocks = self._first_rank, 0
+        if self._block_tokens and any(outcomes.values()):
+            blocks = sum([type(key) is bytes and key.startswith(first) for key in keys])
+        for outcome, number in outcomes.items():
+            self.add(outcome, number, blocks and blocks * number // len(keys))
+
+    def add(self, outcome: str, keys: int, blocks: int) -> None:
+        if not keys:
+            return
+        with self._lock:
+            self._counts[f"{outcome}_keys"] += keys
+            self._counts[f"{outcome}_tokens"] += blocks * self._block_tokens
+            if self._thread is None and not self._closed.is_set():
+                self._thread = threading.Thread(target=self._run, name="p2pkv-usage", daemon=True)
+                self._thread.start()
+
+    def _run(self) -> None:
+        while not self._closed.wait(EVERY_S * random.uniform(0.5, 1.0)):
+            self._report()
+        self._report()
+
+    def _report(self) -> None:
+        with self._lock:
+            counts = dict(+self._counts)
+        with suppress(P2PKVError):
+            if counts and self._client.report_usage(Usage(*self._names, counts), timeout=TIMEOUT_S):
+                with self._lock:
+                    self._counts.subtract(counts)
+
+    def close(self, timeout_s: float) -> bool:
+        """Reports the rest. Whether the thread ended in time."""
+        with self._lock:
+            self._closed.set()
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+        return self._thread is None or not self._thread.is_alive()

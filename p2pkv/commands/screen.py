@@ -1,0 +1,136 @@
+"""What ``p2pkv top`` draws."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import termios
+import time
+import tty
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from p2pkv.monitoring.overview import Overview
+from p2pkv.monitoring.reports import Engine
+from p2pkv.monitoring.words import size
+
+_STYLES = {"ok": "green", "warning": "yellow", "error": "red"}
+_NODES = ("node", "state", "memory", "", "buckets", "gets/s", "puts/s", "version")
+_ENGINES = ("model", "fingerprint", "hits", "tokens loaded", "saved", "dropped")
+BAR = 8
+
+
+def draw(shown: Overview, height: int = 1 << 20) -> RenderableType:
+    """What does not fit is cut off: the oldest events, and nodes that are well."""
+    nodes = sorted(shown["nodes"], key=lambda node: node["state"] == "serving")
+    parts: list[RenderableType] = [
+        Text(f"cluster {shown['cluster']}  {time.strftime('%H:%M:%S')}", "bold"),
+        *_findings(shown),
+        "",
+        *map(Text, _totals(shown)),
+        "",
+        _table(_NODES, [_node(node) for node in nodes], height // 2),
+    ]
+    if shown["engines"]:
+        parts += ["", _table(_ENGINES, [_engine(e) for e in shown["engines"]], height // 8)]
+    return Group(*parts, "", *_events(shown))
+
+
+def draw_failure(error: Exception) -> RenderableType:
+    return Text(f"{error}; trying again", "red")
+
+
+def _findings(shown: Overview) -> Iterator[Text]:
+    if shown["health"] == "ok":
+        yield Text("all is well", "bold green")
+    for finding in shown["findings"]:
+        line = Text(f"{finding.level}: {finding}")
+        line.stylize(_STYLES.get(finding.level, "dim"), 0, len(line) - len(finding.remedy))
+        yield line
+
+
+def _totals(shown: Overview) -> Iterator[str]:
+    rates, totals = shown["rates"], shown["totals"]
+    yield (
+        f"gets     {rates['hits'] + rates['misses']:,.0f}/s, {size(rates['get_bytes'])}/s; hits "
+        f"{_share(rates['hits'], rates['misses'])}, "
+        f"{_share(totals['hits_total'], totals['misses_total'])} since the start"
+    )
+    yield f"puts     {rates['puts']:,.0f}/s, {size(rates['put_bytes'])}/s"
+    yield (
+        f"memory   {size(totals['memory_used_bytes'])} of {size(totals['memory_limit_bytes'])}; "
+        f"{totals['objects']:,} values and copies, {rates['evictions']:,.0f} evicted/s"
+    )
+    if shown["buckets"]:
+        yield f"buckets  {shown['buckets'].total}; {shown['moves']['message']}"
+
+
+def _node(node: dict[str, Any]) -> Sequence[str | Text]:
+    level = "ok" if node["state"] == "serving" else "warning" if node["serving"] else "error"
+    who = node["member"] or node["endpoint"], Text(node["state"], _STYLES[level])
+    if not node["reachable"]:
+        return who
+    used, rates = node["memory_used_bytes"], node["rates"]
+    filled = round(BAR * used / node["memory_limit_bytes"])
+    return (
+        *who,
+        Text.assemble(("|" * filled, "blue"), ("." * (BAR - filled), "dim")),
+        size(used),
+        f"{node['buckets_owned']}+{node['buckets_backed_up']}",
+        f"{rates['hits'] + rates['misses']:,.0f}",
+        f"{rates['puts']:,.0f}",
+        node["version"],
+    )
+
+
+def _engine(engine: Engine) -> Sequence[str]:
+    counts = engine.counts
+    tokens = [f"{counts[f'{what}_tokens']:,}" for what in ("loaded", "saved", "dropped")]
+    names = ["".join(filter(str.isprintable, name)) for name in (engine.model, engine.fingerprint)]
+    return *names, _share(counts["found_keys"], counts["missed_keys"]), *tokens
+
+
+def _events(shown: Overview) -> Iterator[Text]:
+    for event in shown["events"]:
+        when = time.strftime("%b %d %H:%M:%S  ", time.localtime(event.time))
+        yield Text.assemble((when, "dim"), (event.message, _STYLES.get(event.level, "")))
+
+
+def _share(part: float, rest: float) -> str:
+    return f"{part / (part + rest):.1%}" if part + rest else "-"
+
+
+def _table(columns: Iterable[str], rows: Sequence[Sequence[str | Text]], most: int) -> Table:
+    more = f"and {len(rows) - most} more" if len(rows) > most else None
+    table = Table(*columns, box=None, pad_edge=False, caption=more, caption_justify="left")
+    for row in rows[:most]:
+        table.add_row(*map(Text.assemble, row))
+    return table
+
+
+@contextmanager
+def cancelled_by_q() -> Iterator[None]:
+    """Meanwhile that key cancels the running task."""
+    if not sys.stdin.isatty():
+        yield
+        return
+    loop, task, keyboard = asyncio.get_running_loop(), asyncio.current_task(), sys.stdin.fileno()
+
+    def pressed() -> None:
+        if os.read(keyboard, 1) in b"qQ" and task is not None:  # or the input's end
+            task.cancel()
+
+    mode = termios.tcgetattr(keyboard)
+    tty.setcbreak(keyboard)
+    loop.add_reader(keyboard, pressed)
+    try:
+        yield
+    finally:
+        loop.remove_reader(keyboard)
+        termios.tcsetattr(keyboard, termios.TCSADRAIN, mode)

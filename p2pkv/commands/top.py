@@ -1,0 +1,69 @@
+"""``p2pkv top``: the page, in a terminal."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from p2pkv.commands.output import Failure, print_json
+from p2pkv.commands.parameters import Json, number, with_connection
+from p2pkv.config import ClientConfig
+from p2pkv.errors import P2PKVError
+
+
+@with_connection
+def top(
+    config: ClientConfig,
+    *,
+    interval: Annotated[str, typer.Option(metavar="SECONDS", help="Between updates.")] = "1",
+    once: Annotated[bool, typer.Option("--once", help="Print one screen, and end.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Watch the cluster: what is wrong, load, nodes, moves, engines and events. q ends it.
+
+    Goes on without etcd, as long as any node lives. Without a terminal it prints one screen.
+    With --json: what `p2pkv status --json` prints, once.
+    """
+    import asyncio
+
+    from rich.console import Console
+
+    from p2pkv.commands import screen, survey
+    from p2pkv.monitoring.overview import overview
+
+    interval_s = number("interval", interval, 0.1, 3600)
+    if as_json:
+        print_json(overview(survey.observe(config)))
+    elif once or not sys.stdout.isatty():
+        console = Console(width=None if sys.stdout.isatty() else 120)
+        console.print(screen.draw(overview(survey.observe(config))))
+    else:
+        asyncio.run(_watch(config, interval_s))
+
+
+async def _watch(config: ClientConfig, interval_s: float) -> None:
+    import asyncio
+
+    from rich.live import Live
+
+    from p2pkv.commands import screen, survey
+    from p2pkv.monitoring.overview import overview
+
+    async with survey.Observer(config) as observer:
+        seen = await observer.observe()
+        with (
+            suppress(asyncio.CancelledError),
+            screen.cancelled_by_q(),
+            Live(screen=True, auto_refresh=False) as live,
+        ):
+            picture = screen.draw(overview(seen), live.console.height)
+            while True:
+                live.update(picture, refresh=True)
+                await asyncio.sleep(interval_s)
+                try:
+                    picture = screen.draw(overview(await observer.observe()), live.console.height)
+                except (P2PKVError, Failure) as e:
+                    picture = screen.draw_failure(e)

@@ -1,0 +1,131 @@
+"""``p2pkv trace``: one key's way."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import typer
+
+from p2pkv.commands.data import Hex, Key, key_names, parse_key
+from p2pkv.commands.output import MISS, OK, UNREACHABLE, Failure, print_json, progress
+from p2pkv.commands.parameters import Json, with_connection
+from p2pkv.config import ClientConfig
+from p2pkv.monitoring.words import duration, size
+from p2pkv.types import BucketId
+
+if TYPE_CHECKING:
+    from p2pkv.monitoring.observation import Observation
+    from p2pkv.monitoring.reports import Trace
+
+_LEFT = {"evicted": "evicted for room", "dropped": "dropped with its bucket",
+         "corrupt": "dropped as corrupt"}  # fmt: skip
+
+
+@with_connection
+def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json = False) -> None:
+    """Tell where a key lies, and when it was written, read, moved or dropped.
+
+    Does not count as a read, and works without etcd. Code 3 if the key is not there, 4 if its
+    primary cannot tell.
+
+    With --json: {"key", "key_hex", "bucket", "epoch", "generation", "found", "transport", "events",
+    "nodes": [{"member", "role", "error", "bytes", "options", "expires_s", "written_s", "read_s",
+    "left_s", "reason"}]}. Times are seconds ago, or to go.
+    """
+    import asyncio
+
+    from p2pkv.commands import measure
+    from p2pkv.operations.arguments import encode_key
+
+    name = encode_key(parse_key(key, is_hex), config.limits)
+    with progress("asking the nodes"):
+        seen, traces = asyncio.run(_ask(config, name))
+        way = _way(name, seen, traces)
+        primary = seen.answering.get(way["nodes"][0]["member"])
+        way["transport"] = (
+            measure.path_to(config, primary.stats) if primary and primary.stats else None
+        )
+    if as_json:
+        print_json(way)
+    else:
+        print(*_lines(way), sep="\n")
+    raise typer.Exit({True: OK, False: MISS, None: UNREACHABLE}[way["found"]])
+
+
+async def _ask(config: ClientConfig, key: bytes) -> tuple[Observation, dict[str, Trace]]:
+    from p2pkv.commands.survey import Observer
+
+    async with Observer(config) as observer:
+        seen = await observer.observe()
+        return seen, await observer.trace(seen, key)
+
+
+def _way(key: bytes, seen: Observation, traces: dict[str, Trace]) -> dict[str, Any]:
+    from p2pkv import ring
+
+    if seen.view is None or seen.view.meta is None:
+        raise Failure("neither etcd nor a node tells the ring: see `p2pkv status`", UNREACHABLE)
+    bucket = BucketId(ring.bucket_of(key, seen.view.meta.bucket_count))
+    if bucket not in seen.view.buckets:
+        raise Failure(f"its bucket {bucket} has no owner: see `p2pkv status`", UNREACHABLE)
+    record = seen.view.buckets[bucket].record
+    roles = {str(record.primary): "primary"}
+    roles |= {str(member): "backup" for member in record.in_sync if member != record.primary}
+    for who, told in traces.items():
+        if told.written_s is not None:
+            roles.setdefault(who, "formerly" if told.bytes is None else "not in sync")
+    nodes = [_node(who, role, seen, traces.get(who)) for who, role in roles.items()]
+    return {
+        **key_names(key),
+        "bucket": bucket,
+        "epoch": record.epoch,
+        "generation": record.generation,
+        "found": None if nodes[0]["error"] else nodes[0]["bytes"] is not None,
+        "nodes": nodes,
+        "events": max((told.events for told in traces.values()), key=len, default=[]),
+    }
+
+
+def _node(who: str, role: str, seen: Observation, told: Trace | None) -> dict[str, Any]:
+    from p2pkv.monitoring.reports import Trace
+
+    silence = (
+        "gives no trace; older versions cannot" if who in seen.answering else "does not answer"
+    )
+    facts = msgspec.structs.asdict(told or Trace())
+    del facts["events"]
+    return {"member": who, "role": role, "error": "" if told else silence, **facts}
+
+
+def _lines(way: dict[str, Any]) -> Iterator[str]:
+    verdict = {True: "is there", False: "is not there", None: "may or may not be there"}
+    yield f"{way['key']!r} {verdict[way['found']]}"
+    yield f"bucket      {way['bucket']}, epoch {way['epoch']}, generation {way['generation']}"
+    if way["transport"]:
+        yield f"transport   {way['transport']}, from here to the primary"
+    for node in way["nodes"]:
+        yield f"{node['role']:11} {node['member']}: {node['error'] or ', '.join(_facts(node))}"
+    for event in way["events"]:
+        yield f"{_ago(time.time() - event.time):11} {event.message}"
+
+
+def _facts(node: dict[str, Any]) -> Iterator[str]:
+    if node["bytes"] is not None:
+        yield from (size(node["bytes"]), *node["options"])
+    if node["written_s"] is None:
+        yield "never had it, or too long ago to remember"
+        return
+    yield f"written {_ago(node['written_s'])}"
+    if node["read_s"] is not None:
+        yield f"last read {_ago(node['read_s'])}"
+    if node["expires_s"] is not None:
+        yield f"expires in {duration(node['expires_s'])}"
+    if node["left_s"] is not None:
+        yield f"{_LEFT.get(node['reason'], node['reason'])} {_ago(node['left_s'])}"
+
+
+def _ago(seconds: float) -> str:
+    return f"{duration(seconds)} ago" if seconds >= 1 else "just now"

@@ -1,0 +1,274 @@
+"""Turns what a node hears from gossip and etcd into events that people can read. Pure.
+
+News comes in the middle of a failover, so it is only noted; ``tick`` does the work afterwards.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.membership import members
+from p2pkv.monitoring.observation import unsettled
+from p2pkv.monitoring.reports import Event
+from p2pkv.monitoring.words import counted, duration, listed
+from p2pkv.placement.planner import registered
+from p2pkv.placement.records import BucketRecord, Versioned, View
+from p2pkv.types import BucketId, Member
+
+EVENTS_MAX, OWN_EVENTS_MAX, BUCKET_EVENTS_MAX = 30, 10, 8
+REMEMBER_NS = 3600 * SECOND_NS
+"""A node that died, and was neither started again nor forgotten."""
+PACE_NS = 60 * SECOND_NS
+QUIET_NS = SECOND_NS
+"""The planner assigns moves in portions; after so long without one it is done."""
+
+News = Mapping[BucketId, Versioned | None]
+
+_CONDITIONS = {
+    "etcd_lost": ("warning", "has lost etcd", "etcd_back", "reaches etcd again"),
+    "fenced": ("warning", "is fenced", "unfenced", "serves again"),
+    "draining": ("info", "gives its buckets away", "undrained", "takes buckets again"),
+}
+
+
+@dataclass
+class _Outage:
+    since: int
+    unserved: set[BucketId]
+    """Those that still have the member as their primary."""
+    taken_over: int = 0
+    served_at: int = 0
+    dead: bool = False
+    told: Event | None = None
+
+
+class Chronicle:
+    """``view`` is the node's own, which changes in place."""
+
+    def __init__(self, me: Member, view: View) -> None:
+        self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self.own_events: deque[Event] = deque(maxlen=OWN_EVENTS_MAX)
+        self.counts: Counter[str] = Counter()
+        """Events by their name."""
+        self._me = me
+        self._view = view
+        self._heard: list[tuple[News | members.Event, int]] = []
+        self._new: list[Event] = []
+        self._time = 0.0
+        self._records = {bucket: found.record for bucket, found in view.buckets.items()}
+        self._of_bucket: dict[int, list[Event]] = defaultdict(list)
+        self._boots = {m.node: m.boot for m in registered(view) if m != me}
+        self._outages: dict[Member, _Outage] = {}
+        self._hurt_at: int | None = None
+        """When the outage began that has cost copies, until they are all there again."""
+        self._emptied: list[BucketRecord] = []
+        self._unsettled = {bucket for bucket, record in self._records.items() if unsettled(record)}
+        self._settled_at: deque[int] = deque(maxlen=256)
+        self._settled = 0
+        self._began: dict[str, int] = {}
+        self._spent_ns: Counter[str] = Counter()
+
+    def hear(self, news: News | members.Event, now: int) -> None:
+        self._heard.append((news, now))
+
+    def tick(self, now: int, time: float, **conditions: bool) -> list[Event]:
+        """The new events for this node's log. ``time`` is the calendar's."""
+        self._time = time
+        heard, self._heard = self._heard, []
+        for news, then in heard:
+            if isinstance(news, Mapping):
+                self._take_records(news, then)
+            else:
+                self._take_gossip(news, then)
+        self._tell_outages(now)
+        self._tell_arrivals()
+        if heard:
+            self._tell_emptied()
+            self._tell_healed(now)
+        self._tell_settled(now)
+        for name, holds in conditions.items():
+            self._tell_condition(name, holds, now)
+        new, self._new = self._new, []
+        return new
+
+    # -- what is known
+
+    @property
+    def dead(self) -> list[Member]:
+        return [member for member, outage in self._outages.items() if outage.dead]
+
+    @property
+    def is_moving(self) -> bool:
+        return bool(self._unsettled or self._settled_at)
+
+    def of_bucket(self, bucket: int) -> list[Event]:
+        return self._of_bucket.get(bucket, [])
+
+    def settled_per_s(self, now: int) -> float:
+        lately = [then for then in self._settled_at if now - then < PACE_NS]
+        return len(lately) * SECOND_NS / max(now - lately[0], SECOND_NS) if lately else 0.0
+
+    def spent_s(self, condition: str, now: int) -> float:
+        """How long it has held in all."""
+        return (self._spent_ns[condition] + now - self._began.get(condition, now)) / SECOND_NS
+
+    def _tell(self, level: str, name: str, who: Member, message: str, own: bool = False) -> Event:
+        event = Event(self._time, level, name, message, str(who))
+        (self.own_events if own else self.events).append(event)
+        self._new.append(event)
+        self.counts[name] += 1
+        return event
+
+    # -- nodes
+
+    def _take_gossip(self, news: members.Event, now: int) -> None:
+        who = news.member
+        if isinstance(news, members.Left):
+            self._outages.pop(who, None)
+            self._tell("info", "node_left", who, f"{who.node} left")
+        elif isinstance(news, members.Alive):
+            outage = self._outages.pop(who, None)
+            if outage and outage.told:
+                message = f"{who.node} answers again after {_span(now - outage.since)}"
+                self._tell("info", "node_back", who, message)
+        else:
+            if who not in self._outages:
+                owned = {bucket for bucket, r in self._records.items() if r.primary == who}
+                self._outages[who] = _Outage(now, owned)
+            self._outages[who].dead |= isinstance(news, members.Dead)
+
+    def _tell_outages(self, now: int) -> None:
+        for who, outage in list(self._outages.items()):
+            replaced = self._view.boots.get(who.node, 0) > who.boot
+            outage.dead |= replaced or who.node not in self._view.nodes
+            self._tell_outage(who, outage)
+            if not outage.unserved and (replaced or now - outage.since > REMEMBER_NS):
+                del self._outages[who]
+
+    def _tell_outage(self, who: Member, outage: _Outage) -> None:
+        """One event, which is told anew as more becomes known."""
+        message = f"{who.node} {'died' if outage.dead else 'does not answer'}"
+        if outage.taken_over and not outage.unserved:
+            buckets = counted(outage.taken_over, "bucket was", "buckets were")
+            message += f"; its {buckets} served again after "
+            message += _span(outage.served_at - outage.since)
+        if outage.told is None or outage.told.message != message:
+            if outage.told and outage.told in self.events:
+                self.events.remove(outage.told)
+            level, name = ("warning", "node_died") if outage.dead else ("info", "node_silent")
+            began = outage.told.time if outage.told else self._time
+            told = self._tell(level, name, who, message)
+            outage.told = self.events[-1] = replace(told, time=began)
+
+    def _tell_arrivals(self) -> None:
+        for node, record in self._view.nodes.items():
+            if self._boots.get(node) != record.boot:
+                message = f"{node} {'started again' if node in self._boots else 'joined'}"
+                self._tell("info", "node_joined", Member(node, record.boot), message)
+                self._boots[node] = record.boot
+
+    def _tell_condition(self, name: str, holds: bool, now: int) -> None:
+        level, begins, end_name, ends = _CONDITIONS[name]
+        me = self._me
+        if holds and name not in self._began:
+            self._began[name] = now
+            self._tell(level, name, me, f"{me.node} {begins}", own=True)
+        elif not holds and name in self._began:
+            lasted = now - self._began.pop(name)
+            self._spent_ns[name] += lasted
+            self._tell("info", end_name, me, f"{me.node} {ends} after {_span(lasted)}", own=True)
+
+    # -- buckets
+
+    def _take_records(self, news: News, now: int) -> None:
+        for bucket, found in news.items():
+            if found is None or (before := self._records.get(bucket)) == found.record:
+                continue
+            record = self._records[bucket] = found.record
+            if before is not None:
+                self._note_losses(bucket, before, record, now)
+                self._tell_change(bucket, before, record)
+            if unsettled(record):
+                self._unsettled.add(bucket)
+            elif bucket in self._unsettled:
+                self._unsettled.remove(bucket)
+                if before and before.assigned == record.assigned:  # done, not called off
+                    self._settled_at.append(now)
+                    self._settled += 1
+
+    def _note_losses(
+        self, bucket: BucketId, old: BucketRecord, new: BucketRecord, now: int
+    ) -> None:
+        if new.generation > old.generation:
+            self._emptied.append(old)
+        for who, outage in self._outages.items():
+            if bucket in outage.unserved and new.primary != who:
+                outage.unserved.remove(bucket)
+                outage.taken_over += 1
+                outage.served_at = now
+            if self._hurt_at is None and who in old.in_sync and who not in new.in_sync:
+                self._hurt_at = outage.since
+
+    def _tell_change(self, bucket: BucketId, old: BucketRecord, new: BucketRecord) -> None:
+        """Every node remembers it, and the bucket's primary logs it."""
+        if change := _change(old, new, planned=old.primary not in self._outages):
+            level, name, what = change
+            message = f"bucket {bucket} {what}"
+            event = Event(self._time, level, name, message, str(new.primary), bucket, new.epoch)
+            self._of_bucket[bucket] = [*self._of_bucket[bucket], event][-BUCKET_EVENTS_MAX:]
+            self.counts[name] += 1
+            if new.primary == self._me:
+                self._new.append(event)
+
+    def _tell_emptied(self) -> None:
+        if self._emptied:
+            holders = listed({member for record in self._emptied for member in record.in_sync})
+            buckets = counted(len(self._emptied), "bucket starts", "buckets start")
+            message = f"{buckets} again empty: their values were lost with {holders}"
+            self._tell("warning", "values_lost", self._emptied[0].primary, message)
+            self._emptied.clear()
+
+    def _tell_healed(self, now: int) -> None:
+        if self._hurt_at is not None and not self._unsettled and self._is_whole():
+            message = "healed: all buckets are served and have their copies, "
+            message += f"{_span(now - self._hurt_at)} after the failure"
+            self._tell("info", "healed", self._me, message)
+            self._hurt_at, self._settled = None, 0
+
+    def _tell_settled(self, now: int) -> None:
+        if self._settled_at and not self._unsettled and now - self._settled_at[-1] > QUIET_NS:
+            if self._settled:
+                moves = counted(self._settled, "move of a bucket has", "moves of buckets have")
+                self._tell("info", "settled", self._me, f"{moves} ended")
+            self._settled = 0
+            self._settled_at.clear()
+
+    def _is_whole(self) -> bool:
+        factor = self._view.replication_factor
+        in_sync = {record.in_sync for record in self._records.values()}
+        return all(len(set(copies) - self._outages.keys()) >= factor for copies in in_sync)
+
+
+def _change(old: BucketRecord, new: BucketRecord, planned: bool) -> tuple[str, str, str] | None:
+    """Level, name and words of the event. What goes by plan comes by the thousand."""
+    if new.generation > old.generation:
+        return "info", "bucket_reset", f"started again empty on {new.primary}"
+    if new.primary != old.primary:
+        way = f"from {old.primary} to {new.primary}"
+        if planned and old.assigned[0] == new.primary.node:
+            return "debug", "bucket_moved", f"moved {way}"
+        return "info", "bucket_failed_over", f"failed over {way}"
+    if added := set(new.in_sync) - set(old.in_sync):
+        return "debug", "copy_added", f"was copied to {listed(added)}"
+    if dropped := set(old.in_sync) - set(new.in_sync):
+        return "debug", "copy_dropped", f"gave up its copy on {listed(dropped)}"
+    return None
+
+
+def _span(ns: int) -> str:
+    return duration(ns / SECOND_NS)

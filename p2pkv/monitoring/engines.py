@@ -1,0 +1,55 @@
+"""What inference engines have reported, by fingerprint. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.monitoring.reports import Engine
+from p2pkv.protocol.wire import USAGE, Usage
+
+SHOWN_MAX, KEPT_MAX = 50, 500
+HALF_LIFE_NS = 600 * SECOND_NS
+"""Of what makes a fingerprint busy: yesterday's model gives way to today's."""
+
+
+class Engines:
+    def __init__(self) -> None:
+        self._engines: dict[str, Engine] = {}
+        self._activity: dict[str, tuple[float, int]] = {}
+
+    def take(self, usage: Usage, now: int) -> None:
+        name = usage.fingerprint
+        if name not in self._engines and len(self._engines) >= KEPT_MAX:
+            idlest = min(self._engines, key=lambda other: self._weight(other, now))
+            del self._engines[idlest], self._activity[idlest]
+        _add(self._engines, usage)
+        self._activity[name] = self._weight(name, now) + _keys(usage.counts), now
+
+    def busiest(self, now: int) -> list[Engine]:
+        names = sorted(self._engines, key=lambda name: -self._weight(name, now))
+        return [self._engines[name] for name in names[:SHOWN_MAX]]
+
+    def _weight(self, name: str, now: int) -> float:
+        weight, then = self._activity.get(name, (0.0, now))
+        return float(weight * 0.5 ** ((now - then) / HALF_LIFE_NS))
+
+
+def merged(engines: Iterable[Engine]) -> list[Engine]:
+    """The sums of what several nodes were told, the largest first."""
+    sums: dict[str, Engine] = {}
+    for engine in engines:
+        _add(sums, engine)
+    return sorted(sums.values(), key=lambda engine: -_keys(engine.counts))[:SHOWN_MAX]
+
+
+def _add(sums: dict[str, Engine], more: Engine | Usage) -> None:
+    before = sums[more.fingerprint].counts if more.fingerprint in sums else {}
+    counts = {name: before.get(name, 0) + more.counts.get(name, 0) for name in USAGE}
+    # As a counter wraps: no message holds more.
+    counts = {name: count % (1 << 63) for name, count in counts.items()}
+    sums[more.fingerprint] = Engine(more.fingerprint, more.model, counts)
+
+
+def _keys(counts: Mapping[str, int]) -> int:
+    return sum(count for name, count in counts.items() if name.endswith("_keys"))

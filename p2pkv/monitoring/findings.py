@@ -1,0 +1,265 @@
+"""What is wrong with a cluster, in words, and what to do about it. Pure.
+
+``status``, ``doctor``, ``top`` and the page all show these. A new rule is a function in ``_RULES``.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from statistics import median
+
+import msgspec
+
+from p2pkv.monitoring.observation import Observation, node_of
+from p2pkv.monitoring.reports import Said
+from p2pkv.monitoring.words import counted, duration, listed, size
+from p2pkv.placement.links import Links
+from p2pkv.placement.planner import copies
+from p2pkv.placement.records import View
+
+LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
+"""Requests fail; they are at risk, or slower than need be; good to know."""
+NEARLY_FULL = 0.9
+SLOW_S, SLOW_TIMES = 0.02, 5
+"""A slow node takes so long to answer a probe, and so many times as long as the others."""
+SLOW_ETCD_S = 0.1
+
+
+class Finding(msgspec.Struct, frozen=True):
+    level: str
+    topic: str
+    message: str
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.message}: {self.remedy}" if self.remedy else self.message
+
+
+Findings = Iterator[Finding]
+
+
+def findings(seen: Observation) -> list[Finding]:
+    """The worst first, and causes before their effects."""
+    found = [finding for rule in _RULES for finding in rule(seen)]
+    return sorted(found, key=lambda finding: LEVELS.index(finding.level))
+
+
+def _each(seen: Observation) -> Iterator[tuple[str, Said]]:
+    return ((node_of(who), said) for who, said in seen.answering.items())
+
+
+# -- nodes and links
+
+
+def _silent(seen: Observation) -> Findings:
+    if seen.view and not seen.view.nodes:
+        yield Finding(ERROR, "nodes", "no node is registered", "start some with `p2pkv node`")
+    dead = set(map(str, seen.witness.dead))
+    for who, said in seen.nodes.items():
+        if said.stats or who in dead:
+            continue
+        node, place = node_of(who), seen.places[who]
+        if said.refuses:
+            yield Finding(ERROR, "nodes", f"{node} refuses to answer", said.reason)
+        elif said.unconnected and not seen.is_down(who):
+            message = f"{node} is out of reach at {place}, though other nodes hear it"
+            yield Finding(ERROR, "reach", message, "check its `advertise`, routes and firewalls")
+        else:
+            remedy = f"check its process, its host, and the way to {place} ({said.reason})"
+            yield Finding(_harm(seen, who), "nodes", f"{node} does not answer", remedy)
+
+
+def _harm(seen: Observation, who: str) -> str:
+    """Of a member's absence."""
+    owns = seen.view is None or any(str(record.primary) == who for record in seen.records)
+    return ERROR if owns else WARNING
+
+
+def _dead(seen: Observation) -> Findings:
+    for member in seen.witness.dead:
+        if str(member) not in seen.answering:
+            level = _harm(seen, str(member)) if seen.buckets.short_of_copies else NOTE
+            remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
+            yield Finding(level, "nodes", f"{member.node} died", remedy)
+
+
+def _links(seen: Observation) -> Findings:
+    alive = {member.node for member in seen.alive}
+    if broken := [pair for pair in Links(seen.view or View()).broken if alive.issuperset(pair)]:
+        pairs = ", ".join(f"{a} and {b}" for a, b in broken)
+        remedy = "check their addresses, firewalls and links"
+        yield Finding(WARNING, "reach", f"{pairs} do not reach each other", remedy)
+    for node, said in _each(seen):
+        if said.figure("hidden_from_clients"):
+            message = f"clients cannot connect to {node}, so it gives its buckets back"
+            yield Finding(WARNING, "reach", message, "check its `advertise`, routes and firewalls")
+
+
+def _slow(seen: Observation) -> Findings:
+    trips = {who: said.report.round_trips_s for who, said in seen.answering.items()}
+    for who in trips:
+        to_it = [theirs[who] for theirs in trips.values() if who in theirs]
+        if len(to_it) < 2 or min(to_it) < SLOW_S:
+            continue
+        usual = [s for a, theirs in trips.items() for b, s in theirs.items() if who not in (a, b)]
+        if usual and min(to_it) >= SLOW_TIMES * median(usual):
+            message = (
+                f"all nodes find {node_of(who)} slow ({median(to_it) * 1e3:.0f} ms, against "
+                f"{median(usual) * 1e3:.1f} ms among them)"
+            )
+            remedy = f"check its CPU, swap and link; `p2pkv drain {node_of(who)}` takes it out"
+            yield Finding(WARNING, "speed", message, remedy)
+
+
+def _versions(seen: Observation) -> Findings:
+    nodes = defaultdict(list)
+    for node, said in _each(seen):
+        nodes[said.label("version")].append(node)
+    if len(nodes) > 1:
+        which = "; ".join(f"{version} on {listed(nodes[version])}" for version in sorted(nodes))
+        remedy = "finish the upgrade, one node at a time"
+        yield Finding(WARNING, "versions", f"versions differ ({which})", remedy)
+
+
+def _keys(seen: Observation) -> Findings:
+    if nodes := [node for node, said in _each(seen) if said.report.rates.get("refused_peers")]:
+        message = f"peers without the key are being refused by {listed(nodes)}"
+        yield Finding(NOTE, "keys", message, "the log names them; give your own a `key_file`")
+    if nodes := [node for node, said in _each(seen) if "," in said.label("keys")]:
+        remedy = "once everybody has the new file, run `p2pkv keys require` and copy it again"
+        yield Finding(NOTE, "keys", f"a change of key is half done on {listed(nodes)}", remedy)
+
+
+# -- etcd
+
+
+def _etcd(seen: Observation) -> Findings:
+    without = {node: said for node, said in _each(seen) if said.report.without_etcd}
+    if without:
+        age = duration(min(said.figure("etcd_contact_age_s") for said in without.values()))
+        if len(without) == len(seen.answering):
+            message = f"no node has reached etcd for {age}, so nothing moves or fails over"
+        else:
+            message = f"etcd has not answered {listed(without)} for {age}"
+        yield Finding(WARNING, "etcd", message, "check etcd and the way to it; nodes log the cause")
+    elif seen.etcd_error:
+        message = "etcd does not answer here; this is what the nodes know"
+        yield Finding(WARNING, "etcd", message, "check etcd and `etcd.endpoints`")
+
+
+def slow_etcd(round_trip_s: float) -> Findings:
+    """Of a member that ``doctor`` has timed."""
+    if round_trip_s >= SLOW_ETCD_S:
+        message = f"etcd takes {round_trip_s * 1e3:.0f} ms to answer, which delays each failover"
+        yield Finding(WARNING, "etcd", message, "give it a fast disk and CPU, near the nodes")
+
+
+def _fenced(seen: Observation) -> Findings:
+    for node, said in _each(seen):
+        if said.label("serving") != "true":
+            message = f"{node} is fenced, and serves no bucket that only it has"
+        elif said.report.stalled:
+            message = f"{node} cannot serve {said.report.stalled} of its buckets without etcd"
+        else:
+            continue
+        yield Finding(ERROR, "etcd", message, "let it reach etcd again; its log has the cause")
+
+
+# -- buckets
+
+
+def _have(buckets: int) -> str:
+    return counted(buckets, "bucket has", "buckets have")
+
+
+def _unserved(seen: Observation) -> Findings:
+    if seen.view is None or not seen.alive:
+        return
+    orphans = {r: n for r, n in seen.records.items() if seen.alive.isdisjoint(copies(r))}
+    holders = {member for record in orphans for member in copies(record)}
+    awaited = {m.node for m in holders if seen.view.boots.get(m.node, 0) <= m.boot}
+    lost = sum(orphans.values()) if awaited else 0
+    if lost:
+        remedy = (
+            "they start again empty after `reset_after_s` if half of the nodes are left. Else, or "
+            "sooner, start the missing nodes again or, if they are dead, run "
+            + listed(f"`p2pkv forget {node}`" for node in awaited)
+        )
+        yield Finding(ERROR, "buckets", f"{_have(lost)} no copy on a running node", remedy)
+    if waiting := seen.buckets.lost_owner + seen.buckets.without_owner - lost:
+        remedy = "a node takes over within seconds, if it reaches etcd and has a `weight`"
+        yield Finding(ERROR, "buckets", f"{_have(waiting)} no primary", remedy)
+
+
+def _copies(seen: Observation) -> Findings:
+    if seen.view is None or not seen.alive:
+        return
+    factor, takers = seen.view.replication_factor, seen.takers
+    least = seen.view.meta.min_in_sync if seen.view.meta else 1
+    remedy = "they are copied anew, `rebuild_delay_s` after a loss; stop no node until then"
+    if takers < factor:
+        remedy = f"start {counted(factor - takers, 'more node', 'more nodes')}"
+    if refusing := sum(n for record, n in seen.records.items() if len(record.in_sync) < least):
+        message = f"{_have(refusing)} fewer copies than `min_in_sync`, so writes are refused"
+        yield Finding(ERROR, "copies", message, remedy)
+    elif factor > 1 and (short := seen.buckets.short_of_copies):
+        yield Finding(WARNING, "copies", f"{_have(short)} fewer than {factor} copies", remedy)
+    if reset := seen.buckets.reset:
+        message = f"{_have(reset)} started again empty since the cluster was created"
+        yield Finding(NOTE, "buckets", message)
+    if factor == 1 < len(seen.alive):
+        remedy = "`p2pkv replicas 2` lets it outlive its node"
+        yield Finding(NOTE, "copies", "there is one copy of each value", remedy)
+
+
+def _values(seen: Observation) -> Findings:
+    if missing := sum(said.figure("copies_missing") for _, said in _each(seen)):
+        message = f"{counted(missing, 'value lacks', 'values lack')} a copy on a backup"
+        remedy = "usual in a full cache; with more `memory_limit_bytes` they are sent again"
+        yield Finding(NOTE, "copies", message, remedy)
+    for node, said in _each(seen):
+        if corrupt := said.figure("objects_corrupt_total"):
+            message = f"{node} has dropped {counted(corrupt, 'corrupt value', 'corrupt values')}"
+            yield Finding(WARNING, "memory", message, "run `p2pkv scrub`, and test the host's RAM")
+
+
+# -- memory
+
+
+def _memory(seen: Observation) -> Findings:
+    for node, said in _each(seen):
+        if missing := said.figure("memory_missing_bytes"):
+            remedy = "enlarge /dev/shm (--shm-size) or its cgroup, or lower `memory_limit_bytes`"
+            message = f"{node} gets {size(missing)} less memory than it is to have"
+            yield Finding(WARNING, "memory", message, remedy)
+        used, limit = said.figure("metadata_bytes"), said.figure("metadata_limit_bytes")
+        if limit and used >= NEARLY_FULL * limit:
+            taken = f"{size(used)} of {size(limit)}"
+            message = f"{node} evicts for the number of its keys, which take {taken}"
+            yield Finding(WARNING, "memory", message, "raise `metadata_limit_bytes`")
+        if said.report.rates.get("refused_puts"):
+            remedy = "pin less, or raise `memory_limit_bytes` or `hard_pin_quota`"
+            yield Finding(WARNING, "memory", f"{node} refuses puts for lack of room", remedy)
+
+
+def _shared_memory(seen: Observation) -> Findings:
+    """Nodes take their memory as they fill, so those of one host can promise the same bytes."""
+    hosts: dict[tuple[str, int], dict[str, Said]] = defaultdict(dict)
+    for node, said in _each(seen):
+        if said.report.shm_free_bytes is not None and not said.figure("memory_missing_bytes"):
+            hosts[said.label("host"), said.report.shm_device][node] = said
+    for (host, _), nodes in hosts.items():
+        free = max(said.report.shm_free_bytes or 0 for said in nodes.values())
+        limit = sum(said.figure("memory_limit_bytes") for said in nodes.values())
+        taken = sum(said.figure("memory_reserved_bytes") for said in nodes.values())
+        if (short := limit - taken - free) > 0:
+            message = f"/dev/shm on {host} is {size(short)} too small for {listed(nodes)}"
+            remedy = "enlarge it (--shm-size), or lower `memory_limit_bytes`"
+            yield Finding(WARNING, "memory", message, remedy)
+
+
+_RULES = (
+    _silent, _dead, _etcd, _fenced, _links, _unserved, _copies, _slow, _memory, _shared_memory,
+    _values, _versions, _keys,
+)  # fmt: skip

@@ -1,0 +1,170 @@
+"""A small HTTP server. h11 speaks the protocol; each connection has a thread and a deadline.
+
+The node's event loop only accepts, so a node whose loop hangs does not pass for alive.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+from typing import NamedTuple
+
+import h11
+
+from p2pkv import config_sources
+from p2pkv.config import NodeConfig
+from p2pkv.errors import ConfigError
+from p2pkv.host.forks import leave_ports
+from p2pkv.transport.accepting import Acceptor, listen
+from p2pkv.transport.zeromq import endpoint_of
+
+log = logging.getLogger("p2pkv.node")
+
+CONNECTIONS_MAX = 32
+"""One more ends the oldest: those that say nothing cannot keep a health check out."""
+DEADLINE_S = 5.0
+"""For a whole request to arrive, and for a whole answer to leave."""
+HEAD_BYTES_MAX = 32 << 10
+
+
+class Answer(NamedTuple):
+    status: int
+    body: bytes
+    content_type: str = "text/plain; charset=utf-8"
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+Respond = Callable[[str, bytes, str], Answer]
+"""Is given a GET's path, Authorization header and peer, on the connection's thread."""
+
+
+class HttpServer:
+    """Listens at once, unless ``http_address`` is off. Raises ConfigError."""
+
+    def __init__(self, config: NodeConfig, deadline_s: float = DEADLINE_S) -> None:
+        self.url = ""
+        self.ports: set[int] = set()
+        self._deadline_s = deadline_s
+        self._listener: socket.socket | None = None
+        self._acceptor: Acceptor | None = None
+        self._lock = threading.Lock()
+        self._open: list[socket.socket] = []
+        self._threads = threading.Semaphore(2 * CONNECTIONS_MAX)
+        """The thread of a connection that was ended may still wait for its answer."""
+        if config.http is not None:
+            self._listen(config, *config.http)
+
+    def _listen(self, config: NodeConfig, address: str, port: int) -> None:
+        try:
+            self._listener = listen(address, port)
+        except ConfigError as e:
+            told = config_sources.told(config, "http_address")
+            raise ConfigError(f"{e}: correct {told}", "http_address") from None
+        port = self._listener.getsockname()[1]
+        shown = config.advertised if ipaddress.ip_address(address).is_unspecified else address
+        self.url = endpoint_of(shown, port).replace("tcp", "http", 1)
+        self.ports.add(port)
+        leave_ports(self)
+
+    def start(self, respond: Respond) -> None:
+        if self._listener is not None:
+            self._acceptor = Acceptor(self._listener, lambda *new: self._accept(respond, *new))
+
+    def _accept(self, respond: Respond, sock: socket.socket, last: bool) -> None:
+        if last or not self._threads.acquire(blocking=False):
+            sock.close()
+            return
+        with self._lock:
+            self._open.append(sock)
+        self._end_all_but(CONNECTIONS_MAX)
+        try:
+            threading.Thread(None, self._serve, "p2pkv-http", (sock, respond), daemon=True).start()
+        except RuntimeError:  # the process may have no more threads
+            self._release(sock)
+
+    def _end_all_but(self, newest: int) -> None:
+        with self._lock:
+            while len(self._open) > newest:
+                with suppress(OSError):
+                    self._open.pop(0).shutdown(socket.SHUT_RDWR)
+
+    def _serve(self, sock: socket.socket, respond: Respond) -> None:
+        try:
+            with suppress(OSError):
+                _Connection(sock, self._deadline_s).serve(respond)
+        finally:
+            self._release(sock)
+
+    def _release(self, sock: socket.socket) -> None:
+        with self._lock, suppress(ValueError):
+            self._open.remove(sock)
+        sock.close()
+        self._threads.release()
+
+    def close(self) -> None:
+        """May be called again."""
+        if listening := self._acceptor or self._listener:
+            listening.close()
+        self._acceptor = self._listener = None
+        self.ports.clear()
+        self._end_all_but(0)
+
+
+class _Connection:
+    def __init__(self, sock: socket.socket, deadline_s: float) -> None:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._sock = sock
+        self._peer = sock.getpeername()[0]
+        self._deadline_s = deadline_s
+        self._http = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
+
+    def serve(self, respond: Respond) -> None:
+        """Until the peer is done, or sends a body. Raises OSError, also for one that is slow."""
+        try:
+            while isinstance(request := self._receive(), h11.Request):
+                self._http.next_event()  # its end
+                answer = _answer(request, self._peer, respond)
+                self._send(answer, with_body=request.method != b"HEAD")
+                if set(self._http.states.values()) != {h11.DONE}:
+                    return
+                self._http.start_next_cycle()
+        except h11.RemoteProtocolError as e:
+            self._send(Answer(e.error_status_hint, b""), with_body=False)
+
+    def _receive(self) -> object:
+        deadline = time.monotonic() + self._deadline_s
+        while (event := self._http.next_event()) is h11.NEED_DATA:
+            self._sock.settimeout(max(0.0, deadline - time.monotonic()))
+            self._http.receive_data(self._sock.recv(HEAD_BYTES_MAX))
+        return event
+
+    def _send(self, answer: Answer, with_body: bool) -> None:
+        headers = [
+            ("Content-Type", answer.content_type),
+            ("Content-Length", str(len(answer.body))),
+            ("Cache-Control", "no-store"),
+            ("X-Content-Type-Options", "nosniff"),
+            *answer.headers,
+        ]
+        reason = HTTPStatus(answer.status).phrase
+        head = h11.Response(status_code=answer.status, headers=headers, reason=reason)
+        events = head, h11.Data(answer.body if with_body else b""), h11.EndOfMessage()
+        self._sock.settimeout(self._deadline_s)
+        self._sock.sendall(b"".join(self._http.send(event) or b"" for event in events))
+
+
+def _answer(request: h11.Request, peer: str, respond: Respond) -> Answer:
+    if request.method not in (b"GET", b"HEAD"):
+        return Answer(405, b"only GET and HEAD\n", headers=(("Allow", "GET, HEAD"),))
+    path = request.target.partition(b"?")[0].decode("latin-1")
+    try:
+        return respond(path, dict(request.headers).get(b"authorization", b""), peer)
+    except Exception:
+        log.exception("GET %r failed", path)
+        return Answer(500, b"that failed; the node's log says why\n")

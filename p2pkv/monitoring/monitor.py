@@ -1,0 +1,234 @@
+"""A node's part in monitoring, on its event loop. What it hands out are copies, for any thread."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections import deque
+from collections.abc import Mapping
+from statistics import median
+
+import msgspec
+
+from p2pkv import clock, ring
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.membership import members
+from p2pkv.monitoring import logs
+from p2pkv.monitoring.chronicle import Chronicle, News
+from p2pkv.monitoring.engines import Engines
+from p2pkv.monitoring.observation import Observation, control_endpoints, moving
+from p2pkv.monitoring.polling import Poller
+from p2pkv.monitoring.prometheus import Scrape
+from p2pkv.monitoring.reports import Report, Trace
+from p2pkv.placement.elected_planner import ElectedPlanner
+from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.metrics import Metrics
+from p2pkv.server.sessions import Session
+from p2pkv.server.traffic import Flows
+from p2pkv.store.objects import Reason
+from p2pkv.transport.guard import Refusal
+
+TICK_S = 0.1
+POLL_TIMEOUT_S = 1.0
+SAMPLES = 5
+"""One a second; rates are taken over them."""
+LINES_IN_TURN = 16
+_OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN}
+
+
+class Monitor:
+    """``parts`` are those of the node; ``url`` is that of its site, if it has one."""
+
+    def __init__(
+        self, parts: Metrics, planner: ElectedPlanner, driver: AsyncDriver, url: str
+    ) -> None:
+        self._parts = parts
+        self._planner = planner
+        self._url = url
+        self._me, self._view = parts.cluster_view.me, parts.cluster_view.view
+        self._chronicle = Chronicle(self._me, self._view)
+        self._engines = Engines()
+        self._poller = Poller(driver, POLL_TIMEOUT_S)
+        self._start_time = time.time()
+        self._changed_ns = 0
+        self._samples = deque([(clock.monotonic(), self._activity())], maxlen=SAMPLES)
+        parts.detector.subscribe(self.hear)
+
+    def hear(self, news: News | members.Event) -> None:
+        self._chronicle.hear(news, clock.monotonic())
+
+    async def run(self) -> None:
+        """Keep the chronicle and the rates, until cancelled."""
+        try:
+            while True:
+                await self._tick(clock.monotonic())
+                await asyncio.sleep(TICK_S)
+        finally:
+            self._poller.close()
+
+    async def _tick(self, now: int) -> None:
+        if now - self._samples[-1][0] >= clock.SECOND_NS:
+            self._samples.append((now, self._activity()))
+        events = self._chronicle.tick(
+            now,
+            time.time(),
+            etcd_lost=self._is_without_etcd(now),
+            fenced=not self._parts.may_serve(now),
+            draining=self._is_draining(),
+        )
+        if any(event.bucket is None for event in events):
+            self._changed_ns = now + clock.seconds(TICK_S)  # by then the others have it, too
+        for number, event in enumerate(events, 1):
+            logs.write(event)
+            if number % LINES_IN_TURN == 0:
+                await asyncio.sleep(0)
+
+    # -- how this node is
+
+    def _is_without_etcd(self, now: int) -> bool:
+        return now - self._parts.contact_ns() > clock.seconds(self._parts.config.peer_contact_s)
+
+    def _is_draining(self) -> bool:
+        record = self._view.nodes.get(self._me.node)
+        return record is not None and record.draining
+
+    def _stalled(self, now: int) -> int:
+        """A bucket that is being handed over pauses by plan."""
+        records = ((bucket, found.record) for bucket, found in self._view.buckets.items())
+        ours = [bucket for bucket, r in records if r.primary == self._me and not moving(r)]
+        return sum(map(bool, self._parts.handlers.admission.refusals(ours, now)))
+
+    def why_not_ready(self) -> str:
+        """Empty if it is."""
+        now = clock.monotonic()
+        if self._is_draining():
+            return "draining"
+        if not self._parts.may_serve(now):
+            return "fenced"
+        placed = len(self._view.buckets) >= self._parts.cluster_view.bucket_count
+        if not placed or self._parts.cluster_view.member_of(self._me.node) != self._me:
+            return "joining"
+        return "stalled" if self._stalled(now) else ""
+
+    def _flows(self) -> Flows:
+        parts = self._parts
+        return parts.handlers.traffic.flows(
+            parts.listeners.data.tallies(), parts.store.stats().readers
+        )
+
+    def _activity(self) -> dict[str, int]:
+        """The counters behind the rates."""
+        stats, flows = self._parts.store.stats(), self._flows().items()
+        counters, guard = stats.counters, self._parts.listeners.guard
+        return {
+            "hits": counters.hits + stats.readers.hits,
+            "misses": counters.misses + stats.readers.misses,
+            "puts": sum(flow.keys for (name, _), flow in flows if name == "put"),
+            "get_bytes": sum(flow.bytes for (name, _), flow in flows if name in ("get", "read")),
+            "put_bytes": sum(flow.bytes for (name, _), flow in flows if name == "put"),
+            "evictions": counters.lost[Reason.EVICTED],
+            "refused_puts": counters.refused_memory + counters.refused_quota,
+            "refused_peers": guard.refused(Refusal.NO_KEY) + guard.refused(Refusal.WRONG_KEY),
+        }
+
+    def _rates(self) -> dict[str, float]:
+        (began, first), (ended, last) = self._samples[0], self._samples[-1]
+        seconds = max(1.0, (ended - began) / clock.SECOND_NS)
+        return {name: max(0, last[name] - first[name]) / seconds for name in last}
+
+    def stats(self) -> wire.NodeStats:
+        now, counts = clock.monotonic(), self._chronicle.counts
+        stats = self._parts.collect(now)
+        stats.labels["http"] = self._url
+        stats.figures.update(
+            start_time_s=self._start_time,
+            buckets_reset_total=counts["bucket_reset"],
+            buckets_moved_total=counts["bucket_moved"],
+            fences_total=counts["fenced"],
+            fenced_s_total=self._chronicle.spent_s("fenced", now),
+            etcd_lost_s_total=self._chronicle.spent_s("etcd_lost", now),
+        )
+        return stats
+
+    def scrape(self) -> Scrape:
+        engines, store = self._engines.busiest(clock.monotonic()), self._parts.store.stats()
+        cluster, ready = self._parts.config.cluster, not self.why_not_ready()
+        return Scrape(cluster, self.stats(), ready, store.counters, self._flows(), engines)
+
+    async def observe(self) -> Observation:
+        """The whole cluster."""
+        view = self._view
+        view = msgspec.structs.replace(
+            view,
+            nodes=dict(view.nodes),
+            boots=dict(view.boots),
+            buckets=dict(view.buckets),
+            links=dict(view.links),
+        )
+        places = control_endpoints(view) | {self._me: self._parts.listeners.control_endpoint}
+        answers = await self._poller.latest(places.values(), self._changed_ns)
+        return Observation(self._parts.config.cluster, view, answers)
+
+    # -- what others ask
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {
+            Kind.INSPECT: self._on_inspect,
+            Kind.TRACE: self._on_trace,
+            Kind.USAGE: self._on_usage,
+        }
+
+    def _on_inspect(
+        self, session: Session, body: wire.Inspect, frames: Frames, now: int
+    ) -> Response:
+        chronicle, arena = self._chronicle, self._parts.store.arena
+        shm, without_etcd = os.fstatvfs(arena.fd), self._is_without_etcd(now)
+        probed = [e for e in self._parts.detector.entries() if e.status in members.PRESENT]
+        report = Report(
+            without_etcd=without_etcd,
+            stalled=self._stalled(now) if without_etcd else 0,
+            rates=self._rates(),
+            round_trips_s={
+                str(entry.member): median(entry.round_trips_ns) / clock.SECOND_NS
+                for entry in probed
+                if len(entry.round_trips_ns) >= 3
+            },
+            shm_free_bytes=shm.f_bavail * shm.f_frsize if shm.f_blocks else None,
+            shm_device=os.fstat(arena.fd).st_dev,
+            engines=self._engines.busiest(now),
+            dead=chronicle.dead,
+            settled_per_s=chronicle.settled_per_s(now),
+            moves_queued=self._planner.queued() if chronicle.is_moving else 0,
+            events=list(chronicle.events),
+            own_events=list(chronicle.own_events),
+            view=self._view if body.records else None,
+        )
+        return _document(report)
+
+    def _on_trace(self, session: Session, body: wire.Trace, frames: Frames, now: int) -> Response:
+        store = self._parts.store
+        bucket = ring.bucket_of(body.key, self._parts.cluster_view.bucket_count)
+        trace = Trace(events=self._chronicle.of_bucket(bucket))
+        if found := store.find(bucket, body.key, now):
+            trace.bytes = found.size
+            trace.options = [name for name, flag in _OPTIONS.items() if found.flags & flag]
+            if found.expires_at:
+                trace.expires_s = (found.expires_at - now) / clock.SECOND_NS
+        if past := store.history(bucket, body.key, now):
+            trace.written_s, trace.read_s, trace.left_s = past.written_s, past.read_s, past.left_s
+            trace.reason = "" if past.reason is None else past.reason.name.lower()
+        return _document(trace)
+
+    def _on_usage(self, session: Session, body: wire.Usage, frames: Frames, now: int) -> Response:
+        self._engines.take(body, now)
+        return Kind.PONG, wire.Empty(), ()
+
+
+def _document(content: Report | Trace) -> Response:
+    return Kind.DOCUMENT, wire.Document(msgspec.msgpack.encode(content)), ()

@@ -1,0 +1,140 @@
+"""A cluster at one moment, as its records and its nodes tell it. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Set
+from dataclasses import dataclass
+from functools import cached_property
+
+import msgspec
+
+from p2pkv.monitoring.reports import Report, Said
+from p2pkv.placement.planner import registered
+from p2pkv.placement.records import BucketRecord, View
+from p2pkv.types import Member
+
+
+class Buckets(msgspec.Struct):
+    """The ring as a whole, in buckets."""
+
+    total: int
+    without_owner: int = 0
+    """No node has ever been given them."""
+    moving: int = 0
+    """Owned by another node than the plan wants."""
+    lost_owner: int = 0
+    """Owned by a node that is gone."""
+    short_of_copies: int = 0
+    """With fewer copies than the cluster is to keep."""
+    reset: int = 0
+    """Have started again empty since the cluster was created."""
+
+
+def moving(record: BucketRecord) -> bool:
+    """Whether the bucket is not where the plan wants it."""
+    return record.assigned[:1] != (record.primary.node,)
+
+
+def unsettled(record: BucketRecord) -> bool:
+    """Whether it, or a copy of it, has yet to get there."""
+    return moving(record) or not {m.node for m in record.in_sync}.issuperset(record.assigned)
+
+
+def control_endpoints(view: View) -> dict[Member, str]:
+    """Where each registered node is asked."""
+    return {Member(n, r.boot): r.control[0] for n, r in sorted(view.nodes.items()) if r.control}
+
+
+def node_of(who: str) -> str:
+    """``n2`` of ``n2@1``. An endpoint stays as it is."""
+    return who.partition("@")[0]
+
+
+@dataclass(frozen=True)
+class Observation:
+    """``answers`` are by endpoint. ``etcd_error``: why the observer had no word from etcd."""
+
+    cluster: str
+    view: View | None
+    answers: Mapping[str, Said]
+    etcd_error: str = ""
+
+    @cached_property
+    def places(self) -> dict[str, str]:
+        """The endpoint of each member. One whose name is not known goes by its endpoint."""
+        names = {e: m for m, e in control_endpoints(self.view or View()).items()}
+        names |= {e: said.stats.member for e, said in self.answers.items() if said.stats}
+        return {str(names.get(endpoint, endpoint)): endpoint for endpoint in self.answers}
+
+    @cached_property
+    def nodes(self) -> dict[str, Said]:
+        return {who: self.answers[place] for who, place in self.places.items()}
+
+    @cached_property
+    def answering(self) -> dict[str, Said]:
+        return {who: said for who, said in self.nodes.items() if said.stats}
+
+    @cached_property
+    def witness(self) -> Report:
+        """That of the node which has seen most of the cluster's past."""
+
+        def rank(said: Said) -> tuple[bool, bool, float]:
+            report = said.report
+            return not report.without_etcd, bool(report.events), -said.figure("start_time_s")
+
+        return max(self.answering.values(), key=rank, default=Said(None)).report
+
+    @cached_property
+    def opinions(self) -> dict[str, Counter[str]]:
+        """What the nodes that answered take each other member for: how many say so."""
+        opinions: dict[str, Counter[str]] = defaultdict(Counter)
+        for said in self.answering.values():
+            for opinion in filter(None, said.label("members").split(",")):
+                member, _, status = opinion.partition("=")
+                opinions[member][status] += 1
+        return dict(opinions)
+
+    def is_down(self, who: str) -> bool:
+        """Whether it is silent, and not only to the observer."""
+        silent = who in self.nodes and who not in self.answering
+        return silent and set(self.opinions.get(who, ())) != {"alive"}
+
+    @cached_property
+    def alive(self) -> Set[Member]:
+        """If nobody answers, the observer may be the one that is cut off: then etcd is believed."""
+        members = registered(self.view or View())
+        return {m for m in members if not (self.answering and self.is_down(str(m)))}
+
+    @property
+    def takers(self) -> int:
+        """Living nodes that take buckets."""
+        records = [self.view.nodes[member.node] for member in self.alive] if self.view else []
+        return sum(record.weight > 0 and not record.draining for record in records)
+
+    def copies(self, record: BucketRecord) -> int:
+        """Those in sync that live."""
+        return sum(member in self.alive for member in record.in_sync)
+
+    @cached_property
+    def records(self) -> Counter[BucketRecord]:
+        """How many buckets have each record; most are alike."""
+        view = self.view or View()
+        total = view.meta.bucket_count if view.meta else 0
+        return Counter(found.record for bucket, found in view.buckets.items() if bucket < total)
+
+    @cached_property
+    def buckets(self) -> Buckets:
+        view = self.view or View()
+        total = view.meta.bucket_count if view.meta else 0
+        buckets = Buckets(total, without_owner=total - self.records.total())
+        for record, count in self.records.items():
+            if record.primary not in self.alive:
+                buckets.lost_owner += count
+            elif moving(record):
+                buckets.moving += count
+            if self.copies(record) < view.replication_factor:
+                buckets.short_of_copies += count
+            if record.generation > 1:
+                buckets.reset += count
+        return buckets

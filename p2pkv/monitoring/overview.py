@@ -1,0 +1,106 @@
+"""An observation as it is shown: by ``status --json``, ``/status``, the page and ``top``. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from p2pkv.monitoring.engines import merged
+from p2pkv.monitoring.findings import NOTE, findings
+from p2pkv.monitoring.observation import Observation, node_of, unsettled
+from p2pkv.monitoring.reports import Event, Said
+from p2pkv.monitoring.words import duration
+from p2pkv.types import NodeId
+
+EVENTS_MAX = 30
+FIGURES = (
+    "buckets_owned", "buckets_backed_up", "buckets_copying", "buckets_lacking_copies", "objects",
+    "memory_used_bytes", "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes",
+    "metadata_limit_bytes", "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s",
+)  # fmt: skip
+_SUMMED = ("objects", "memory_used_bytes", "memory_limit_bytes", "hits_total", "misses_total")
+RATES = ("hits", "misses", "puts", "get_bytes", "put_bytes", "evictions", "refused_puts")
+
+Overview = dict[str, Any]
+
+
+def overview(seen: Observation) -> Overview:
+    view, found, answers = seen.view, findings(seen), seen.answering.values()
+    heard_of = {*seen.opinions, *map(str, seen.witness.dead)}
+    return {
+        "cluster": seen.cluster,
+        "health": next((f.level for f in found if f.level != NOTE), "ok"),
+        "findings": found,
+        "advice": list(map(str, found)),
+        "planner": str(view.planner) if view and view.planner else None,
+        "replication_factor": view.replication_factor if view else None,
+        "nodes": [_node(seen, who, said) for who, said in seen.nodes.items()],
+        "gone": {who: seen.opinions.get(who, {}) for who in sorted(heard_of - seen.nodes.keys())},
+        "buckets": seen.buckets if view else None,
+        "moves": _moves(seen),
+        "totals": {name: int(sum(said.figure(name) for said in answers)) for name in _SUMMED},
+        "rates": {name: sum(said.report.rates.get(name, 0) for said in answers) for name in RATES},
+        "engines": merged(engine for said in answers for engine in said.report.engines),
+        "events": _events(seen),
+    }
+
+
+def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:
+    figures = said.stats.figures if said.stats else {}
+    labels = said.stats.labels if said.stats else {}
+    record = seen.view.nodes.get(NodeId(node_of(who))) if seen.view else None
+    return {
+        "member": None if who == seen.places[who] else who,
+        "endpoint": seen.places[who],
+        "http": said.label("http") or None,
+        "state": _state(said, draining=bool(record and record.draining)),
+        "reachable": said.stats is not None,
+        "reason": said.reason,
+        "serving": said.label("serving") == "true",
+        "draining": record.draining if record else None,
+        "host": labels.get("host", record.host if record else None),
+        "zone": labels.get("zone", record.zone if record else None),
+        "version": labels.get("version"),
+        "keys": labels.get("keys"),
+        "seen_as": seen.opinions.get(who, {}),
+        "rates": {name: said.report.rates.get(name, 0) for name in RATES},
+        **{name: _plain(name, figures.get(name)) for name in FIGURES},
+    }
+
+
+def _state(said: Said, draining: bool) -> str:
+    if said.stats is None:
+        return "unreachable"
+    if said.label("serving") != "true":
+        return "not serving"
+    return "draining" if draining else "without etcd" if said.report.without_etcd else "serving"
+
+
+def _plain(name: str, value: float | None) -> float | int | None:
+    """Counts are whole numbers; seconds are not."""
+    return value if value is None or name.endswith("_s") else int(value)
+
+
+def _moves(seen: Observation) -> dict[str, Any]:
+    """The time left goes by the pace so far; None while nothing has got anywhere."""
+    possible = min(seen.view.replication_factor if seen.view else 1, seen.takers)
+    queued = sum(said.report.moves_queued for said in seen.answering.values())
+    left: Counter[str] = Counter(moving=queued, repairing=0)
+    for record, count in seen.records.items():
+        if seen.copies(record) < possible:
+            left["repairing"] += count
+        elif unsettled(record):
+            left["moving"] += count
+    pace = seen.witness.settled_per_s
+    left_s = left.total() / pace if pace and left.total() else None
+    message = "nothing to move or repair now"
+    if left.total():
+        tasks = {"repair": left["repairing"], "move": left["moving"]}
+        message = ", ".join(f"{count} to {task}" for task, count in tasks.items() if count)
+        message += f"; about {duration(max(1, round(left_s)))} left" if left_s else ""
+    return {**left, "left_s": left_s, "message": message}
+
+
+def _events(seen: Observation) -> list[Event]:
+    own = [event for said in seen.answering.values() for event in said.report.own_events]
+    return sorted([*own, *seen.witness.events], key=lambda event: event.time)[::-1][:EVENTS_MAX]

@@ -1,0 +1,95 @@
+"""Asks nodes how they are. Silence and refusals are answers too.
+
+They are asked by endpoint, so by control connections: there an older node only refuses what it
+does not know, and no question waits behind a large value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import TypeVar
+
+import msgspec
+
+from p2pkv import clock
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.monitoring.reports import Report, Said
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.wire import Kind
+
+T = TypeVar("T")
+
+FRESH_NS = clock.SECOND_NS
+GRACE_S = 0.1
+"""So long a node that has just answered, or failed to, is waited for."""
+
+
+def document(answer: Answer, kind: type[T]) -> T | None:
+    if isinstance(answer, Lost) or answer.kind != Kind.DOCUMENT:
+        return None
+    try:
+        return msgspec.msgpack.decode(answer.body.content, type=kind)
+    except msgspec.DecodeError:
+        return None
+
+
+class Poller:
+    """Each node is asked once a second at most, however many are looking, and not if none is."""
+
+    def __init__(self, driver: AsyncDriver, timeout_s: float) -> None:
+        self._driver = driver
+        self._timeout_ns = clock.seconds(timeout_s)
+        self._said: dict[str, tuple[Said, int]] = {}
+        self._asking: dict[str, asyncio.Task[None]] = {}
+
+    async def latest(self, endpoints: Collection[str], changed_ns: int = 0) -> dict[str, Said]:
+        """Answers from before ``changed_ns`` are renewed. A silent node holds up the first call
+        only."""
+        now = clock.monotonic()
+        oldest = now - self._timeout_ns - 2 * FRESH_NS
+        self._said = {e: known for e, known in self._said.items() if known[1] > oldest}
+        due = max(changed_ns, now - FRESH_NS)
+        fresh = {endpoint for endpoint, (_, asked) in self._said.items() if asked > due}
+        if begun := [self._renewal(e) for e in set(endpoints) - fresh - self._asking.keys()]:
+            await asyncio.wait(begun, timeout=GRACE_S)
+        while unknown := [self._renewal(e) for e in endpoints if e not in self._said]:
+            await asyncio.shield(asyncio.gather(*unknown))
+        return {endpoint: self._said[endpoint][0] for endpoint in endpoints}
+
+    def _renewal(self, endpoint: str) -> asyncio.Task[None]:
+        if endpoint not in self._asking:
+            self._asking[endpoint] = asyncio.create_task(self._renew(endpoint))
+        return self._asking[endpoint]
+
+    async def _renew(self, endpoint: str) -> None:
+        try:
+            said = await self.inspect(endpoint)
+            self._said[endpoint] = said, clock.monotonic()
+        finally:
+            del self._asking[endpoint]
+
+    async def inspect(self, endpoint: str, records: bool = False) -> Said:
+        """``records``: with the node's copy of what stands in etcd."""
+        answer = await self.ask(endpoint, Kind.STATS, wire.Empty())
+        if isinstance(answer, Lost):
+            return Said(None, answer.reason, unconnected=answer.unconnected)
+        if answer.kind != Kind.NODE_STATS:
+            return Said(None, getattr(answer.body, "message", "an unexpected answer"), refuses=True)
+        began = clock.monotonic()
+        if "http" in answer.body.labels:
+            second = await self.ask(endpoint, Kind.INSPECT, wire.Inspect(records))
+        else:  # an older version, which would count it as garbage
+            second = await self.ask(endpoint, Kind.PING, wire.Empty())
+        round_trip_us = (clock.monotonic() - began) / 1e3
+        return Said(answer.body, "", round_trip_us, document(second, Report) or Report())
+
+    async def ask(self, endpoint: str, kind: Kind, body: wire.Body) -> Answer:
+        deadline = clock.monotonic() + self._timeout_ns
+        (answer,) = await self._driver.exchange([Request(endpoint, kind, body)], deadline)
+        return answer
+
+    def close(self) -> None:
+        for task in self._asking.values():
+            task.cancel()

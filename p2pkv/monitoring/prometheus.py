@@ -1,0 +1,193 @@
+"""A node's figures as Prometheus' metrics.
+
+A figure ``x_s`` is the metric ``p2pkv_x_seconds``, unless ``_LABELLED`` makes it one of a family.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import cache, lru_cache
+from itertools import accumulate
+from types import SimpleNamespace
+from typing import NamedTuple
+
+from p2pkv.monitoring.reports import Engine
+from p2pkv.protocol.wire import NodeStats
+from p2pkv.server.traffic import Flows
+from p2pkv.store.objects import Counters, Reason
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_DURATIONS = [(i, f"{2 ** (i + 1) / 1e9:.4g}") for i in (*range(11, 23), *range(23, 34, 2))]
+"""Which of the log2 buckets are shown, and their bounds: 4 µs to 17 s."""
+_AGES = [(i, f"{2**i:.1f}") for i in range(0, 19, 2)]
+
+_LABELLED = (
+    (r"requests_refused_total", "refusals_total", "reason", "request"),
+    (r"garbage_total", "refusals_total", "reason", "undecodable"),
+    (r"refused_(\w+)_total", "refusals_total", "reason", r"\1"),
+    (r"requests_(\w+)_total", "messages_total", "kind", r"\1"),
+    (r"objects_(\w+)_total", "objects_removed_total", "reason", r"\1"),
+    (r"members_(\w+)", "members", "state", r"\1"),
+)
+_HELP = {
+    "node_info": "Who this node is",
+    "ready": "Whether /ready says so",
+    "fenced": "Whether the node has stopped serving for lack of etcd",
+    "requests_total": "Requests for keys; read: gets and lookups that clients did in shared memory",
+    "request_keys_total": "Keys of requests",
+    "request_bytes_total": "Value bytes of requests",
+    "request_duration_seconds": "From a request's arrival to its answer",
+    "messages_total": "Requests of clients and nodes, by their kind on the wire",
+    "hits_total": "Values that gets found",
+    "misses_total": "Values that gets did not find",
+    "puts_total": "Values stored, copies included",
+    "refusals_total": "Values, requests and connections that were refused",
+    "objects": "Values held, copies included",
+    "objects_removed_total": "Values that left",
+    "objects_removed_bytes_total": "Bytes that left",
+    "objects_removed_age_seconds": "How old values were when they left",
+    "memory_bytes": "The arena by use; adds up to memory_limit_bytes",
+    "memory_missing_bytes": "What /dev/shm or the cgroup does not give",
+    "metadata_bytes": "Memory for keys and their index",
+    "members": "Other nodes as gossip sees them",
+    "buckets_owned": "Buckets of which this node is the primary",
+    "buckets_backed_up": "Buckets of which it is a backup in sync",
+    "buckets_lacking_copies": "Buckets served here with fewer copies than replication_factor",
+    "buckets_copying": "Copies being sent",
+    "buckets_learning": "Copies being received",
+    "buckets_moved_total": "Planned changes of primary, in the whole cluster",
+    "buckets_promoted_total": "Buckets that this node took over",
+    "buckets_reset_total": "Buckets that started again empty, in the whole cluster",
+    "copies_missing": "Values that a backup lacks",
+    "fences_total": "Times that the node was fenced",
+    "etcd_contact_age_seconds": "Since etcd last confirmed this node's session",
+    "etcd_lost_seconds_total": "Time without etcd, beyond peer_contact_s each time",
+    "engine_keys_total": "Keys that engines reported to this node",
+    "engine_tokens_total": "Tokens that engines reported to this node",
+}
+
+
+class Scrape(NamedTuple):
+    cluster: str
+    stats: NodeStats
+    ready: bool
+    counters: Counters
+    flows: Flows
+    engines: list[Engine]
+
+
+def render(scrape: Scrape) -> bytes:
+    import prometheus_client as library  # slow to import, and many nodes never need it
+
+    families = _Families()
+    for add in (_node, _figures, _memory, _requests, _removals, _engines):
+        add(families, scrape)
+    return "".join(families.lines()).encode() + library.generate_latest(library.PROCESS_COLLECTOR)
+
+
+_Series = tuple[str, tuple[tuple[str, str], ...]]
+"""What follows the family's name, and the labels."""
+
+
+class _Families:
+    def __init__(self) -> None:
+        self._values: dict[tuple[str, str], dict[_Series, float]] = defaultdict(dict)
+
+    def add(self, name: str, value: float, **labels: str) -> None:
+        kind = "counter" if name.endswith("_total") else "gauge"
+        self._values[name, kind]["", tuple(labels.items())] = value
+
+    def histogram(
+        self, name: str, bounds: Sequence[tuple[int, str]], counts: Sequence[int], total: float,
+        **labels: str,
+    ) -> None:  # fmt: skip
+        values, pairs = self._values[name, "histogram"], tuple(labels.items())
+        below = list(accumulate(counts))
+        for index, bound in (*bounds, (-1, "+Inf")):
+            values["_bucket", (*pairs, ("le", bound))] = below[index]
+        values["_count", pairs], values["_sum", pairs] = below[-1], total
+
+    def lines(self) -> Iterator[str]:
+        for (name, kind), values in self._values.items():
+            head, starts = _form(name, kind, tuple(values))
+            yield head
+            for start, value in zip(starts, values.values(), strict=True):
+                yield f"{start} {float(value)}\n"
+
+
+@lru_cache(256)
+def _form(name: str, kind: str, series: tuple[_Series, ...]) -> tuple[str, list[str]]:
+    """A family's text without its values. Checking and escaping it is most of a scrape's cost."""
+    import prometheus_client as library
+
+    stem = name.removesuffix("_total")
+    text = _HELP.get(name) or stem.replace("_", " ").capitalize()
+    family = library.Metric(f"p2pkv_{stem}", f"{text}.", kind)
+    for suffix, labels in series:
+        family.add_sample(f"p2pkv_{name}{suffix}", dict(labels), 0)
+    lines = library.generate_latest(SimpleNamespace(collect=lambda: [family])).decode().split("\n")
+    return f"{lines[0]}\n{lines[1]}\n", [line.rpartition(" ")[0] for line in lines[2:-1]]
+
+
+def _node(out: _Families, scrape: Scrape) -> None:
+    stats = scrape.stats
+    labels = {name: stats.labels[name] for name in ("version", "host", "zone")}
+    out.add("node_info", 1, cluster=scrape.cluster, node=stats.member.node, **labels)
+    out.add("ready", scrape.ready)
+    out.add("fenced", stats.labels["serving"] != "true")
+
+
+def _figures(out: _Families, scrape: Scrape) -> None:
+    for figure, value in scrape.stats.figures.items():
+        name, labels = _metric_of(figure)
+        out.add(name, value, **labels)
+
+
+@cache
+def _metric_of(figure: str) -> tuple[str, dict[str, str]]:
+    for pattern, name, label, value in _LABELLED:
+        if found := re.fullmatch(pattern, figure):
+            return name, {label: found.expand(value)}
+    name = re.sub(r"^bytes_(\w+)_total", r"\1_bytes_total", figure)
+    return re.sub(r"_s(_total)?$", r"_seconds\1", name), {}
+
+
+def _memory(out: _Families, scrape: Scrape) -> None:
+    figures = scrape.stats.figures
+    uses = {
+        "values": figures["value_bytes"],
+        "reservations": figures["memory_rooms_bytes"],
+        **{use: figures[f"memory_{use}_bytes"] for use in ("retiring", "free", "missing")},
+    }
+    uses["other"] = figures["memory_limit_bytes"] - sum(uses.values())
+    for use, size in uses.items():
+        out.add("memory_bytes", size, use=use)
+
+
+def _requests(out: _Families, scrape: Scrape) -> None:
+    for (operation, transport), flow in scrape.flows.items():
+        labels = {"operation": operation, "transport": transport}
+        out.add("requests_total", flow.requests, **labels)
+        out.add("request_keys_total", flow.keys, **labels)
+        out.add("request_bytes_total", flow.bytes, **labels)
+        if flow.durations:
+            seconds = flow.duration_ns / 1e9
+            out.histogram("request_duration_seconds", _DURATIONS, flow.durations, seconds, **labels)
+
+
+def _removals(out: _Families, scrape: Scrape) -> None:
+    counters = scrape.counters
+    for reason in Reason:
+        name, ages, total = reason.name.lower(), counters.ages[reason], counters.age_sums[reason]
+        out.add("objects_removed_bytes_total", counters.lost_bytes[reason], reason=name)
+        out.histogram("objects_removed_age_seconds", _AGES, ages, total, reason=name)
+
+
+def _engines(out: _Families, scrape: Scrape) -> None:
+    for engine in sorted(scrape.engines, key=lambda engine: engine.fingerprint):
+        labels = {"fingerprint": engine.fingerprint, "model": engine.model}
+        for name, count in engine.counts.items():
+            outcome, _, unit = name.partition("_")
+            out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)

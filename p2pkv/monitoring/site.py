@@ -1,0 +1,135 @@
+"""What a node answers by HTTP. Its event loop only hands out copies; threads render them."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pkv.monitoring import prometheus
+from p2pkv.monitoring.http_server import DEADLINE_S, Answer
+from p2pkv.monitoring.monitor import Monitor
+from p2pkv.monitoring.observation import Observation, node_of
+from p2pkv.monitoring.overview import overview
+from p2pkv.transport.guard import Guard
+
+REUSE_S = 0.1
+"""So long all who ask get the same answer: that bounds what they cost the node."""
+_POLICY = (
+    "Content-Security-Policy",
+    "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
+    "connect-src 'self'; img-src data:",
+)
+_NO_TOKEN = Answer(
+    401,
+    b"give the token of `p2pkv keys token` as Bearer token, or as password\n",
+    headers=(("WWW-Authenticate", 'Basic realm="p2pkv"'),),
+)
+
+
+class Site:
+    """To be made on the node's event loop."""
+
+    def __init__(self, monitor: Monitor, guard: Guard) -> None:
+        self._monitor = monitor
+        self._guard = guard
+        self._loop = asyncio.get_running_loop()
+        self._closed = False
+        self._public = {"/live": _Reused(self._live), "/ready": _Reused(self._ready)}
+        self._paths = self._public | {
+            "/": _Reused(_page),
+            "/metrics": _Reused(self._metrics),
+            "/status": _Reused(lambda: _json(overview(self._ask(monitor.observe)))),
+            "/targets": _Reused(lambda: _json(_targets(self._ask(monitor.observe)))),
+        }
+
+    def respond(self, path: str, authorization: bytes, peer: str) -> Answer:
+        if path not in self._public and not self._guard.admits_token(_token(authorization), peer):
+            return _NO_TOKEN
+        if path not in self._paths:
+            return Answer(404, f"there are {' '.join(sorted(self._paths))}\n".encode())
+        return self._paths[path].answer()
+
+    def close(self) -> None:
+        """Before the node's parts go."""
+        self._closed = True
+
+    def _ask(self, question: Callable[[], Any]) -> Any:
+        """On the node's loop. Raises TimeoutError, CancelledError."""
+
+        async def ask() -> Any:
+            if self._closed:
+                raise asyncio.CancelledError
+            answer = question()
+            return await answer if asyncio.iscoroutine(answer) else answer
+
+        if self._closed:
+            raise CancelledError
+        return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(DEADLINE_S)
+
+    def _live(self) -> Answer:
+        return Answer(200, self._ask(lambda: b"live\n"))
+
+    def _ready(self) -> Answer:
+        why = self._ask(self._monitor.why_not_ready)
+        return Answer(503 if why else 200, f"{why or 'ready'}\n".encode())
+
+    def _metrics(self) -> Answer:
+        text = prometheus.render(self._ask(self._monitor.scrape))
+        return Answer(200, text, prometheus.CONTENT_TYPE)
+
+
+class _Reused:
+    def __init__(self, make: Callable[[], Answer]) -> None:
+        self._make = make
+        self._lock = threading.Lock()
+        self._until = 0.0
+
+    def answer(self) -> Answer:
+        with self._lock:
+            if time.monotonic() >= self._until:
+                try:
+                    self._last = self._make()
+                except (TimeoutError, CancelledError):
+                    self._last = Answer(503, b"the node hangs, or is stopping\n")
+                self._until = time.monotonic() + REUSE_S
+            return self._last
+
+
+def _page() -> Answer:
+    page = Path(__file__).with_name("page.html").read_bytes()
+    return Answer(200, page, "text/html; charset=utf-8", (_POLICY,))
+
+
+def _json(value: object) -> Answer:
+    return Answer(200, msgspec.json.encode(value), "application/json")
+
+
+def _targets(seen: Observation) -> list[dict[str, object]]:
+    """For Prometheus' ``http_sd_configs``."""
+    return [
+        {
+            "targets": [url.removeprefix("http://")],
+            "labels": {"instance": node_of(who)},
+        }
+        for who, said in seen.answering.items()
+        if (url := said.label("http"))
+    ]
+
+
+def _token(authorization: bytes) -> str:
+    """Browsers send it as a password."""
+    scheme, _, value = authorization.partition(b" ")
+    try:
+        if scheme.lower() == b"basic":
+            return base64.b64decode(value).partition(b":")[2].decode("ascii")
+        return value.strip().decode("ascii") if scheme.lower() == b"bearer" else ""
+    except ValueError:
+        return ""

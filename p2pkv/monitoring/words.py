@@ -1,0 +1,37 @@
+"""Numbers and lists as people read them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+LISTED_MAX = 6
+
+
+def size(number: float) -> str:
+    """``3.2 MiB``."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if abs(number) < 1024:
+            return f"{number:.0f} B" if unit == "B" else f"{number:.1f} {unit}"
+        number /= 1024
+    return f"{number:.1f} TiB"
+
+
+def duration(seconds: float) -> str:
+    """``0.4 s``, ``12 s``, ``3 min``."""
+    for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{round(seconds, 1 if seconds < 10 else 0):g} s"
+
+
+def listed(things: Iterable[object]) -> str:
+    """``a, b and c``."""
+    names = sorted(map(str, things))
+    if len(names) > LISTED_MAX:
+        names[LISTED_MAX:] = [f"{len(names) - LISTED_MAX} more"]
+    return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+
+
+def counted(number: float, one: str, many: str) -> str:
+    """``1 bucket has``, ``2 buckets have``."""
+    return f"{number:.0f} {one if number == 1 else many}"

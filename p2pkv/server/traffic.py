@@ -1,0 +1,106 @@
+"""Requests, keys, bytes and durations, by operation and transport.
+
+Three count them: native threads, readers in shared memory, and this module for Python's handlers.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import zip_longest
+from typing import Any
+
+import msgspec
+
+from p2pkv.clock import monotonic
+from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.wire import Kind
+from p2pkv.server.events import Sealed, Tally, Transport
+from p2pkv.store.objects import Object, ReaderCounts
+
+DURATIONS = 36
+TRANSPORTS = {Transport.TCP: "tcp", Transport.LOOPBACK: "tcp", Transport.UNIX: "shm"}
+"""Only clients that have mapped the arena take the Unix socket."""
+_OPERATIONS: dict[int, str] = {
+    **dict.fromkeys((Kind.GET, Kind.OPEN), "get"),
+    **dict.fromkeys((Kind.PUT, Kind.FILLED, Kind.ALLOC), "put"),
+    **dict.fromkeys((Kind.DELETE, Kind.DELETE_RANGE), "delete"),
+    **dict.fromkeys((Kind.PIN, Kind.UNPIN), "pin"),
+    **{kind: kind.name.lower() for kind in (Kind.EXISTS, Kind.MATCH, Kind.SCAN, Kind.EXPIRE)},
+}
+
+
+class Flow(msgspec.Struct):
+    requests: int = 0
+    keys: int = 0
+    bytes: int = 0
+    duration_ns: int = 0
+    durations: list[int] = []
+    """As those of a Tally. Empty: nobody has timed them."""
+
+
+Flows = dict[tuple[str, str], Flow]
+"""By operation and transport."""
+
+
+class Traffic:
+    def __init__(self) -> None:
+        self._flows: Flows = defaultdict(lambda: Flow(durations=[0] * DURATIONS))
+
+    def count(
+        self, kind: int, body: Any, over: str, began: int, answer: Response | Deferred
+    ) -> None:
+        """One request, once it is answered."""
+        operation = _OPERATIONS.get(kind)
+        if operation is None:
+            return
+        if isinstance(answer, Deferred):
+            answer.then(lambda late: self.count(kind, body, over, began, late))
+            return
+        flow, took = self._flows[operation, _transport(kind, body, over)], monotonic() - began
+        flow.requests += 1
+        flow.duration_ns += took
+        flow.durations[min((took | 1).bit_length(), DURATIONS) - 1] += 1
+        if isinstance(body, Sealed):
+            flow.keys += len(body.made)
+            flow.bytes += sum([item.size for item in body.made if isinstance(item, Object)])
+        elif answer[0] != Kind.ERROR:
+            flow.keys += len(getattr(body, "keys", ()))
+            if operation in ("get", "put"):
+                flow.bytes += _moved(body if operation == "put" else answer[1], answer[1])
+
+    def flows(self, tallies: Iterable[Tally], readers: ReaderCounts) -> Flows:
+        """Copies of all counts. Readers do not tell gets from lookups: theirs are ``read``."""
+        flows = {
+            name: msgspec.structs.replace(flow, durations=flow.durations[:])
+            for name, flow in self._flows.items()
+        }
+        for tally in tallies:
+            if tally.requests and tally.kind in _OPERATIONS:
+                over = _transport(tally.kind, None, TRANSPORTS[tally.transport])
+                _add(flows.setdefault((_OPERATIONS[tally.kind], over), Flow()), tally)
+        keys = readers.hits + readers.misses + readers.present + readers.absent
+        return flows | {("read", "shm"): Flow(readers.calls, keys, readers.bytes)}
+
+
+def _moved(values: Any, answer: Any) -> int:
+    """A repeated number gets the answer of its first time, which may be of any kind."""
+    outcomes = zip_longest(values.sizes, getattr(answer, "statuses", b""), fillvalue=0)
+    return sum([size for size, failed in outcomes if not failed])
+
+
+def _add(flow: Flow, tally: Tally) -> None:
+    flow.requests += tally.requests
+    flow.keys += tally.keys
+    flow.bytes += tally.value_bytes
+    flow.duration_ns += tally.duration_ns
+    flow.durations = [a + b for a, b in zip_longest(flow.durations, tally.durations, fillvalue=0)]
+
+
+def _transport(kind: int, body: Any, over: str) -> str:
+    """How the values travel, which need not be the way of their request."""
+    if kind == Kind.ALLOC and body and body.shared:
+        return "ucx" if body.remote else "shm"
+    if kind == Kind.GET and body and body.locate:
+        return "ucx" if body.hold and over != "shm" else "shm"
+    return "shm" if kind == Kind.FILLED or (kind == Kind.OPEN and body and body.view) else over

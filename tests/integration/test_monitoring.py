@@ -1,0 +1,271 @@
+"""Real nodes, as Prometheus, Chromium and the commands see them."""
+
+import json
+import os
+import pty
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+from onduty import Browser, get, program, urls
+from prometheus_client.parser import text_string_to_metric_families
+from typer.testing import CliRunner
+
+from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.cli import app
+from p2pkv.protocol.wire import Usage
+from p2pkv.testing.cluster import Cluster
+
+pytestmark = pytest.mark.slow
+MANUAL = (Path(__file__).parents[2] / "docs/monitoring.md").read_text()
+ODD_NAME = '<img src=x> "[/bold]\\'
+
+
+@pytest.fixture(autouse=True)
+def own_state(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd):
+    with Cluster(2, etcd=etcd, replication_factor=2, bucket_count=8) as made:
+        url = urls(made)["n0"]
+        made.wait(
+            lambda: not json.loads(get(url, "/status")[1])["buckets"]["short_of_copies"], "copies"
+        )
+        yield made
+
+
+def where(cluster):
+    return [f"--cluster={cluster.name}", f"--etcd-endpoints={cluster.etcd.endpoints[0]}"]
+
+
+def run(cluster, *arguments):
+    return CliRunner().invoke(app, [*arguments, *where(cluster)], catch_exceptions=False)
+
+
+def scrape(cluster):
+    """A function that sums the samples of a name and labels over all nodes."""
+    time.sleep(0.11)  # so long an answer is reused
+    texts = [get(url, "/metrics")[1] for url in urls(cluster).values()]
+    samples = [s for text in texts for f in text_string_to_metric_families(text) for s in f.samples]
+    return lambda name, **labels: sum(
+        s.value for s in samples if s.name == f"p2pkv_{name}" and labels.items() <= s.labels.items()
+    )
+
+
+@pytest.mark.parametrize(
+    ("path", "transport", "read"),
+    [("tcp", "tcp", "get"), ("zmq", "zmq", "get"), ("auto", "shm", "read")],
+)
+def test_keys_and_bytes_are_counted_once_by_their_way(cluster, path, transport, read):
+    values = {f"{path}{i}": bytes(1000) for i in range(20)}
+    with cluster.client(path=path) as kv:
+        for _ in range(3):
+            kv.batch_put(values)
+        before = scrape(cluster)
+        kv.batch_put(values)
+        kv.batch_get([*values, "absent"])
+        after = scrape(cluster)
+
+    def rise(name, **labels):
+        return after(name, **labels) - before(name, **labels)
+
+    assert rise("request_keys_total", transport=transport) == rise("request_keys_total") == 41
+    assert rise("request_bytes_total", operation="put") == 20_000
+    assert rise("request_bytes_total", operation=read) == 20_000
+    assert (rise("hits_total"), rise("misses_total")) == (20, 1)
+    assert rise("request_duration_seconds_count", operation="put") == 2
+    assert rise("request_duration_seconds_sum", operation="put") > 0
+    assert rise("objects_removed_age_seconds_bucket", reason="overwritten", le="256.0") >= 20
+
+
+def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):
+    engine = Fingerprint(model=ODD_NAME, dtype="f16", block_tokens=16, layout="x")
+    chain = [bytes([i]) for i in range(5)]
+    ranks = [BlockKeys(engine, rank).of(chain) for rank in (0, 1)]
+    keys = [key for block in zip(*ranks, strict=True) for key in block]
+    patient = CacheConfig(lookup_timeout_s=20, transfer_timeout_s=20, jobs_bytes_max=1)
+    with Cache(cluster.client(), patient, owned=True) as cache:
+        cache.announce(engine)
+        cache.store(keys[:6], [b"v"] * 6)
+        for _ in range(2):
+            cache.match(keys, request="the same")
+        cache.get(keys[:2])
+        cache.store(keys[6:], [b"v"] * 4, min_replicas=3)
+        cluster.wait(lambda: scrape(cluster)("engine_keys_total", outcome="dropped"), "a report")
+    total = scrape(cluster)
+    for outcome, blocks in {"saved": 3, "found": 3, "missed": 2, "loaded": 1, "dropped": 2}.items():
+        labels = {"fingerprint": engine.digest(), "model": ODD_NAME, "outcome": outcome}
+        assert total("engine_tokens_total", **labels) == 16 * blocks
+        assert total("engine_keys_total", **labels) == 2 * blocks
+    assert ODD_NAME in run(cluster, "top").stdout
+
+
+def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_path):
+    url = urls(cluster)["n0"]
+    with cluster.client() as kv:
+        kv.put("k", b"v")
+        assert kv.report_usage(Usage("f", ODD_NAME, {"found_keys": 1}))
+    check = [program("promtool"), "check", "metrics"]
+    subprocess.run(check, input=get(url, "/metrics")[1], text=True, check=True)
+    sample = re.search(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[1]
+    sample = sample.replace("http://10.0.0.7:7405", url) + "global: {scrape_interval: 1s}"
+    (tmp_path / "prometheus.yml").write_text(sample)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+
+    def query(text, label):
+        with suppress(OSError, ValueError):
+            answer = json.loads(get(address, f"/api/v1/query?query={quote(text)}")[1])
+            return {row["metric"][label] for row in answer["data"]["result"]}
+
+    options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
+    command = [program("prometheus"), *options, f"--web.listen-address={address}"]
+    with subprocess.Popen(command, cwd=tmp_path) as server:
+        try:
+            cluster.wait(lambda: query("p2pkv_ready == 1", "instance") == {"n0", "n1"}, "scrapes")
+            names = {name.removesuffix("_sum") for name in query('{job="p2pkv"}', "__name__")}
+            timed = "histogram_quantile(0.5, p2pkv_request_duration_seconds_bucket) > 0"
+            assert "put" in query(timed, "operation")
+        finally:
+            server.kill()
+    cells = re.findall(r"^\| (`.*?) \|", MANUAL.partition("## Metrics")[2], re.MULTILINE)
+    assert set() < {f"p2pkv_{name}" for name in re.findall(r"\w+", " ".join(cells))} <= names
+
+
+def test_trace_tells_a_keys_way(cluster):
+    def trace():
+        result = run(cluster, "trace", "traced")
+        return result.exit_code, result.stdout
+
+    assert "never had it" in trace()[1]
+    with cluster.client() as kv:
+        kv.put("traced", b"12345", ttl=3600, soft_pin=True)
+        (place,) = kv.locate(["traced"])
+        cluster.wait(lambda: trace()[1].count("5 B, soft_pin, written") == 2, "both copies")
+        code, text = trace()
+        assert code == 0
+        assert "last read" not in text
+        for words in (f"primary     {place.member}", "transport   shm", "expires in 60 min"):
+            assert words in text
+        kv.get("traced")
+        assert "last read" in trace()[1]
+        kv.delete("traced")
+    result = run(cluster, "trace", "traced", "--json")
+    way = json.loads(result.stdout)
+    assert (result.exit_code, way["bucket"], way["nodes"][0]["reason"]) == (
+        3,
+        place.bucket,
+        "deleted",
+    )
+    assert "copy_added" in [event["event"] for event in way["events"]]
+
+
+def test_top_draws_until_q_is_pressed(cluster):
+    ours, theirs = pty.openpty()
+    command = [sys.executable, "-m", "p2pkv.cli", "top", "--interval=0.1", *where(cluster)]
+    environ = os.environ | {"TERM": "xterm"}
+    top = subprocess.Popen(command, stdin=theirs, stdout=theirs, env=environ)
+    os.close(theirs)
+    with top, open(ours, "r+b", buffering=0) as terminal:
+        shown = b""
+        while shown.count(b"n1@1") < 3:
+            shown += terminal.read(4096)
+        terminal.write(b"q")
+        with suppress(OSError):
+            terminal.read()
+    assert top.returncode == 0
+
+
+def test_a_node_that_drains_is_live_and_not_ready(cluster):
+    url = urls(cluster)["n1"]
+    with cluster.client() as kv:
+        kv.drain("n1")
+        cluster.wait(lambda: get(url, "/ready") == (503, "draining\n"), "not ready")
+        assert get(url, "/live") == (200, "live\n")
+        kv.drain("n1", draining=False)
+    cluster.wait(lambda: get(url, "/ready") == (200, "ready\n"), "ready")
+    assert get(url, "/nothing")[0] == 404
+
+
+def test_without_etcd_one_node_tells_of_all():
+    with Cluster(2, bucket_count=8) as cluster, cluster.client() as kv:
+        kv.put("k", b"v")
+        seed = [f"--cluster={cluster.name}", f"--seeds={cluster.endpoint('n1')}"]
+        assert run(cluster, "status").exit_code == 0
+        cluster.etcd.members[0].kill()
+
+        def status():
+            return json.loads(CliRunner().invoke(app, ["status", "--json", *seed]).stdout)
+
+        cluster.wait(lambda: "no node has reached etcd" in status()["advice"][0], "the finding")
+        said = status()
+        assert [node["state"] for node in said["nodes"]] == ["without etcd"] * 2
+        assert said["buckets"]["total"] == 8
+        assert run(cluster, "trace", "k").exit_code == 0
+        doctor = json.loads(run(cluster, "doctor", "--json", "--memory=1m").stdout)
+        states = {check["check"]: check["state"] for check in doctor["checks"]}
+        assert [states[name] for name in ("node n0@1", "ring", "etcd")] == ["ok", "ok", "note"]
+        assert doctor["paths"]
+        assert "n0 has lost etcd [event=etcd_lost node=n0@1]" in cluster["n0"].log(1 << 20)
+
+
+def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
+    fields = {"replication_factor": 2, "rebuild_delay_s": 1, "bucket_count": 16}
+    with closing(Browser(tmp_path)) as tab, Cluster(3, etcd=etcd, **fields) as cluster:
+
+        def shows(selector, pattern):
+            cluster.wait(lambda: re.search(pattern, tab.text(selector)), f"{selector}: {pattern}")
+
+        with cluster.client() as kv:
+            kv.put("k", b"v")
+            kv.report_usage(Usage("f", ODD_NAME, {"loaded_tokens": 2_500_000}))
+        pages = urls(cluster)
+        tab.call("Page.navigate", url=pages["n0"])
+        shows("#buckets", r"(?s)16 with 2 copies.*nothing to move")
+        shows("#headline", "All is well")
+        shows("#tiles", "2.5M")
+        assert ODD_NAME in tab.text("#engines")
+
+        colour = "getComputedStyle(document.body).backgroundColor"
+        light = tab.value(colour)
+        tab.be(340, "dark")
+        assert tab.value(colour) != light
+        assert tab.value("document.documentElement.scrollWidth") <= 340
+        for _ in range(4):
+            tab.press("Tab", 9)
+
+        cluster["n2"].kill()
+        shows("#headline", "n2 (died|does not answer)")
+        shows("#events", r"n2 died; its \d+ buckets were served again after [\d.]+ s")
+        shows("#events", "healed")
+        shows("#health", r"(?s)All is well.*p2pkv forget n2")
+        assert tab.value("document.activeElement.innerText") == "n0@1"
+        logs = "".join(node.log(1 << 20) for node in cluster)
+        assert re.search(r"\[event=bucket_failed_over node=n[01]@1 bucket=\d+ epoch=\d+\]", logs)
+
+        cluster["n0"].kill()
+        shows("#headline", "serves this page does not answer")
+        assert tab.value("document.querySelector('#remedy a').origin") == pages["n1"]
+        assert tab.errors == []
+
+
+def test_a_log_in_json_has_nothing_else(etcd):
+    command = [sys.executable, "-m", "p2pkv.cli", "node", "--log-format=json", "--node-id=a"]
+    command += ["--cluster=json-log", f"--etcd-endpoints={etcd.endpoints[0]}"]
+    command += ["--bucket-count=1", "--memory-limit-bytes=1m"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE) as node:
+        try:
+            line = next(line for line in map(json.loads, node.stderr) if "event" in line)
+        finally:
+            node.send_signal(signal.SIGINT)
+    assert {"message": "a joined", "node": "a@1", "cluster": "json-log"}.items() <= line.items()

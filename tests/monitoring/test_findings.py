@@ -1,0 +1,176 @@
+"""What is said of a cluster of three, and of what happens to it."""
+
+import pytest
+from msgspec.structs import replace
+
+from p2pkv.clock import seconds
+from p2pkv.membership.members import Alive, Dead, Left, Suspect
+from p2pkv.monitoring.chronicle import Chronicle
+from p2pkv.monitoring.engines import KEPT_MAX, Engines
+from p2pkv.monitoring.findings import findings, slow_etcd
+from p2pkv.monitoring.observation import Observation
+from p2pkv.monitoring.overview import overview
+from p2pkv.monitoring.reports import Report, Said
+from p2pkv.placement.planner import Planner, PlannerLimits, registered
+from p2pkv.placement.records import BucketRecord, Meta, NodeRecord, Versioned, View
+from p2pkv.protocol.wire import NodeStats, Usage
+from p2pkv.types import Member
+
+B = Member("b", 1)
+SILENT = Said(None, "refused", unconnected=True)
+
+
+def record(nodes, assigned="", epoch=1, generation=1):
+    members = tuple(Member(node, 1) for node in nodes)
+    place = {"primary": members[0], "in_sync": members, "assigned": tuple(assigned or nodes)}
+    return Versioned(BucketRecord(epoch=epoch, generation=generation, **place), 1)
+
+
+def a_view():
+    return View(
+        meta=Meta(bucket_count=3, hash_scheme="h", fingerprint="f", replication_factor=2),
+        nodes={node: NodeRecord(boot=1, control=(node,)) for node in "abc"},
+        buckets=dict(enumerate(map(record, ("ab", "bc", "ca")))),
+    )
+
+
+def seen(view=None, **nodes):
+    """For each node its answer, or the labels, figures and fields of its report that differ."""
+
+    def said(node, given):
+        if isinstance(given, Said):
+            return given
+        report = Report(**{k: v for k, v in given.items() if k in Report.__struct_fields__})
+        labels = {"serving": "true", "version": "1", "host": "h", **given}
+        return Said(NodeStats(Member(node, 1), labels, given), report=report)
+
+    return Observation("x", view or a_view(), {n: said(n, nodes.get(n, {})) for n in "abc"})
+
+
+def trips(**to):
+    return {"round_trips_s": {f"{node}@1": ms / 1e3 for node, ms in to.items()}}
+
+
+LOST = {"without_etcd": True, "etcd_contact_age_s": 7}
+HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
+EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2 copies"]
+
+
+@pytest.mark.parametrize(
+    ("cluster", "expected"),
+    [
+        (seen(), []),
+        (seen(a={"keys": "1,none"}, b={"keys": "1"}), ["note a change of key is half done on a:"]),
+        (seen(a={"rates": {"refused_peers": 1}}), ["note peers without the key"]),
+        (seen(b=Said(None, "full", refuses=True)), ["error b refuses to answer: full", *EFFECTS]),
+        (seen(b=SILENT, a={"members": "b@1=suspect"}), ["error b does not answer", *EFFECTS]),
+        (seen(b=SILENT, a={"dead": [B]}), ["error b died", *EFFECTS]),
+        (seen(a={"dead": [B]}), []),
+        (seen(a={"dead": [Member("d", 1)]}), ["note d died"]),
+        (seen(b=SILENT, a={"members": "b@1=alive"}), ["error b is out of reach"]),
+        (seen(b={"version": "2"}), ["warning versions differ (1 on a and c; 2 on b)"]),
+        (seen(a=trips(b=60, c=1), c=trips(b=40, a=1)), ["warning all nodes find b slow (50 ms"]),
+        (seen(a=trips(b=60, c=1), c=trips(b=1, a=1)), []),
+        (seen(a=trips(b=60, c=50), c=trips(b=60, a=50)), []),
+        (seen(a=LOST, b=LOST, c=LOST), ["warning no node has reached etcd for 7 s"]),
+        (seen(a=LOST | {"serving": "false"}), ["error a is fenced", "warning etcd has not answ"]),
+        (seen(a=LOST | {"stalled": 1}), ["error a cannot serve 1", "warning etcd has not answ"]),
+        (seen(a=HUNGRY, b=HUNGRY), ["warning /dev/shm on h is 60 B too small for a and b"]),
+        (seen(a=HUNGRY, b=HUNGRY | {"shm_device": 2}), []),
+        (seen(a={"memory_missing_bytes": 5}), ["warning a gets 5 B less memory"]),
+        (seen(a={"metadata_bytes": 9, "metadata_limit_bytes": 10}), ["warning a evicts for"]),
+        (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
+        (seen(a={"copies_missing": 2}), ["note 2 values lack a copy"]),
+        (seen(a={"objects_corrupt_total": 1}), ["warning a has dropped 1 corrupt value"]),
+        (seen(a={"hidden_from_clients": 1}), ["warning clients cannot connect to a"]),
+        (
+            seen(replace(a_view(), copies=4)),
+            ["warning 3 buckets have fewer than 4 copies: start 1"],
+        ),
+    ],
+)
+def test_findings(cluster, expected):
+    for finding, begins in zip(findings(cluster), expected, strict=True):
+        assert f"{finding.level} {finding}".startswith(begins)
+        assert finding.remedy
+
+
+def test_a_slow_etcd():
+    assert [len(list(slow_etcd(s))) for s in (0.005, 0.5)] == [0, 1]
+
+
+def test_the_time_left_goes_by_the_pace():
+    view = a_view()
+    view.buckets |= {0: record("a"), 1: record("bc", "cb")}
+    moves = overview(seen(view, a={"settled_per_s": 0.1}, b={"moves_queued": 3}))["moves"]
+    assert moves["message"] == "1 to repair, 4 to move; about 50 s left"
+
+
+def test_moves_that_are_not_assigned_yet_are_known():
+    view, planner = a_view(), Planner(PlannerLimits(settle_s=0))
+    view.nodes["b"] = replace(view.nodes["b"], draining=True)
+    changes = planner.step(view, registered(view), (), 0)
+    assert planner.queued(view) == len(changes) >= 2
+    view.buckets |= {change.bucket: Versioned(change.record, 2) for change in changes}
+    assert planner.queued(view) == 0
+
+
+@pytest.fixture
+def chronicle():
+    made = Chronicle(Member("c", 1), a_view())
+    assert told(made, 0) == ["c joined"]
+    return made
+
+
+def told(chronicle, at_s, *news, **conditions):
+    for one in news:
+        chronicle.hear(one, seconds(at_s))
+    return [event.message for event in chronicle.tick(seconds(at_s), at_s, **conditions)]
+
+
+def test_a_death_is_one_event_and_the_healing_another(chronicle):
+    assert told(chronicle, 1, Suspect(B)) == ["b does not answer"]
+    failover = {0: record("a", "ab"), 1: record("c", "bc", epoch=2)}
+    assert told(chronicle, 1.4, failover)[0] == "bucket 1 failed over from b@1 to c@1"
+    assert told(chronicle, 2, failover) == []
+    told(chronicle, 5, Dead(B))
+    told(chronicle, 10, {0: record("a", "ac"), 1: record("c", epoch=2)})
+    told(chronicle, 11, {0: record("ac")})
+    assert chronicle.settled_per_s(seconds(13)) == 0.5
+    told(chronicle, 13, {1: record("ca", epoch=2)})
+    assert [event.message for event in chronicle.events][1:] == [
+        "b died; its 1 bucket was served again after 0.4 s",
+        "healed: all buckets are served and have their copies, 12 s after the failure",
+    ]
+    assert chronicle.dead == [B]
+    told(chronicle, 4000)
+    assert chronicle.dead == []
+
+
+def test_nothing_is_healed_while_copies_lack(chronicle):
+    told(chronicle, 1, Dead(B), {0: record("a"), 1: record("c", epoch=2)})
+    assert not chronicle.counts["healed"]
+
+
+def test_who_leaves_or_comes_back_is_not_dead(chronicle):
+    assert told(chronicle, 1, Suspect(B), Alive(B)) == []
+    told(chronicle, 2, Dead(B))
+    assert told(chronicle, 62, Alive(B)) == ["b answers again after 60 s"]
+    assert told(chronicle, 63, Suspect(B), Left(B)) == ["b left"]
+    assert chronicle.dead == []
+
+
+def test_the_time_of_a_condition_adds_up(chronicle):
+    assert told(chronicle, 1, fenced=True) == ["c is fenced"]
+    assert told(chronicle, 3, fenced=False) == ["c serves again after 2 s"]
+    told(chronicle, 10, fenced=True)
+    assert chronicle.spent_s("fenced", seconds(11)) == 3
+
+
+def test_the_engines_that_are_busy_now_are_shown():
+    engines, today = Engines(), seconds(86400)
+    engines.take(Usage("yesterday's", "", {"found_keys": 1 << 40}), 0)
+    for n in range(KEPT_MAX + 1):
+        engines.take(Usage(str(n), "", {"found_keys": n, "unknown": 1}), today)
+    shown = [engine.fingerprint for engine in engines.busiest(today)]
+    assert shown == [str(KEPT_MAX - n) for n in range(50)]
