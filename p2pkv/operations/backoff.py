@@ -11,6 +11,9 @@ from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 
 BACKOFF_FIRST_NS = 1 * MILLISECOND_NS
 BACKOFF_LAST_NS = 200 * MILLISECOND_NS
+ATTEMPT_MIN_NS = 20 * MILLISECOND_NS
+"""No attempt follows a long pause with less time left: it would end without an answer, and hide
+what the node has been saying, or make a refused write Indeterminate."""
 
 PATIENCE_FIRST_NS = 5 * SECOND_NS
 """So long an owner may be silent before the ring is looked at; doubled each time, since what is

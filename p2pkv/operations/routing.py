@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
 from p2pkv.operations.backoff import (
+    ATTEMPT_MIN_NS,
     PATIENCE_CUT_OFF_NS,
     PATIENCE_FIRST_NS,
     PATIENCE_IN_FAILOVER_NS,
@@ -446,7 +447,9 @@ class Context:
 
     def backoff(self) -> Operation[None]:
         """Wait a little, never past the deadline."""
-        wait = min(backoff_ns(self.attempt, self.random), self.deadline - self.clock())
+        wait, left = backoff_ns(self.attempt, self.random), self.deadline - self.clock()
+        if left - wait < min(wait, ATTEMPT_MIN_NS):
+            wait = left
         self.attempt += 1
         if wait > 0:
             yield Pause(wait)

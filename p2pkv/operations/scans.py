@@ -189,6 +189,7 @@ def _again(ctx: Context, answer: Answer, member: Member, cursor: ScanCursor) -> 
         reason = Status(answer.body.status).name.lower()
     else:
         raise ProtocolError(f"{cursor.name}: got the unexpected status {answer.body.status}")
+    if not ctx.expired():
+        yield from ctx.try_again(member, isinstance(answer, Reply), cursor.name)
     if ctx.expired():
         raise ctx.gave_up(reason, cursor.name)
-    yield from ctx.try_again(member, isinstance(answer, Reply), cursor.name)

@@ -1029,3 +1029,13 @@ def test_a_range_is_deleted_for_as_long_as_that_makes_progress(desk: Desk) -> No
         script.pass_time(0.9).answer(reply(wire.Deleted(5, 0, Status.OK)))
         assert script.effect.deadline_ns == desk.now + 10**9
     assert "50 keys were deleted" in str(script.give_up().error)
+
+
+@pytest.mark.parametrize("left_s", [0.0001, 0.00099])
+def test_no_attempt_is_made_that_has_no_time_for_its_answer(desk: Desk, left_s: float) -> None:
+    for operation, stalled in (
+        (desk.ops.put(K0, b"v", wire.PLAIN, 1.0), wire.Statuses(bytes([Status.STALLED]))),
+        (desk.ops.delete_range("k", 1.0), wire.Deleted(0, 0, Status.STALLED)),
+    ):
+        script = desk.start(operation).pass_time(1 - left_s).answer(reply(stalled)).pause()
+        assert "its bucket is stalled" in str(script.error)
