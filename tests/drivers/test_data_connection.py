@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -792,3 +793,26 @@ async def test_what_is_posted_to_nobody_or_too_late_is_lost_at_once() -> None:
         s.driver.close()
         s.driver.post(ping(), told.append)
         assert isinstance(told.pop(), Lost)
+
+
+def test_a_reset_right_behind_an_answer_ends_the_other_calls_also_on_uvloop() -> None:
+    reset = threading.Event()
+
+    def answers_one(peer: Wire) -> None:
+        head, _ = peer.receive()
+        peer.sock.recv(1)  # what is unread makes the closing a reset
+        peer.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        peer.send(Kind.PONG, head.request, wire.Empty())
+        peer.sock.close()
+        reset.set()
+
+    async def main() -> None:
+        async with setting(answers_one) as s:
+            told: list[Any] = []
+            for _ in range(2):
+                s.driver.post(ping(), told.append)
+            reset.wait(20)  # so that the loop finds both at once
+            await until(lambda: len(told) == 2, "the loss", 3)
+            assert isinstance(told[1], Lost)
+
+    pytest.importorskip("uvloop").run(main())
