@@ -52,10 +52,11 @@ from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
-from p2pkv.replicas.local_replicas import BATCH_BYTES, Objects, Pace, Replicas
+from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
+from p2pkv.replication_log import LogOptions
 from p2pkv.server import keying, replica_requests
 from p2pkv.server.draining import Draining
 from p2pkv.server.frontend import Frontend
@@ -335,7 +336,6 @@ class Node:
             clock.monotonic,
             partial(self._make_replicas, member, meta),
             wake=lambda: self._replicator.wake(),
-            hurry=lambda: self._replicator.hurry(),
         )
         self._replicas: Replicas = self._journal.replicas
         self._scrub = Scrub(self._store, give=config.checksums != "never")
@@ -347,7 +347,10 @@ class Node:
             Settings(me=member, min_in_sync=meta.min_in_sync, timing=timing),
             Pace(
                 beacon_ns=clock.seconds(config.beacon_s),
-                batch_bytes=min(BATCH_BYTES, config.limits.message_bytes_max),
+                log=LogOptions(
+                    message_bytes_max=config.limits.message_bytes_max,
+                    head_bytes_max=config.limits.head_bytes_max,
+                ),
                 copies_max=config.moves_max,
             ),
             lease_ns=clock.seconds(config.lease_s),
@@ -406,7 +409,7 @@ class Node:
         )
         self._link_prober = LinkProber(member, self._link_monitor, driver, authority, self._random)
         self._replicator: Replicator = Replicator(
-            config, self._journal, self._learning, self._cluster_view, driver,
+            config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
             self._listeners.talks, self._copier, self._link_prober, authority, self._random,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(config, self._journal, driver, self._random)
@@ -443,7 +446,6 @@ class Node:
             heartbeats=self._heartbeats,
             store=self._store,
             journal=self._journal,
-            replicator=self._replicator,
             copier=self._copier,
             learning=self._learning,
             anti_entropy=self._anti_entropy,

@@ -1,4 +1,4 @@
-"""One bucket's replica on one node: roles, epochs, the log, promotion, catching up. Pure.
+"""One bucket's replica on one node: roles, epochs, promotion, catching up. Pure.
 
 Primary-backup with the configuration in etcd, after W. Lin et al., "PacificA: Replication in
 log-based distributed storage systems" (MSR-TR-2008-25) and L. Lamport, D. Malkhi, L. Zhou,
@@ -6,8 +6,8 @@ log-based distributed storage systems" (MSR-TR-2008-25) and L. Lamport, D. Malkh
 I1 to I16 that the comments name.
 
 A replica is told what happened (a record from etcd, a message, the time) by method calls, and
-appends what is to be done to ``out``: values, carried out in order by whoever owns it. It holds
-neither objects nor sockets: operations and staged values are opaque to it.
+appends what is to be done to ``out``: values, carried out in order by whoever owns it. Operations
+do not pass through it: it sets the terms on which the bucket's native log takes and commits them.
 
 ``Replica`` has five sections: what the record in etcd makes of it, its part as a follower, its part
 as primary, whom a primary waits for, and promotion.
@@ -15,11 +15,11 @@ as primary, whom a primary waits for, and promotion.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from enum import Enum
-from typing import Any
 
 import msgspec
+from msgspec.structs import astuple
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
 from p2pkv.config import NodeConfig, default
@@ -31,11 +31,10 @@ from p2pkv.protocol.replica_messages import (
     NONCE_BITS,
     NewEpoch,
     NewEpochAck,
-    Prepare,
-    PrepareAck,
     SteppedDown,
     SyncSession,
 )
+from p2pkv.replication_log import Log, number_of
 from p2pkv.types import BucketId, Epoch, Member, NodeId, Revision
 
 HEAD_START_STEPS = 2
@@ -82,22 +81,6 @@ class Role(Enum):
     """Primary on its way to somebody else: clients ask again in a moment."""
 
 
-class Entry(msgspec.Struct, eq=False):
-    """An operation in the log."""
-
-    seq: int
-    origin: int
-    """The epoch in which it was first proposed; with ``seq`` it names the operation for ever."""
-    op: Any
-    staged: Any
-    """What this node keeps for it: the value of a put."""
-    ticket: Any = None
-    """Who waits for it."""
-
-    def __repr__(self) -> str:
-        return f"Entry({self.seq}, epoch {self.origin}, {self.op})"
-
-
 # -- what a replica wants done: all that goes out of it
 
 
@@ -108,38 +91,8 @@ class Tell(msgspec.Struct, frozen=True, gc=False):
     message: NewEpoch | NewEpochAck | SteppedDown
 
 
-class Apply(msgspec.Struct, frozen=True, gc=False):
-    """Operations are committed: carry them out in their order, and answer who waits for them."""
-
-    bucket: BucketId
-    entries: list[Entry]
-
-
-class Discard(msgspec.Struct, frozen=True, gc=False):
-    """An operation that was prepared will never be committed from here: free what is staged."""
-
-    bucket: BucketId
-    entry: Entry
-
-
-class Abandon(msgspec.Struct, frozen=True, gc=False):
-    """We are no longer primary: who waits for this operation is told that its outcome is unknown.
-
-    The operation stays in the log (invariant I13); whoever carries this out takes its ticket.
-    """
-
-    bucket: BucketId
-    entry: Entry
-
-
-class Open(msgspec.Struct, frozen=True, gc=False):
-    """Hold the bucket, empty."""
-
-    bucket: BucketId
-
-
-class Drop(msgspec.Struct, frozen=True, gc=False):
-    """Let go of the bucket's objects."""
+class Dropped(msgspec.Struct, frozen=True, gc=False):
+    """The bucket's objects were let go of."""
 
     bucket: BucketId
     lost: bool
@@ -166,40 +119,30 @@ class Changed(msgspec.Struct, frozen=True, gc=False):
     bucket: BucketId
 
 
-Instruction = Tell | Apply | Discard | Abandon | Open | Drop | Propose | Copy | Changed
+Instruction = Tell | Dropped | Propose | Copy | Changed
 
 
 # -- the replica
 
 
-class Follower:
-    """Another member of the ack set, as the primary knows it."""
+class Follower(msgspec.Struct, eq=False):
+    """Another member of the ack set. How far it has come is for the log to know."""
 
-    __slots__ = (
-        "acked",
-        "confirmed",
-        "progress_ns",
-        "sent",
-        "sent_ns",
-        "session",
-        "since_ns",
-        "staged",
-        "tried",
-    )
+    since_ns: int
+    session: SyncSession | None = None
+    """Of its acknowledgements; None until it has confirmed our epoch."""
+    base: int = 0
+    """What it had when that began."""
+    lacking: bool = False
+    """It has given up objects that are committed."""
+    arrival_ns: int = 0
+    """When bytes last reached it that it has not answered yet."""
+    staged: tuple[int, int] = (0, 0)
+    """Of the last value that went in pieces: its operation, and the bytes that got there."""
 
-    def __init__(self, acked: int, session: SyncSession | None, now: int) -> None:
-        self.acked = acked
-        self.sent = acked
-        self.tried = acked
-        """Up to where it was ever sent, whether or not that has to be sent again."""
-        self.session = session
-        """Of its acknowledgements; None until it has confirmed our epoch."""
-        self.confirmed = session is not None
-        self.progress_ns = now
-        self.sent_ns = now
-        self.since_ns = now
-        self.staged = (0, 0)
-        """Of the last value that went in pieces: its operation, and the bytes that got there."""
+    @property
+    def confirmed(self) -> bool:
+        return self.session is not None
 
 
 class Copying:
@@ -221,6 +164,7 @@ class Replica:
     def __init__(
         self,
         bucket: BucketId,
+        log: Log,
         settings: Settings,
         leases: Leases,
         member_of: Callable[[NodeId], Member | None],
@@ -242,9 +186,7 @@ class Replica:
         self.synced = 0
         """The epoch of which our log is a prefix of the primary's; 0: it is nobody's."""
         self.session = SyncSession(0)
-        self.applied = 0
-        self.last = 0
-        self.log: dict[int, Entry] = {}
+        self.log = log
         self.tenure = 0
         """The epoch in which we are primary; 0: we are not."""
         self._copy_floor = SyncSession(0)
@@ -284,6 +226,22 @@ class Replica:
             return Role.ABSENT
         return Role.BACKUP if self._counted(self.me) else Role.LEARNER
 
+    def _changed(self, now: int) -> None:
+        self._configure(now)
+        self.out.append(Changed(self.bucket))
+
+    def _configure(self, now: int) -> None:
+        """Tell the log, before anything is said or proposed that rests on a change."""
+        record, followers = self.record, []
+        assert record is not None
+        for member, follower in self.followers.items():
+            session = astuple(follower.session or SyncSession(0))
+            standing = member in record.in_sync, follower.lacking
+            followers.append((number_of(member), *session, follower.base, *standing))
+        primary = number_of(record.primary) if self.in_step(record.primary, record.epoch) else 0
+        role = self.tenure > 0, self.serving, self._bound
+        self.log.configure((self.synced, primary, *astuple(self.session), *role), followers, now)
+
     # == The record
 
     def adopt(self, new: Versioned | None, now: int) -> None:
@@ -302,28 +260,29 @@ class Replica:
             self.patient_ns = now + self.timing.slow_ns
         self.epoch_seen = max(self.epoch_seen, record.epoch)
         if record.generation != self.generation and self.generation:
-            self._void(lost=True)
+            self._void(now, lost=True)
         if record.primary == self.me:
             self._lead(record, now)
         else:
             self._follow(before, record, now)
-        self.out.append(Changed(self.bucket))
+        self._changed(now)
+        self.activate(now)
 
     def _lead(self, record: BucketRecord, now: int) -> None:
         if self.tenure == record.epoch:
             if self.proposing is None:
-                self._drop_shrunk(record)
-            self.advance(now)
+                self._drop_shrunk(record, now)
             return
         if not self.synced:
             if record.in_sync != (self.me,) or self.generation:
                 return  # an in-sync member without data cannot be: it is out by its progress
-            self._start_empty(record)
+            self.log.open_bucket()
+            self.generation = record.generation
         self._begin_tenure(record, now)
 
     def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:
         resigned = self.tenure if self.handing == record.primary else 0
-        self._end_tenure()
+        self._end_tenure(now)
         spared, self._spared = self._spared, None
         if resigned and record.epoch == resigned + 1:
             self.out.append(Tell(record.primary, SteppedDown(self.bucket, Epoch(resigned))))
@@ -338,7 +297,7 @@ class Replica:
             # Maybe written back to an etcd that lost it, by one who had not heard that we count.
             self._spared = spared or (now, self.session)
         elif left or over or unwanted:
-            self._void(lost=False)
+            self._void(now, lost=False)
 
     def drop_spared(self, now: int) -> None:
         """Let go of a copy that no record has named for some time."""
@@ -346,24 +305,23 @@ class Replica:
             return
         spared, self._spared = self._spared[1], None
         if self.synced and self.session == spared and not self._counted(self.me):
-            self._void(lost=False)
+            self._void(now, lost=False)
 
     def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
         """What became of a proposal is known: ``current`` is what stands in etcd after it."""
         if self.proposing is change:
             self.proposing = None
             if current is not None and current.record != change.record:
-                self._hand_to(None)
+                self._hand_to(None, now)
         self.adopt(current, now)
         if self.tenure and self.proposing is None and not self.inferior:
             assert self.record is not None
-            self._drop_shrunk(self.record)
-            self.advance(now)
+            self._drop_shrunk(self.record, now)
+        if self.record is not None:
+            self._changed(now)
+            self.activate(now)
 
     # == As a follower
-    # The log has the operations behind ``applied``, which are prepared and not committed. What is
-    # committed is applied to the objects at once and leaves the log. A primary has the same log,
-    # and takes nothing of others (``tenure``).
 
     def _counted(self, member: Member) -> bool:
         record = self.record
@@ -387,86 +345,40 @@ class Replica:
         """Whether our log is a prefix of the sender's, who is the primary."""
         return self.synced == epoch and not self.tenure and self.is_led_by(sender, epoch)
 
-    def _void(self, lost: bool) -> None:
+    def _void(self, now: int, lost: bool) -> None:
         """The data here is nobody's any more."""
-        self._end_tenure()
-        for entry in self.log.values():
-            self.out.append(Discard(self.bucket, entry))
-        self.log = {}
-        self.synced = self.generation = self.applied = self.last = 0
+        self._end_tenure(now)
+        self.synced = self.generation = 0
         self._copy_floor = max(self._copy_floor, self.session)
-        self.out.append(Drop(self.bucket, lost))
+        self._configure(now)
+        self.log.drop_bucket()
+        self.out.append(Dropped(self.bucket, lost))
 
     # -- operations
 
-    def take_prepare(
-        self, sender: Member, message: Prepare, staged: Sequence[Any]
-    ) -> PrepareAck | None:
-        """Stage operations that follow on ours. What is of no use is discarded.
-
-        None: it is not from the primary, or we are not in step with that.
-        """
-        epoch, seq, ops = message.epoch, message.first, message.ops
-        origins = message.origins or [epoch] * len(ops)
-        taken = self.in_step(sender, epoch)
-        for op, origin, value in zip(ops, origins, staged, strict=True):
-            entry = Entry(seq, origin, op, value)
-            if taken and seq == self.last + 1:
-                self.log[seq] = entry
-                self.last = seq
-            else:
-                self.out.append(Discard(self.bucket, entry))
-            seq += 1
-        if not taken:
-            return None
-        if message.commit > self.applied:
-            self._commit_to(message.commit)
-        return PrepareAck(self.bucket, epoch, self.last, self.session)
-
     def may_stage(self, sender: Member, epoch: int, seq: int) -> bool:
         """Whether the operation may still be prepared here, in that epoch."""
-        return self.in_step(sender, epoch) and self.last < seq <= self.last + LOG_ENTRIES_MAX
+        return self.in_step(sender, epoch) and 0 < seq - self.log.last <= LOG_ENTRIES_MAX
 
-    def take_commit(self, sender: Member, epoch: int, commit: int) -> None:
+    def take_commit(self, sender: Member, epoch: int, commit: int, now: int) -> None:
         if self.in_step(sender, epoch):
-            self._commit_to(commit)
-
-    def _commit_to(self, end: int) -> None:
-        log, end = self.log, min(end, self.last)
-        if end > self.applied:
-            committed = [log.pop(seq) for seq in range(self.applied + 1, end + 1)]
-            self.applied = end
-            self.out.append(Apply(self.bucket, committed))
+            self.log.commit(commit, now)
 
     # -- a new primary
 
-    def take_new_epoch(self, sender: Member, message: NewEpoch) -> None:
+    def take_new_epoch(self, sender: Member, message: NewEpoch, now: int) -> None:
         """Keep what the new primary has too; the rest of its log comes with PREPAREs."""
         if not (self.synced and self.is_led_by(sender, message.epoch) and self._counted(self.me)):
             return
         if self.synced != message.epoch:
-            if message.base > self.last:
+            if message.base > self.log.last:
                 return
-            self._commit_to(message.base)
-            self._keep_common(message)
+            self.log.reconcile(message.base, message.origins, now)
             self.synced = message.epoch
             self.session = SyncSession(message.epoch)
-        ack = NewEpochAck(self.bucket, message.epoch, self.last, self.session)
+            self._configure(now)
+        ack = NewEpochAck(self.bucket, message.epoch, self.log.last, self.session)
         self.out.append(Tell(sender, ack))
-
-    def _keep_common(self, message: NewEpoch) -> None:
-        """Of our suffix keep what is the new primary's too; the rest was never committed."""
-        end = max(self.applied, message.base)
-        for seq, origin in enumerate(message.origins, message.base + 1):
-            if seq <= end:
-                continue
-            entry = self.log.get(seq)
-            if entry is None or entry.origin != origin:
-                break
-            end = seq
-        for seq in range(end + 1, self.last + 1):
-            self.out.append(Discard(self.bucket, self.log.pop(seq)))
-        self.last = end
 
     # -- learning
 
@@ -485,16 +397,16 @@ class Replica:
             and session > self.session
         )
 
-    def begin_learning(self, session: SyncSession) -> None:
+    def begin_learning(self, session: SyncSession, now: int) -> None:
         """Whatever was here goes; the objects come now."""
         if self.generation:
-            self._void(lost=False)
+            self._void(now, lost=False)
         assert self.record is not None
-        self.out.append(Open(self.bucket))
+        self.log.open_bucket()
         self.generation = self.record.generation
         self._copy_floor = session
 
-    def learned(self, session: SyncSession, base: int) -> bool:
+    def learned(self, session: SyncSession, base: int, now: int) -> bool:
         """All objects as of ``base`` are here: from now on PREPAREs are taken.
 
         Asked again for the same copy, it answers the same and changes nothing.
@@ -513,8 +425,8 @@ class Replica:
             return False
         self.session = session
         self.synced = session.epoch
-        self.applied = self.last = base
-        self.out.append(Changed(self.bucket))
+        self.log.restart(base)
+        self._changed(now)
         return True
 
     @property
@@ -522,15 +434,14 @@ class Replica:
         """The copy that is on its way here, or has come; None if the data is void."""
         return self._copy_floor if self.generation and not self.tenure else None
 
-    def stop_learning(self, session: SyncSession) -> None:
+    def stop_learning(self, session: SyncSession, now: int) -> None:
         """The copy will not be completed."""
         if self.learning == session and not self.synced:
-            self._void(lost=False)
+            self._void(now, lost=False)
 
     # == As primary
-    # It brings the followers into step with its epoch, sends them the log, commits what all of them
-    # have, and knows what may be served: with which grants, and when what an older primary was
-    # granted has lapsed.
+    # It brings the followers into step with its epoch, and knows what may be served: with which
+    # grants, and when what an older primary was granted has lapsed.
 
     # -- what may be served
 
@@ -585,116 +496,39 @@ class Replica:
                 copies += 1
         return copies
 
-    @property
-    def writable(self) -> bool:
-        """Whether writes may be accepted: also what ``min_in_sync`` asks for (invariant I15)."""
-        return self.serving and (self.min_in_sync <= 1 or self.copies >= self.min_in_sync)
+    # -- what the log cannot know
 
-    # -- writing
-
-    def submit(self, op: Any, staged: Any, ticket: Any) -> Entry:
-        """Append an operation. To be called only while ``writable``."""
-        self.last += 1
-        entry = self.log[self.last] = Entry(self.last, self.tenure, op, staged, ticket)
-        return entry
-
-    @property
-    def alone(self) -> bool:
-        """Whether what is written is committed at once, because nobody else must have it."""
-        return not self.followers and not self.log
-
-    def note_written(self, count: int) -> None:
-        """Operations were carried out here without the log, while ``alone``."""
-        self.applied += count
-        self.last += count
-
-    def unsent(self, to: Member, now: int, limit: int, bytes_max: int) -> list[Entry]:
-        """Entries that ``to`` has not been sent yet; they count as sent.
-
-        At most ``limit``, and not many more than ``bytes_max`` of values, but at least one.
-        """
-        follower = self.followers.get(to)
-        if follower is None or not follower.confirmed:
-            return []
-        last, log = self.last, self.log
-        first = max(follower.sent, self.applied) + 1
-        if last < first:
-            return []
-        if follower.tried <= follower.acked:
-            follower.progress_ns = now  # it had everything; only now it has something to do
-        entries = [log[first]]
-        size = entries[0].op.size
-        while first < last and size < bytes_max and len(entries) < limit:
-            first += 1
-            entry = log[first]
-            entries.append(entry)
-            size += entry.op.size
-        follower.sent, follower.sent_ns = first, now
-        if first > follower.tried:
-            follower.tried = first
-        return entries
-
-    def not_delivered(self, to: Member) -> None:
-        """What ``to`` was sent and has not acknowledged is to be sent again."""
-        follower = self.followers.get(to)
-        if follower is not None:
-            follower.sent = follower.acked
-
-    def note_staged(self, to: Member, entry: Entry, filled: int, now: int) -> bool:
+    def note_staged(self, to: Member, seq: int, filled: int, now: int) -> bool:
         """``to`` has so many bytes of a value that goes in pieces. Whether it is to go on."""
         follower = self.followers.get(to)
-        if follower is None or self.log.get(entry.seq) is not entry:
+        if follower is None or seq <= self.log.applied:
             return False
-        if (entry.seq, filled) > follower.staged:
-            follower.staged = entry.seq, filled
-            follower.progress_ns = now
+        if (seq, filled) > follower.staged:
+            follower.staged = seq, filled
+            follower.arrival_ns = now
         return True
 
     def note_arrival(self, to: Member, now: int) -> None:
         """More of what ``to`` was sent has reached it (invariant I14)."""
         follower = self.followers.get(to)
         if follower is not None:
-            follower.progress_ns = now
+            follower.arrival_ns = now
 
-    def take_prepare_ack(self, sender: Member, ack: PrepareAck, now: int) -> None:
-        follower = self.followers.get(sender)
-        if ack.epoch != self.tenure or follower is None or follower.session != ack.session:
+    def note_lacking(self, members: Collection[Member], now: int) -> None:
+        """These, and no others, have given up objects that are committed."""
+        for member, follower in self.followers.items():
+            if follower.lacking != (member in members):
+                follower.lacking = member in members
+                self._configure(now)
+
+    def activate(self, now: int) -> None:
+        """Serve, once everything of before is committed and nobody else can be serving."""
+        if self.active or not self.tenure or self._unconfirmed():
             return
-        self._acknowledge(follower, ack.last, now)
-
-    def _acknowledge(self, follower: Follower, last: int, now: int) -> None:
-        if last > self.last:
-            last = self.last
-        if last > follower.acked:
-            follower.acked = last
-            if last > follower.sent:
-                follower.sent = last
-            follower.progress_ns = now
-        self.advance(now)
-
-    def _resend(self, now: int) -> None:
-        unconfirmed = any(not f.confirmed for f in self.followers.values())
-        if unconfirmed and now - self._offered_ns >= self.timing.resend_ns // 4:
-            self._offer_epoch(now)
-        for follower in self.followers.values():
-            late = now - follower.sent_ns >= self.timing.resend_ns
-            if follower.confirmed and late and follower.acked < follower.sent:
-                follower.sent = follower.acked
-
-    def advance(self, now: int) -> None:
-        """Commit what every member of the ack set has (invariant I4)."""
-        if not self.tenure:
-            return
-        end = self.last
-        for follower in self.followers.values():
-            if not follower.confirmed:
-                return
-            if follower.acked < end:
-                end = follower.acked
-        if end > self.applied and not (self.record and self.record.eligible and self._bound):
-            self._commit_to(end)
-        if not self.active:
-            self._activate(now)
+        released = self._released and self._released == self.tenure - 1
+        if released or self.leases.lapsed(self.bucket, now):
+            self.active = True
+            self._changed(now)
 
     @property
     def _bound(self) -> bool:
@@ -704,31 +538,18 @@ class Replica:
             record is not None and bool(record.eligible) and len(record.in_sync) < self.min_in_sync
         )
 
-    def _activate(self, now: int) -> None:
-        """Serve, once everything of before is committed and nobody else can be serving."""
-        if self.applied < self._reconcile_to:
-            return
-        released = self._released and self._released == self.tenure - 1
-        if released or self.leases.lapsed(self.bucket, now):
-            self.active = True
-            self.out.append(Changed(self.bucket))
-
     # -- a new primary brings the others into step
 
     def _begin_tenure(self, record: BucketRecord, now: int) -> None:
-        self._end_tenure(resumed=True)
+        self._end_tenure(now, resumed=True)
         self.tenure = self.synced = record.epoch
         self.session = SyncSession(record.epoch)
-        self._reconcile_to = self.last
-        self.followers = {m: Follower(0, None, now) for m in record.in_sync if m != self.me}
+        self.followers = {m: Follower(now) for m in record.in_sync if m != self.me}
+        self._configure(now)  # from here on the old primary adds nothing
+        self._reconcile_to = self.log.last
         self._offer_epoch(now)
-        self.advance(now)
 
-    def _start_empty(self, record: BucketRecord) -> None:
-        self.out.append(Open(self.bucket))
-        self.generation = record.generation
-
-    def _end_tenure(self, resumed: bool = False) -> None:
+    def _end_tenure(self, now: int, resumed: bool = False) -> None:
         """``resumed``: another one follows at once, in which the log is committed, so that who
         waits for it need not be told that its outcome is unknown."""
         if not self.tenure:
@@ -737,21 +558,20 @@ class Replica:
         self.active = False
         self.followers = {}
         self.handing = self.copying = self.proposing = None
-        for entry in self.log.values():
-            if entry.ticket is not None and not resumed:
-                self.out.append(Abandon(self.bucket, entry))
-        self.out.append(Changed(self.bucket))
+        self._changed(now)
+        if not resumed:
+            self.log.abandon()
 
     def _offer_epoch(self, now: int) -> None:
         self._offered_ns = now
-        origins = [self.log[s].origin for s in range(self.applied + 1, self._reconcile_to + 1)]
-        message = NewEpoch(self.bucket, self.tenure, self.applied, origins)
+        origins = [e.origin for e in self.log.entries() if e.seq <= self._reconcile_to]
+        message = NewEpoch(self.bucket, self.tenure, self.log.applied, origins)
         for member, follower in self.followers.items():
             if not (follower.confirmed or self._copied(member)):
                 self.out.append(Tell(member, message))
 
     def _unconfirmed(self) -> bool:
-        return self.applied < self._reconcile_to or any(
+        return self.log.applied < self._reconcile_to or any(
             not f.confirmed for f in self.followers.values()
         )
 
@@ -764,14 +584,12 @@ class Replica:
         follower = self.followers.get(sender)
         if follower is None or ack.epoch != self.tenure or follower.confirmed:
             return
-        if self._copied(sender):
+        if self._copied(sender) or ack.session.epoch != ack.epoch:
             return  # of before it had to be copied anew
-        follower.confirmed = True
         follower.session = ack.session
-        follower.acked = follower.sent = min(ack.last, self.last)
-        follower.progress_ns = now
-        self.out.append(Changed(self.bucket))
-        self.advance(now)
+        follower.base = ack.last
+        self._changed(now)
+        self.activate(now)
 
     def take_stepped_down(self, sender: Member, message: SteppedDown, now: int) -> None:
         """The primary before us serves no more: what we granted it need not lapse first.
@@ -782,8 +600,7 @@ class Replica:
         follows = record is not None and record.epoch == epoch + 1 and sender == self._predecessor
         if follows or self.is_led_by(sender, epoch):
             self._released = epoch
-            if self.tenure:
-                self.advance(now)
+            self.activate(now)
 
     # == Whom a primary waits for
     # What it decides on, it proposes to etcd; it counts from when etcd has confirmed it. Members
@@ -791,10 +608,10 @@ class Replica:
 
     @property
     def restless(self) -> bool:
-        """Whether ``tick`` has something to wait for."""
+        """Whether ``tick`` has something to wait for, apart from the log."""
         if not self.tenure:
             return False
-        if not self.active or self.log or self.copying or self.handing or self.proposing:
+        if not self.active or self.copying or self.handing or self.proposing:
             return True
         record = self.record
         assert record is not None
@@ -812,8 +629,10 @@ class Replica:
         is handed over."""
         if not self.tenure or self.inferior:
             return
-        self._resend(now)
-        self.advance(now)
+        unconfirmed = any(not f.confirmed for f in self.followers.values())
+        if unconfirmed and now - self._offered_ns >= self.timing.resend_ns // 4:
+            self._offer_epoch(now)
+        self.activate(now)
         if self.proposing is None and now >= self.patient_ns:
             self._reconfigure(now, dead, etcd_answers, verdicts)
 
@@ -851,9 +670,9 @@ class Replica:
     def _take_back(self, member: Member, now: int) -> None:
         """An eligible member has everything: it need only confirm the epoch."""
         self.copying = Copying(member, SyncSession(self.tenure), taken_back=True)
-        self.followers[member] = Follower(0, None, now)
+        self.followers[member] = Follower(now)
+        self._changed(now)
         self._offer_epoch(now)
-        self.out.append(Changed(self.bucket))
 
     def copy_cut(self, session: SyncSession, now: int) -> int | None:
         """The rest of the objects leaves now: the learner's acknowledgement counts from here.
@@ -864,9 +683,10 @@ class Replica:
         if copying is None or copying.session != session or not self.active:
             return None
         copying.cut = True
-        self.followers[copying.member] = Follower(self.applied, None, now)
-        self.out.append(Changed(self.bucket))
-        return self.applied
+        follower = self.followers[copying.member] = Follower(now)
+        self._changed(now)  # from here on nothing is committed
+        follower.base = self.log.applied
+        return follower.base
 
     def copy_done(self, session: SyncSession, now: int) -> None:
         """The learner has got everything."""
@@ -874,22 +694,20 @@ class Replica:
         follower = self.followers.get(copying.member) if copying else None
         if copying is None or copying.session != session or follower is None:
             return
-        follower.confirmed = True
         follower.session = session
-        follower.progress_ns = now
-        self.out.append(Changed(self.bucket))
-        self.advance(now)
+        self._changed(now)
+        self.activate(now)
 
-    def copy_failed(self, session: SyncSession) -> None:
+    def copy_failed(self, session: SyncSession, now: int) -> None:
         """The learner has not got everything."""
         copying = self.copying
         if copying is None or copying.session != session:
             return
         proposing = self.proposing
         if proposing is None or copying.member not in proposing.record.in_sync:
-            self._give_up_copy()
+            self._give_up_copy(now)
 
-    def _give_up_copy(self) -> None:
+    def _give_up_copy(self, now: int) -> None:
         assert self.copying is not None
         assert self.record is not None
         member = self.copying.member
@@ -898,7 +716,7 @@ class Replica:
             self.followers.pop(member, None)
         if self.handing == member:
             self.handing = None
-        self.out.append(Changed(self.bucket))
+        self._changed(now)
 
     # -- leaving behind
 
@@ -910,11 +728,11 @@ class Replica:
         failed = {
             m
             for m, f in self.followers.items()
-            if m in dead or self._silent(m, f, now) or self._stuck(f, now)
+            if m in dead or self._silent(m, f, now) or self._stuck(m, f, now)
         }
         copying = self.copying
         if copying is not None and (copying.member in failed or copying.member in dead):
-            self._give_up_copy()
+            self._give_up_copy(now)
         out_of_sync = {
             m
             for m in self.followers
@@ -922,9 +740,9 @@ class Replica:
             and goes_on_without(verdicts.get(m), primary=True, overdue=m in failed)
         }
         if out_of_sync:
-            self._hand_to(None)
+            self._hand_to(None, now)
             self._propose_shrunk(record, out_of_sync)
-        elif self.log and self._bound:
+        elif self._bound and self.log:
             self._propose(msgspec.structs.replace(record, eligible=()))
         elif self.active and failed.isdisjoint(record.in_sync):
             self._improve(record, now, etcd_answers)
@@ -935,11 +753,12 @@ class Replica:
         granted_ns = leases.held_until(member, self.bucket, self.tenure) - leases.lease_ns
         return now - max(granted_ns, follower.since_ns) > self.timing.slow_ns
 
-    def _stuck(self, follower: Follower, now: int) -> bool:
+    def _stuck(self, member: Member, follower: Follower, now: int) -> bool:
         """It does not get on with what it was sent. What still waits to be sent, because it is
         busy with other buckets, says nothing about it."""
-        behind = not follower.confirmed or follower.acked < follower.tried
-        return behind and now - follower.progress_ns > 2 * self.timing.slow_ns
+        progress = self.log.progress(member)
+        behind = not follower.confirmed or progress.acked < progress.tried
+        return behind and now - max(progress.at_ns, follower.arrival_ns) > 2 * self.timing.slow_ns
 
     def _propose_shrunk(self, record: BucketRecord, gone: Collection[Member]) -> None:
         """Etcd confirms first, then they need not acknowledge (invariants I3, I14, I15)."""
@@ -953,7 +772,7 @@ class Replica:
         self.proposing = BucketChange(self.bucket, self.revision, record)
         self.out.append(Propose(self.proposing))
 
-    def _drop_shrunk(self, record: BucketRecord) -> None:
+    def _drop_shrunk(self, record: BucketRecord, now: int) -> None:
         """Members that etcd confirmed to be out need not acknowledge any more (invariant I3)."""
         copying = self.copying.member if self.copying else None
         for member in [m for m in self.followers if m not in record.in_sync and m != copying]:
@@ -961,16 +780,18 @@ class Replica:
         if copying in record.in_sync:
             self.copying = None
         elif self.copying and self.copying.taken_back and not self._counted(self.copying.member):
-            self._give_up_copy()  # it is named no more, and may have dropped what it had
+            self._give_up_copy(now)  # it is named no more, and may have dropped what it had
 
     # -- towards what the planner wants
 
     def _improve(self, record: BucketRecord, now: int, etcd_answers: bool) -> None:
         """One step towards where the planner wants the bucket."""
-        ready = [m for m, f in self.followers.items() if f.confirmed and f.acked >= self.applied]
+        applied = self.log.applied  # read first, as both move on
+        confirmed = (m for m, f in self.followers.items() if f.confirmed)
+        ready = [m for m in confirmed if self.log.progress(m).acked >= applied]
         waits = self.missing() is not None
         target = None if waits or not etcd_answers else self._successor(record, ready, now)
-        self._hand_to(target)
+        self._hand_to(target, now)
         if target is not None:
             self._hand_over(record, target, ready)
             return
@@ -999,15 +820,15 @@ class Replica:
         heirs = (m for m in ready if m.node in first)
         return next((m for m in heirs if m == self.handing or self._grants(m, now)), None)
 
-    def _hand_to(self, target: Member | None) -> None:
+    def _hand_to(self, target: Member | None, now: int) -> None:
         if self.handing != target:
             self.handing = target
-            self.out.append(Changed(self.bucket))
+            self._changed(now)
 
     def _hand_over(self, record: BucketRecord, target: Member, ready: list[Member]) -> None:
         """Once everything is committed, and everybody who stays has it, change the record."""
         stay = [m for m in ready if m != target and m.node in record.assigned]
-        if self.applied < self.last or self.followers[target].acked < self.last:
+        if self.log or self.log.progress(target).acked < self.log.last:
             return
         self._propose(
             msgspec.structs.replace(
@@ -1085,8 +906,6 @@ class Replica:
 
     def validate(self) -> None:
         """Raises AssertionError, with what is wrong, if the state contradicts itself."""
-        assert self.applied <= self.last, f"{self._name}: applied {self.applied} of {self.last}"
-        assert set(self.log) == set(range(self.applied + 1, self.last + 1)), f"{self._name}: log"
         assert self.synced <= self.epoch_seen, f"{self._name}: in step with an unseen epoch"
         if self.tenure:
             assert self.synced == self.tenure, f"{self._name}: primary without a log"

@@ -13,7 +13,8 @@ ORDER = """
     _version | errors | types | clock < host < config_syntax < config_sources < config
     < cluster_key < _native
     < protocol < ring < store | operations | transport | etcd < ucx_transfer < membership
-    < placement < replication < drivers < replicas < server | tensors < client < async_client
+    < placement | replication_log < replication
+    < drivers < replicas < server | tensors < client < async_client
     < monitoring < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing
 """
 """A module imports from its own package and from what stands before a ``<``."""

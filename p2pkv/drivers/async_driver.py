@@ -35,6 +35,7 @@ from p2pkv.protocol.requests import (
     Reply,
     Request,
 )
+from p2pkv.protocol.wire import Welcome
 from p2pkv.types import Member
 from p2pkv.ucx_transfer import UcxEngine
 
@@ -268,6 +269,13 @@ class AsyncDriver:
     def shares_memory(self, to: Peer) -> bool:
         """Whether the peer is known to be on this host, each able to map the other's memory."""
         return self.path_to(to) == "shm"
+
+    def way_in(self, to: Peer) -> tuple[Welcome, bytes] | None:
+        """Welcome and session for another data connection to a peer, if the first one works."""
+        peer = self._channel.peers.get(to)
+        if peer is None or peer.path == "zmq" or peer.link.welcome is None:
+            return None
+        return peer.link.welcome, peer.link.session.id
 
     def sent_to(self, to: Peer) -> tuple[int, int]:
         """Bytes that were queued for a peer on its data connection, and how many have arrived."""

@@ -32,6 +32,7 @@ from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.store.digests import (
     DOUBTS,
     Difference,
+    MissingCopies,
     Note,
     Slice,
     difference,
@@ -90,6 +91,7 @@ class AntiEntropy:
         self._driver = driver
         self._random = random
         self._turns = journal.turns
+        self._missing = MissingCopies()
         self.compared_total = 0
         self.differing_total = 0
         self.stale_total = 0
@@ -101,8 +103,11 @@ class AntiEntropy:
     @property
     def missing(self) -> int:
         """Copies that members in sync of this node's buckets are known to lack."""
-        self._journal.missing.retain(self.in_step())
-        return self._journal.missing.total
+        self._missing.retain(self.in_step())
+        return self._missing.total
+
+    def _tell_lacking(self, bucket: int) -> None:
+        self._replicas.by_bucket[bucket].note_lacking(self._missing.members(bucket), self._now())
 
     # -- as primary: when
 
@@ -113,7 +118,7 @@ class AntiEntropy:
             await asyncio.sleep(self._random.uniform(0.9 * every, 1.1 * every))
             await self.tell_dropped()
             in_step = self.in_step()
-            self._journal.missing.retain(in_step)
+            self._missing.retain(in_step)
             bucket = self._turns.next(in_step)
             if bucket is not None:
                 await self.compare(BucketId(bucket), in_step[bucket])
@@ -126,7 +131,7 @@ class AntiEntropy:
             replica = replicas.by_bucket[bucket]
             in_sync = replica.record.in_sync if replica.record else ()
             members = tuple(m for m in in_sync if m in replica.followers)
-            if members and replica.writable:
+            if members and len(members) + 1 >= replica.min_in_sync:
                 found[bucket] = members
         return found
 
@@ -143,10 +148,11 @@ class AntiEntropy:
             self.differing_total += 1
             await self._look_closer(bucket, note.objects, members)
         elif len(copies.answers) == len(members):
-            self._journal.missing.set(bucket, {})
+            self._missing.set(bucket, {})
+            self._tell_lacking(bucket)
         for member, answer in copies.answers.items():
             if answer.room:
-                for other in self._journal.missing.buckets(member)[:DOUBTS]:
+                for other in self._missing.buckets(member)[:DOUBTS]:
                     self._turns.doubt(other)
 
     async def _noted(
@@ -212,7 +218,8 @@ class AntiEntropy:
             }
             if wanted and self._resend(bucket, wanted, copies):
                 self._turns.doubt(bucket)
-        self._journal.missing.set(bucket, missing)
+        self._missing.set(bucket, missing)
+        self._tell_lacking(bucket)
 
     def _report(
         self, bucket: int, member: Member, found: Difference, stamps: Mapping[int, int]
@@ -245,7 +252,7 @@ class AntiEntropy:
                 continue
             if sent == RESEND_KEYS or total >= RESEND_BYTES:
                 break
-            if self._journal.resend(item, now):
+            if self._journal.repair(bucket, item.key, item):
                 sent, total, room = sent + 1, total + item.size, room - item.extent_bytes
         self.resent_total += sent
         self.resent_bytes_total += total
@@ -267,7 +274,7 @@ class AntiEntropy:
         if unknown:
             fetched, _ = await self._fetch(bucket, member, unknown, values=False)
             for entry in fetched:
-                self._journal.give_up(bucket, entry.key)
+                self._journal.repair(bucket, entry.key, None)
 
     def _gave_up(self, bucket: int, hash_: int, stamp: int) -> bool:
         """Whether this node had that write, or should have, and gave it up as a backup."""
@@ -297,9 +304,11 @@ class AntiEntropy:
         self._store.hold_batch([item])  # the bucket may leave while the rest is fetched
         try:
             there = await self._take_rest(item, member, hash_, stamp, value)
-            if there and not self._store.corrupt_among([item]):
+            self._store.seal_batch([item])
+            whole = there and not self._store.corrupt_among([item])
+            if whole and self._journal.repair(bucket, item.key, item):
                 self._journal.given_up.pop((bucket, hash_), None)
-                self.restored_total += self._journal.restore(item)
+                self.restored_total += 1
             else:
                 self._store.abort_batch([item])
         finally:
@@ -349,7 +358,8 @@ class AntiEntropy:
         in_step = self.in_step()
         for bucket, count in body.copies.items():
             if member in in_step.get(bucket, ()):
-                self._journal.missing.add(bucket, member, count)
+                self._missing.add(bucket, member, count)
+                self._tell_lacking(bucket)
                 self._turns.doubt(bucket)
         return Kind.PONG, wire.Empty(), ()
 

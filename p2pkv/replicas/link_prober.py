@@ -11,8 +11,8 @@ from random import Random
 import msgspec
 
 from p2pkv import clock
-from p2pkv.drivers.async_calls import Posted
 from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.drivers.calls import Call
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.link_monitor import LinkMonitor
@@ -31,7 +31,7 @@ PING_TIMEOUT_NS = 5 * clock.SECOND_NS
 class _Ping(msgspec.Struct):
     """One that is under way. ``arrived``: bytes of its connection that the peer had last."""
 
-    posted: Posted
+    posted: Call
     moved_ns: int
     arrived: int = 0
 
@@ -106,8 +106,9 @@ class LinkProber:
         self._link_monitor.adopt(view)
         me, links = self._me.node, self._link_monitor.links
         apart = links.apart_from(me)
-        # Who writes no report has died, most likely: no reason to send people to the network.
-        news = (apart & links.reports.keys()) - self._told
+        # Who reports nothing of us has died, most likely: no reason to send people to the network.
+        knowing = {n for n, r in links.reports.items() if self._me in dict(r.unheard + r.answers)}
+        news = (apart & knowing) - self._told
         for node in sorted(news):
             log.warning(
                 "%s (this node, at %s) and %s (at %s) both run, but do not reach each other: look "

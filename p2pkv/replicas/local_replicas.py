@@ -1,18 +1,16 @@
 """All replicas of one node: what they say to each other, in as few messages as possible. Pure.
 
-Requests, records and messages go in; objects change through ``Objects`` at once, and everything
-that takes time comes out as lists that a driver empties: messages to peers, proposals to etcd,
-copies to be made. Nothing here waits, and no message is per key: what one peer has to be told
-about all buckets leaves together.
+Records and messages go in, and everything that takes time comes out as lists that a driver empties:
+messages to peers, proposals to etcd, copies to be made. Nothing here waits: what one peer has to be
+told about all buckets leaves together. Operations go through ``logs``.
 """
 
 from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import groupby
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Protocol
 
 import msgspec
 
@@ -28,7 +26,6 @@ from p2pkv.protocol.replica_messages import (
     Grant,
     NewEpoch,
     NewEpochAck,
-    Prepare,
     PrepareAck,
     SteppedDown,
     SyncSession,
@@ -36,111 +33,37 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.protocol.wire import Status
 from p2pkv.replication import (
-    Abandon,
-    Apply,
     Changed,
     Copy,
-    Discard,
-    Drop,
-    Entry,
     Instruction,
-    Open,
     Propose,
     Replica,
     Role,
     Settings,
     Tell,
 )
+from p2pkv.replication_log import Drained, Event, Log, LogOptions, Logs
+from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member, NodeId
 
 log = logging.getLogger("p2pkv.replicas")
 
-BATCH_BYTES = 16 << 20
-
-
-class Committed(NamedTuple):
-    """Operations of one bucket that are committed."""
-
-    bucket: BucketId
-    entries: list[Entry]
-    copies: int
-    """How many members in sync have them; 0 on a node that is not primary."""
-
 
 class Objects(Protocol):
-    """The objects of this node, as replicas change them. ``staged`` values are its own business."""
+    """The objects of this node, and who hears what the logs do to them."""
 
-    def apply(self, committed: Sequence[Committed], now: int) -> None:
-        """Carry out committed operations, each bucket's in their order, and answer who waits
-        (``ticket``)."""
+    store: Store
 
-    def discard(self, bucket: BucketId, entry: Entry) -> None:
-        """Free what is staged; who waits is told, as for ``abandon``."""
-
-    def abandon(self, bucket: BucketId, entry: Entry) -> None:
-        """Tell who waits that the outcome is unknown, and clear ``ticket``. What is staged
-        stays."""
-
-    def open(self, bucket: BucketId) -> None: ...
-
-    def drop(self, bucket: BucketId, lost: bool) -> None: ...
-
-    def hide(self, bucket: BucketId) -> None:
-        """Who reads without asking asks from here on, until ``served_until`` is told again."""
-
-
-class Batch(msgspec.Struct, frozen=True):
-    """PREPAREs of several buckets for one member, and the entries whose values go along."""
-
-    to: Member
-    prepares: list[Prepare]
-    entries: list[Entry]
+    def take(self, event: Event, now: int) -> None: ...
 
 
 class Pace(msgspec.Struct, frozen=True, kw_only=True):
     """How often, and how much at once."""
 
     beacon_ns: int = seconds(default(NodeConfig, "beacon_s"))
-    entries_max: int = 1024
-    """Operations of one bucket in one batch."""
-    batch_bytes: int = BATCH_BYTES
-    """A batch is full with so many value bytes; the next one follows at once. No more than a
-    message holds: so what no message holds is the last of its batch."""
+    log: LogOptions = LogOptions()
     copies_max: int = default(NodeConfig, "moves_max")
     """Copies that this node makes at the same time."""
-
-
-class _Filling:
-    """A batch for one member that is being filled. ``told``: what it knows to be committed."""
-
-    __slots__ = ("_pace", "_room", "_told", "entries", "prepares", "to")
-
-    def __init__(self, to: Member, pace: Pace, told: dict[int, int]) -> None:
-        self.to = to
-        self.prepares: list[Prepare] = []
-        self.entries: list[Entry] = []
-        self._pace = pace
-        self._told = told
-        self._room = pace.batch_bytes
-
-    def add(self, replica: Replica, now: int) -> bool:
-        """Take what the member has not seen of a bucket. True: there is more."""
-        if self._room <= 0:
-            return True
-        new = replica.unsent(self.to, now, self._pace.entries_max, self._room)
-        if not new:
-            return False
-        bucket, epoch, applied = replica.bucket, replica.tenure, replica.applied
-        ops, origins = [], []
-        for entry in new:
-            ops.append(entry.op)
-            self._room -= entry.op.size
-            if entry.origin != epoch:
-                origins = [e.origin for e in new]
-        self.prepares.append(Prepare(bucket, epoch, applied, new[0].seq, ops, origins))
-        self.entries += new
-        self._told[bucket] = applied
-        return new[-1].seq < replica.last
 
 
 class Replicas:
@@ -160,13 +83,12 @@ class Replicas:
         may_grant: Callable[[int], bool],
     ) -> None:
         self.me = settings.me
+        self.logs = Logs(objects.store, settings.min_in_sync, pace.log)
         self.leases = Leases(lease_ns)
         self.served: set[int] = set()
         """Buckets that this node is primary of and may serve, as far as etcd and peers agree."""
         self.shared: set[int] = set()
-        """Buckets of ours whose writes go through the log, because others must have them too."""
-        self.writable: set[int] = set()
-        """Buckets of ours that take writes: those served that have as many copies as they must."""
+        """Buckets of ours whose writes others must have too."""
         self.waiting: set[int] = set()
         """Buckets of ours that will be served in a moment, here or elsewhere."""
         self.proposals: list[BucketChange] = []
@@ -188,7 +110,6 @@ class Replicas:
         self._member_of = member_of
         self._may_grant = may_grant
         self._out: list[Instruction] = []
-        self._unsent: set[int] = set()
         self._uncommitted: dict[Member, dict[int, int]] = {}
         """By member and bucket what it was told last to be committed."""
         self._doubtful: dict[Member, dict[int, int]] = {}
@@ -201,8 +122,6 @@ class Replicas:
         """When this node was last seen to be fenced."""
         self._restless: set[int] = set()
         """Buckets whose replicas wait for something, apart from their logs."""
-        self._written: set[int] = set()
-        """Buckets that were written since the last tick, or have a log."""
         self._copying: set[int] = set()
         """Buckets that are being copied from here."""
         self._unheard: set[int] = set()
@@ -270,14 +189,13 @@ class Replicas:
             replica = self._replica(bucket)
             replica.adopt(versioned, now)
             self._follow_up(replica)
-        self._settle(now)
+        self.settle(now)
 
     def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
         """The outcome of a proposal: what stands in etcd after it."""
         replica = self._replica(change.bucket)
         replica.decided(change, current, now)
-        self._changed(change.bucket)
-        self._settle(now)
+        self.settle(now)
 
     def proposed(self, bucket: BucketId) -> BucketRecord | None:
         """The record that we have proposed, as long as etcd has not answered."""
@@ -289,7 +207,7 @@ class Replicas:
         replica = self.by_bucket.get(bucket)
         if replica is None:
             replica = self.by_bucket[bucket] = Replica(
-                bucket, self._settings, self.leases, self._alive, self._out
+                bucket, Log(self.logs, bucket), self._settings, self.leases, self._alive, self._out
             )
         return replica
 
@@ -300,105 +218,32 @@ class Replicas:
     def _follow_up(self, replica: Replica) -> None:
         (self._restless.add if replica.restless else self._restless.discard)(replica.bucket)
 
-    # -- writing
-
-    def submit(self, bucket: int, op: Any, staged: Any, ticket: Any) -> Entry:
-        """Append an operation to a bucket's log; it leaves with the next ``batches``."""
-        assert bucket in self.writable, f"bucket {bucket} takes no writes"
-        self._unsent.add(bucket)
-        self._written.add(bucket)
-        return self.by_bucket[bucket].submit(op, staged, ticket)
+    # -- operations
 
     @property
-    def has_unsent(self) -> bool:
-        return bool(self._unsent)
+    def due(self) -> list[Member]:
+        """Who may have operations to be sent."""
+        return self.logs.due(self._all_claims())
 
-    @property
-    def talkative(self) -> bool:
-        """Whether there is anything to be sent or begun."""
-        return bool(self._unsent or self.talks or self.proposals or self.copies)
+    def follows(self, sender: Member, bucket: int, epoch: int) -> bool:
+        """Whether operations of ``sender`` are taken here."""
+        replica = self.by_bucket.get(bucket)
+        return replica is not None and replica.in_step(sender, epoch)
 
-    def batches(
-        self,
-        now: int,
-        busy: Collection[Member] = (),
-        staging: Collection[tuple[Member, int]] = (),
-    ) -> list[Batch]:
-        """What is to be prepared by others and has not been sent: one batch for each member that
-        is not ``busy``. ``staging``: members and buckets of which a value goes in pieces, which
-        others have to wait for."""
-        filling: dict[Member, _Filling] = {}
-        left: set[int] = set()
-        by_bucket = self.by_bucket
-        for bucket in self._unsent:
-            replica = by_bucket[bucket]
-            for member in replica.followers:
-                if member in busy or (staging and (member, bucket) in staging):
-                    left.add(bucket)
-                    continue
-                batch = filling.get(member)
-                if batch is None:
-                    told = self._uncommitted.setdefault(member, {})
-                    batch = filling[member] = _Filling(member, self._pace, told)
-                if batch.add(replica, now):
-                    left.add(bucket)
-        self._unsent = left
-        self._settle(now)
-        return [Batch(b.to, b.prepares, b.entries) for b in filling.values() if b.entries]
-
-    def note_staged(self, to: Member, bucket: int, entry: Entry, filled: int, now: int) -> bool:
+    def note_staged(self, to: Member, bucket: int, seq: int, filled: int, now: int) -> bool:
         """See Replica."""
         self._hear(to, now)
-        return self.by_bucket[bucket].note_staged(to, entry, filled, now)
+        return self.by_bucket[bucket].note_staged(to, seq, filled, now)
 
-    def note_arrival(self, to: Member, buckets: Iterable[int], now: int) -> None:
-        """More of a batch with operations of these buckets has reached ``to``."""
-        for bucket in buckets:
-            replica = self.by_bucket.get(bucket)
-            if replica is not None:
-                replica.note_arrival(to, now)
-
-    def not_delivered(self, to: Member, buckets: Iterable[int]) -> None:
-        """A batch got no answer."""
-        for bucket in buckets:
-            self.by_bucket[bucket].not_delivered(to)
-            self._unsent.add(bucket)
+    def note_arrival(self, to: Member, now: int) -> None:
+        """More of a batch that is long on its way has reached ``to``."""
+        for bucket in self._all_claims().get(to, ()):
+            self.by_bucket[bucket].note_arrival(to, now)
 
     def take_prepare_acks(self, sender: Member, acks: Sequence[PrepareAck], now: int) -> None:
         self._hear(sender, now)
-        for ack in acks:
-            replica = self.by_bucket.get(ack.bucket)
-            if replica is not None:
-                replica.take_prepare_ack(sender, ack, now)
-        self._settle(now)
-
-    def follows(self, sender: Member, prepare: Prepare) -> bool:
-        """Whether operations of ``sender`` are taken here: it is the bucket's primary, and our log
-        is in step with its."""
-        replica = self.by_bucket.get(prepare.bucket)
-        return replica is not None and replica.in_step(sender, prepare.epoch)
-
-    def take_prepares(
-        self, sender: Member, prepares: Sequence[Prepare], staged: Sequence[Sequence[Any]], now: int
-    ) -> list[PrepareAck]:
-        """Operations from a primary, with what is staged for each.
-
-        What is committed by them waits for ``settle``, so that the acknowledgement does not.
-        """
-        acks: list[PrepareAck] = []
-        by_bucket = self.by_bucket
-        for prepare, values in zip(prepares, staged, strict=True):
-            replica = by_bucket.get(prepare.bucket)
-            ack = None if replica is None else replica.take_prepare(sender, prepare, values)
-            if ack is not None:
-                acks.append(ack)
-        if acks:  # it is who it says
-            self._hear(sender, now)
-        return acks
-
-    def settle(self, now: int) -> None:
-        """Carry out what ``take_prepares`` has left."""
-        self._settle(now)
+        self.logs.take_acks(sender, acks, now)
+        self.settle(now)
 
     # -- small messages
 
@@ -411,10 +256,10 @@ class Replicas:
         self._hear(sender, now)
         for commit in talk.commits:
             if (replica := by_bucket.get(commit.bucket)) is not None:
-                replica.take_commit(sender, commit.epoch, commit.commit)
+                replica.take_commit(sender, commit.epoch, commit.commit, now)
         for offer in talk.new_epochs:
             if (replica := by_bucket.get(offer.bucket)) is not None:
-                replica.take_new_epoch(sender, offer)
+                replica.take_new_epoch(sender, offer, now)
         for ack in talk.new_epoch_acks:
             if (replica := by_bucket.get(ack.bucket)) is not None:
                 self._confirmed(replica, sender, ack, now)
@@ -425,12 +270,11 @@ class Replicas:
             self._take_beacon(sender, talk.beacon, now)
         if talk.grant is not None:
             self._take_grant(sender, talk.grant)
-        self._settle(now)
+        self.settle(now)
 
     def _confirmed(self, replica: Replica, sender: Member, ack: NewEpochAck, now: int) -> None:
         replica.take_new_epoch_ack(sender, ack, now)
         self._uncommitted.get(sender, {}).pop(ack.bucket, None)
-        self._unsent.add(replica.bucket)
         self._follow_up(replica)
 
     def _take_grant(self, sender: Member, grant: Grant) -> None:
@@ -470,19 +314,17 @@ class Replicas:
         if self.dead:
             self._forget_hints(now)
         self._note_unheard(now)
-        self._written = {bucket for bucket in self._written if self.by_bucket[bucket].log}
-        for bucket in self._written | self._restless | self._unheard:
+        written = self.logs.resend(now - self._settings.timing.resend_ns)
+        for bucket in self._restless.union(written, self._unheard):
             replica = self.by_bucket[bucket]
             replica.tick(now, self.dead, etcd_answers, verdicts)
-            if replica.log:
-                self._unsent.add(bucket)
             self._follow_up(replica)
         if now - self._beacon_ns >= self._pace.beacon_ns:
             self._beacon_ns = now
             self._send_beacons(now)
             self._promote(now)
             self._start_copies(now)
-        self._settle(now)
+        self.settle(now)
 
     def _note_unheard(self, now: int) -> None:
         """A bucket without writes has to get rid of a follower that is gone, too: without its
@@ -509,11 +351,12 @@ class Replicas:
                 del self._suspected[member]
 
     def _send_beacons(self, now: int) -> None:
+        committed = self.logs.applied()
         for member, claims in self._all_claims().items():
             if claims:
                 beacon = self.leases.beacon(member, claims, now)
                 self.talks.setdefault(member, []).append(beacon)
-            self._tell_commits(member, claims, now)
+            self._tell_commits(member, claims, committed, now)
 
     def _all_claims(self) -> dict[Member, dict[int, int]]:
         """For each member the buckets, with epochs, that need its grant."""
@@ -526,12 +369,14 @@ class Replicas:
                         self._claims.setdefault(member, {})[bucket] = replica.tenure
         return self._claims
 
-    def _tell_commits(self, member: Member, claims: Mapping[int, int], now: int) -> None:
+    def _tell_commits(
+        self, member: Member, claims: Mapping[int, int], committed: Sequence[int], now: int
+    ) -> None:
         """What has been committed since ``member`` was last told, and may not have heard."""
         told = self._uncommitted.setdefault(member, {})
         doubtful = self._doubtful.setdefault(member, {})
         for bucket, epoch in claims.items():
-            applied = self.by_bucket[bucket].applied
+            applied = committed[bucket]
             if told.get(bucket) != applied:
                 doubtful[bucket] = now
             if bucket in doubtful:
@@ -562,7 +407,7 @@ class Replicas:
 
     def copy_cut(self, bucket: int, session: SyncSession, now: int) -> int | None:
         base = self.by_bucket[bucket].copy_cut(session, now)
-        self._settle(now)
+        self.settle(now)
         return base
 
     def copy_done(self, bucket: int, session: SyncSession, now: int) -> None:
@@ -570,32 +415,31 @@ class Replicas:
         if replica.copying is not None:
             self._uncommitted.get(replica.copying.member, {}).pop(bucket, None)
         replica.copy_done(session, now)
-        self._unsent.add(bucket)
         self._copying.discard(bucket)
         self._start_copies(now)
-        self._settle(now)
+        self.settle(now)
 
     def copy_failed(self, bucket: int, session: SyncSession, now: int) -> None:
-        self.by_bucket[bucket].copy_failed(session)
+        self.by_bucket[bucket].copy_failed(session, now)
         self._copying.discard(bucket)
-        self._settle(now)
+        self.settle(now)
 
     def may_learn(self, bucket: int, session: SyncSession, sender: Member) -> bool:
         replica = self.by_bucket.get(bucket)
         return replica is not None and replica.may_learn(session.epoch, session, sender)
 
     def begin_learning(self, bucket: int, session: SyncSession, now: int) -> None:
-        self.by_bucket[bucket].begin_learning(session)
-        self._settle(now)
+        self.by_bucket[bucket].begin_learning(session, now)
+        self.settle(now)
 
     def learned(self, bucket: int, session: SyncSession, base: int, now: int) -> bool:
-        learned = self.by_bucket[bucket].learned(session, base)
-        self._settle(now)
+        learned = self.by_bucket[bucket].learned(session, base, now)
+        self.settle(now)
         return learned
 
     def stop_learning(self, bucket: int, session: SyncSession, now: int) -> None:
-        self.by_bucket[bucket].stop_learning(session)
-        self._settle(now)
+        self.by_bucket[bucket].stop_learning(session, now)
+        self.settle(now)
 
     # -- members
 
@@ -642,24 +486,20 @@ class Replicas:
 
     # -- carrying out
 
-    def _settle(self, now: int) -> None:
-        """Carry out what the replicas want, in their order."""
-        while self._out:
-            out, self._out[:] = self._out[:], []
-            for kind, group in groupby(out, type):
-                if kind is Apply:
-                    self._apply(list(group), now)  # type: ignore[arg-type]
-                else:
-                    for instruction in group:
-                        self._carry_out(instruction)
+    def settle(self, now: int) -> None:
+        """Take what the logs have done, and carry out what the replicas want."""
+        self._carry_out_all()  # first, as who is answered below may ask again
+        for event in self.logs.events():
+            if isinstance(event, Drained):
+                self.by_bucket[event.bucket].activate(now)
+                self._carry_out_all()
+            else:
+                self._objects.take(event, now)
 
-    def _apply(self, applies: Sequence[Apply], now: int) -> None:
-        committed: list[Committed] = []
-        for apply in applies:
-            replica = self.by_bucket[apply.bucket]
-            copies = replica.copies if replica.tenure else 0
-            committed.append(Committed(apply.bucket, apply.entries, copies))
-        self._objects.apply(committed, now)
+    def _carry_out_all(self) -> None:
+        for instruction in self._out:
+            self._carry_out(instruction)
+        self._out.clear()
 
     def _carry_out(self, instruction: Instruction) -> None:
         if isinstance(instruction, Tell):
@@ -671,23 +511,14 @@ class Replicas:
             self.proposals.append(instruction.change)
         elif isinstance(instruction, Copy):
             self.copies.append(instruction)
-        elif isinstance(instruction, Discard):
-            self._objects.discard(instruction.bucket, instruction.entry)
-        elif isinstance(instruction, Abandon):
-            self._objects.abandon(instruction.bucket, instruction.entry)
-            instruction.entry.ticket = None
-        elif isinstance(instruction, Open):
-            self._objects.open(instruction.bucket)
-        elif isinstance(instruction, Drop):
+        else:
             self.lost_buckets += instruction.lost
-            self._objects.drop(instruction.bucket, instruction.lost)
 
     def _changed(self, bucket: BucketId) -> None:
         replica = self.by_bucket[bucket]
         serving = replica.serving
         (self.served.add if serving else self.served.discard)(bucket)
-        (self.writable.add if replica.writable else self.writable.discard)(bucket)
-        shared = bool(replica.tenure) and (not replica.alone or replica.min_in_sync > 1)
+        shared = bool(replica.tenure) and (bool(replica.followers) or replica.min_in_sync > 1)
         (self.shared.add if shared else self.shared.discard)(bucket)
         waits = not serving and bool(replica.tenure)
         (self.waiting.add if waits else self.waiting.discard)(bucket)
@@ -698,7 +529,7 @@ class Replicas:
     def _unsettle_reads(self, bucket: BucketId) -> None:
         """Whose grants it takes to read it has changed: what was known before counts no more."""
         self.reads_until = 0
-        self._objects.hide(bucket)
+        self._objects.store.close_gate(bucket)
 
     def read_limit(self, now: int) -> int:
         """Until when all served buckets may be read: worth asking when ``reads_until`` is over."""
@@ -713,7 +544,6 @@ class Replicas:
         for bucket, replica in self.by_bucket.items():
             replica.validate()
             assert (bucket in self.served) == replica.serving, f"bucket {bucket}: served"
-            assert (bucket in self.writable) == replica.writable, f"bucket {bucket}: writable"
 
 
 def _talk(me: Member, to: Member, items: Sequence[Any]) -> Talk:

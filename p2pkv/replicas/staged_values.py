@@ -22,10 +22,11 @@ from p2pkv.clock import SECOND_NS, Clock
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import State
-from p2pkv.protocol.replica_messages import Op, OpKind, Prepare
+from p2pkv.protocol.replica_messages import OpKind, Prepare
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replication import Entry, Replica
+from p2pkv.replicas.snapshots import allocate
+from p2pkv.replication import Replica
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 from p2pkv.types import Member
@@ -43,9 +44,6 @@ smaller one."""
 VALUES_MAX = 8
 """Values of one primary that are staged at once; a further one takes the place of the idlest."""
 IDLE_NS = 30 * SECOND_NS
-
-Stage = Callable[[int, Op, int], Object | None]
-"""Makes room for the value of a bucket's operation, if there is any."""
 
 
 def send_staged(
@@ -116,13 +114,7 @@ class _Value:
 class Oversized:
     """What is staged here, as a backup: one value of a bucket at a time."""
 
-    def __init__(
-        self,
-        store: Store,
-        stage: Stage,
-        replica_of: Callable[[int], Replica | None],
-    ) -> None:
-        self._stage = stage
+    def __init__(self, store: Store, replica_of: Callable[[int], Replica | None]) -> None:
         self._store = store
         self._replica_of = replica_of
         self._values: dict[int, _Value] = {}
@@ -179,6 +171,8 @@ class Oversized:
         size = prepare.ops[0].size
         if value.item is not None and not value.filled == value.item.size == size:
             raise ProtocolError(f"{value.filled} of {size} bytes were staged here")
+        if value.item is not None and value.item.key != prepare.ops[0].key:
+            raise ProtocolError(f"operation {prepare.first} was staged for another key")
         del self._values[prepare.bucket]
         return value.item
 
@@ -206,7 +200,9 @@ class Oversized:
         of_sender = [b for b, v in self._values.items() if v.sender == sender]
         if len(of_sender) >= VALUES_MAX:
             self._forget(min(of_sender, key=lambda b: self._values[b].touched_ns))
-        item = self._stage(body.bucket, body.op, now)
+        op = body.op
+        entry = wire.Entry(op.key, op.size, op.ttl_ms, op.flags)
+        [item] = allocate(self._store, body.bucket, [entry], now)
         value = self._values[body.bucket] = _Value(sender, body.epoch, body.seq, item)
         return value
 
@@ -214,11 +210,3 @@ class Oversized:
         value = self._values.pop(bucket, None)
         if value is not None and value.item is not None:
             self._store.abort_batch([value.item])
-
-
-def is_alone(entries: Sequence[Entry], message_bytes_max: int) -> bool:
-    """Whether a batch is one value that no message holds."""
-    return len(entries) == 1 and entries[0].op.size > message_bytes_max
-
-
-__all__ = ["Oversized", "is_alone", "send_staged"]

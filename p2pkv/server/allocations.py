@@ -68,7 +68,6 @@ class Allocating:
             return self._admission.refuse(Fault.NOT_READY, "too much memory is in quarantine")
         if self._store.awaits(sum(body.sizes)):
             return self._admission.refuse(Fault.NOT_READY, "memory for it is being taken")
-        self._journal.make_way(now)
         flags, ttl_ms = flags_of(body.options), body.options.ttl_ms
         ids, offsets = [0] * len(body.keys), [0] * len(body.keys)
 

@@ -14,10 +14,10 @@ from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Checksums, Kind, Status
+from p2pkv.replication_log import Logs
 from p2pkv.server.answers import Frames
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.objects import Object
-from p2pkv.store.store import Store
 
 Found = bytes | list[Object | None]
 """A small payload; or else by key, held, the objects whose values are sent or located."""
@@ -35,13 +35,15 @@ class Core:
     """
 
     def __init__(
-        self, store: Store, sessions: Sessions, limits: Limits, buckets: int, arriving: Checksums
+        self, logs: Logs, sessions: Sessions, limits: Limits, buckets: int, arriving: Checksums
     ) -> None:
-        self.store = store
+        self.store = store = logs.store
+        self._logs = logs
         self._sessions = sessions
         fields = {
             "store": ffi.cast("void *", store.address),
             "sessions": ffi.cast("void *", sessions.address),
+            "logs": ffi.cast("void *", logs.address),
             "buckets": buckets,
             "checksums": arriving,
             "batch_keys_max": limits.batch_keys_max,

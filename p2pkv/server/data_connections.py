@@ -23,20 +23,23 @@ from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError, ProtocolError
 from p2pkv.host.forks import leave_socket
 from p2pkv.protocol import wire
-from p2pkv.protocol.buffers import Run
+from p2pkv.protocol.buffers import Run, address_of
 from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.replicas.senders import Flow
+from p2pkv.replication_log import number_of
 from p2pkv.server import events
 from p2pkv.server.challenger import Challenger
 from p2pkv.server.events import Ending, Tally, Transport
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.linger import Linger
-from p2pkv.server.peer_requests import Arriving
 from p2pkv.server.sessions import Shared
 from p2pkv.server.traffic import TRANSPORTS
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.guard import Guard
+from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import configure, room
 from p2pkv.transport.zeromq import NODE
+from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.node")
 
@@ -54,6 +57,9 @@ _events: Final = builtin("p2pkv_py_server_events")
 _resume: Final = builtin("p2pkv_py_server_resume")
 _answer: Final = builtin("p2pkv_py_server_answer")
 _drop: Final = builtin("p2pkv_py_server_drop")
+_introduce: Final = builtin("p2pkv_py_server_introduce")
+_flush: Final = builtin("p2pkv_py_server_flush")
+_feed_state: Final = builtin("p2pkv_py_server_feed_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
 _tallies: Final = builtin("p2pkv_py_server_tallies")
 _EVENTS: Final = Decoder(list[events.Event])
@@ -87,6 +93,7 @@ class DataServer:
         self._listeners: list[socket.socket] = []
         self._acceptors: list[Acceptor] = []
         self._peers: dict[int, _Peer] = {}
+        self._feeds: dict[int, _Feed] = {}
         self._server = 0
         self._pid = os.getpid()
 
@@ -133,6 +140,19 @@ class DataServer:
             self.dropped += 1
             sock.close()
 
+    def feed(self, sock: socket.socket, to: Member, source: bytes) -> _Feed | None:
+        """See ``senders.Threads``."""
+        with suppress(OSError):
+            if self._server and (id := _add(self._server, sock.fileno(), _prepare(sock), 0, b"")):
+                self._feeds[id] = _Feed(self._server, id, sock, to, source)
+                return self._feeds[id]
+        sock.close()
+        return None
+
+    def flush(self) -> None:
+        if self._server:
+            _flush(self._server)
+
     def _take_turn(self) -> None:
         served = _poll(self._server)
         for left in reversed(range(ROUNDS)):
@@ -148,7 +168,12 @@ class DataServer:
             self._linger.after(served, self._peers[served].session[:1] != NODE)
 
     def _take(self, event: events.Event) -> None:
-        if isinstance(event, events.Sent):
+        if isinstance(event, events.LogsWait):
+            self._handlers.journal.wake()
+        elif event.connection in self._feeds:  # it has ended
+            self._feeds.pop(event.connection).close()
+            self._handlers.journal.wake()
+        elif isinstance(event, events.Sent):
             self._peers[event.connection].sent()
         elif isinstance(event, events.Ended):
             self._peers.pop(event.connection).close(proven=event.how is Ending.CLOSED)
@@ -179,6 +204,8 @@ class DataServer:
             _stop(server, self._handlers.core)
             while self._peers:
                 self._peers.popitem()[1].close(proven=False)
+            while self._feeds:
+                self._feeds.popitem()[1].close()
         while self._acceptors:
             self._acceptors.pop().close()
         for listener in self._listeners:
@@ -197,6 +224,28 @@ def _prepare(sock: socket.socket) -> Transport:
     return Transport.UNIX if sock.family == socket.AF_UNIX else Transport.LOOPBACK
 
 
+class _Feed:
+    """Keeps what native code uses of Python's for a ``senders.Feed``."""
+
+    def __init__(
+        self, server: int, id: int, sock: socket.socket, to: Member, source: bytes
+    ) -> None:
+        self.ended = False
+        self._name, self._sock, self._source = (server, id), sock, source
+        _introduce(server, id, number_of(to), source, 0, 0, True)
+
+    def flow(self) -> Flow:
+        return Flow() if self.ended else Flow(*_feed_state(*self._name))
+
+    def drop(self) -> None:
+        if not self.ended:
+            _drop(*self._name)
+
+    def close(self) -> None:
+        self.ended = True
+        self._sock.close()
+
+
 class _Peer:
     """Keeps what native code uses of Python's for one connection: its socket, and payloads."""
 
@@ -210,7 +259,7 @@ class _Peer:
         self._over = TRANSPORTS[transport]
         self._handlers = handlers
         self._shared: Shared = {}
-        self._arriving: Arriving | None = None
+        self._primary: tuple[bytes, SharedArena | None] | None = None
         self._targets: list[memoryview] = []
         self._lent: deque[Sequence[Any]] = deque()
 
@@ -239,20 +288,26 @@ class _Peer:
     def _begin(self, event: events.Requested, now: int) -> None:
         self.session, size = event.session, event.payload_bytes
         self._head = wire.decode(event.head, len(event.head))
+        member = self._handlers.member_of(self.session, now)
+        if member and isinstance(self._head.body, wire.Replicate):
+            self._introduce(member, self._head.body.source)
         if size:
-            self._arriving = self._handlers.begin(self.session, self._head, size, now)
-            self._targets = self._arriving.views if self._arriving else [room(size)]
+            self._targets = [room(size)]
         else:
             self._finish(now)
 
+    def _introduce(self, member: Member, source: tuple[str, int, bytes] | None) -> None:
+        """Let threads take a primary's further operations, and the values in its memory."""
+        if source or not self._primary:
+            arena = SharedArena.open(*source) if source else None
+            memory = (address_of(arena.view), len(arena.view)) if arena else (0, 0)
+            self._primary = encode(source) if arena else b"", arena
+            _introduce(self._server, self._id, number_of(member), self._primary[0], *memory, False)
+
     def _finish(self, now: int) -> None:
         head, frames = self._head, self._targets
-        response = (
-            self._arriving.finish(now)
-            if self._arriving
-            else self._handlers.respond(self.session, head, frames, now, self._shared)
-        )
-        self._arriving, self._targets = None, []
+        response = self._handlers.respond(self.session, head, frames, now, self._shared)
+        self._targets = []
         self._answer(head.request, response)
         self._handlers.traffic.count(head.kind, head.body, self._over, now, response)
 
@@ -276,9 +331,7 @@ class _Peer:
         """``proven``: its client begins no write to the arena any more."""
         self._server = 0
         self._sock.close()
-        if self._arriving is not None:
-            self._arriving.abort()
-        self._arriving, self._targets = None, []
+        self._primary, self._targets = None, []
         while self._lent:
             self.sent()
         self._handlers.sharing.unshare_all(self._shared, proven)

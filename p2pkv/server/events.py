@@ -77,9 +77,13 @@ class Ended(_Event, tag=5):
     has_read: int
 
 
+class LogsWait(_Event, tag=6):
+    """The logs have events that somebody waits for, or batches that no feed takes."""
+
+
 Pausing = Requested | Arrived | Sealed | NeedsPages
 """After these a connection waits until it is resumed."""
-Event = Pausing | Sent | Ended
+Event = Pausing | Sent | Ended | LogsWait
 
 
 class Tally(msgspec.Struct, array_like=True, frozen=True):
@@ -98,4 +102,4 @@ class Tally(msgspec.Struct, array_like=True, frozen=True):
     value_bytes: int
     duration_ns: int
     durations: list[int]
-    """``durations[i]`` took 2**i to 2**(i + 1) ns, from the head's arrival to the answer."""
+    """``durations[i]`` took 2**i to 2**(i + 1) ns, from the head's arrival to answer or log."""

@@ -26,7 +26,7 @@ from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.core import Core
 from p2pkv.server.events import Sealed
-from p2pkv.server.peer_requests import Arriving, Receiving
+from p2pkv.server.peer_requests import Receiving
 from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.ranges import Ranges
 from p2pkv.server.reads import Reading
@@ -35,6 +35,7 @@ from p2pkv.server.shared_extents import Sharing
 from p2pkv.server.traffic import Traffic
 from p2pkv.server.writes import Writing
 from p2pkv.store.objects import Object
+from p2pkv.types import Member
 from p2pkv.ucx_transfer import Busy
 
 log = logging.getLogger("p2pkv.node")
@@ -66,7 +67,8 @@ class Handlers:
     ) -> None:
         store = journal.store
         self.sessions = sessions
-        self.core = Core(store, sessions, limits, bucket_count, arriving)
+        self.journal = journal
+        self.core = Core(journal.logs, sessions, limits, bucket_count, arriving)
         self.requests: dict[int, int] = {}
         """How many came here, by kind."""
         self.traffic = Traffic()
@@ -139,21 +141,13 @@ class Handlers:
         self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])
         return instead or self._no_session()
 
-    def begin(self, id: bytes, head: wire.Head, size: int, now: int) -> Arriving | None:
-        """A request whose ``size`` payload bytes have yet to come: where they go in the arena.
-
-        None: they are to be received elsewhere, and given to ``respond``.
-        """
+    def member_of(self, id: bytes, now: int) -> Member | None:
+        """The node whose session this is, if any. The session has been heard from."""
         session = self.sessions.get(id)
         if session is None:
             return None
         session.keep_alive(now)
-        if head.kind != Kind.REPLICATE:
-            return None
-        begun = self.receiving.begin(session, head.body, size, now)
-        if begun is not None:
-            self.count(head.kind)
-        return begun
+        return session.member
 
     def _claim(self, session: Session, request: int) -> Response | Deferred | None:
         known = session.claim(request)

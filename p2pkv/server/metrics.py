@@ -24,7 +24,6 @@ from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
-from p2pkv.replicas.replicator import Replicator
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.events import READS, Tally
 from p2pkv.server.frontend import Frontend
@@ -52,7 +51,6 @@ class Metrics:
     heartbeats: Heartbeats
     store: Store
     journal: Journal
-    replicator: Replicator
     copier: Copier
     learning: Learning
     anti_entropy: AntiEntropy
@@ -143,6 +141,7 @@ class Metrics:
         }
 
     def _copies(self) -> Figures:
+        sent = self.journal.logs.counters()
         return {
             "copies_dropped_total": self.journal.copies_dropped,
             "copies_missing": self.anti_entropy.missing,
@@ -153,10 +152,10 @@ class Metrics:
             "copies_resent_total": self.anti_entropy.resent_total,
             "copies_resent_bytes_total": self.anti_entropy.resent_bytes_total,
             "copies_restored_total": self.anti_entropy.restored_total,
-            "batches_replicated_total": self.replicator.batches_total,
-            "batches_lost_total": self.replicator.batches_lost_total,
-            "operations_replicated_total": self.replicator.prepared_total,
-            "bytes_replicated_total": self.replicator.prepared_bytes_total,
+            "batches_replicated_total": sent.batches,
+            "batches_lost_total": sent.batches_lost,
+            "operations_replicated_total": sent.operations,
+            "bytes_replicated_total": sent.value_bytes,
             "values_staged": len(self.journal.oversized),
             "bytes_staged_total": self.journal.oversized.staged_bytes,
         }

@@ -147,6 +147,7 @@ class Session:
         self.held = 0
         """Objects that the tokens hold."""
         self._under_way: dict[int, Deferred] = {}
+        self._repeats: dict[int, Deferred] = {}
         self._table = table
         self._place = _begin(table.store.address, table.address, id, self.token, used, answers_max)
 
@@ -190,7 +191,15 @@ class Session:
         fate, kind, body = decode(known)
         if fate == Fate.ANSWERED:
             return kind, decode_body(kind, body), ()
-        return CANCELLED if fate == Fate.CANCELLED else self._under_way.get(request, FORGOTTEN)
+        if fate == Fate.UNDER_WAY:
+            return self._under_way.get(request) or self._repeats.setdefault(request, Deferred())
+        return CANCELLED if fate == Fate.CANCELLED else FORGOTTEN
+
+    def answer_repeats(self) -> None:
+        """Those of writes that a thread had under way, as far as they have finished."""
+        for request in list(self._repeats):
+            if not isinstance(answer := self.claim(request), Deferred):
+                self._repeats.pop(request).complete(answer or FORGOTTEN)
 
     def disclaim(self, request: int) -> None:
         """It was refused as a whole, and may come again."""
@@ -378,6 +387,7 @@ class Sessions:
                 self.reaped += 1
                 self.end(session)
                 continue
+            session.answer_repeats()
             if session.allocations:
                 late = [i for i, a in session.allocations.items() if a.deadline <= now]
                 self._store.abort_batch([session.allocations.pop(i).item for i in late])

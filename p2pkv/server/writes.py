@@ -97,19 +97,18 @@ class Writing:
         values = wire.gathered(frames, body.sizes)
         refused = refused or self._journal.refused(buckets, body.options.min_replicas)
         outcome = Outcome(len(buckets), answers.told, body.options.min_replicas)
-        for part in self._parts(body.sizes, now):
+        for part in self._parts(body.sizes):
             put = wire.Put(body.keys[part], body.sizes[part], body.options, body.checksums[part])
             made = self._core.stage(put, flat(values[part]), refused[part], now)
             self._commit(made, buckets[part], range(part.start, part.stop), outcome, now)
         result: Response | Deferred = outcome.result
         return result
 
-    def _parts(self, sizes: Sequence[int], now: int) -> Iterator[slice]:
+    def _parts(self, sizes: Sequence[int]) -> Iterator[slice]:
         """What has no room as a whole goes in quarters of the arena: so a batch larger than the
         arena evicts its own beginning instead of being refused."""
         needed = sum(map(extent_bytes, sizes))
         self._store.take_pages(needed)
-        self._journal.make_way(now)
         start = length = 0
         stats = self._store.stats() if len(sizes) > 1 else None
         if stats and needed > stats.free_bytes + stats.evictable_bytes:

@@ -16,33 +16,25 @@ whose hash begins with given bits.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from struct import Struct
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.store.store import Store
 from p2pkv.types import Member
 
-SEQ_BITS = 40
 SLICE_OBJECTS = 2048
 """So many objects a slice has, about."""
 SLICE_BITS_MAX = 16
 NOTES_MAX = 64
 """Notes that a node keeps."""
 
-_MASK = (1 << 64) - 1
 _SLICE = Struct(">BH")
 
 key_hash = xxh3_64_intdigest
 mark = xxh3_64_intdigest
 """What an object adds to the digest: ``mark(key, stamp)``."""
-
-
-def stamp_of(epoch: int, seq: int) -> int:
-    """The stamp of an operation, by the epoch that it was first proposed in and its number."""
-    return (epoch << SEQ_BITS) + seq & _MASK
 
 
 class Slice(NamedTuple):
@@ -53,14 +45,6 @@ class Slice(NamedTuple):
 
     def encode(self) -> bytes:
         return _SLICE.pack(self.bits, self.number)
-
-    @classmethod
-    def decode(cls, data: bytes) -> Slice | None:
-        """None: it is no slice, but the digest of the whole bucket that is asked for."""
-        if len(data) != _SLICE.size:
-            return None
-        bits, number = _SLICE.unpack(data)
-        return cls(bits, number) if bits <= SLICE_BITS_MAX and number >> bits == 0 else None
 
 
 def slices(objects: int) -> Iterator[Slice]:
@@ -80,20 +64,6 @@ class Note(NamedTuple):
     """Of a slice: by key hash the stamp of each object in it."""
     unsettled: Collection[int] = ()
     """Key hashes of which this node is ahead of its log; nothing is to be concluded of them."""
-
-
-def take_note(
-    store: Store, bucket: int, position: int, part: Slice | None, unsettled: Iterable[bytes]
-) -> Note:
-    """The state of an open bucket's objects, those that expire left out."""
-    summary, stamps = store.summary(bucket), None
-    assert summary is not None
-    if part is not None:
-        lasting = ((key_hash(o.key), o.stamp) for o in store.objects(bucket, 0) if not o.expires_at)
-        stamps = {
-            hash_: stamp for hash_, stamp in lasting if hash_ >> 64 - part.bits == part.number
-        }
-    return Note(position, summary.objects, summary.digest, stamps, set(map(key_hash, unsettled)))
 
 
 class Notes:

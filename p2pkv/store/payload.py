@@ -109,7 +109,3 @@ class Payload:
     def finish(self) -> list[Buffer | Run]:
         self._flush()
         return self.frames
-
-
-LOCATE_MIN = 8 << 10
-"""Smaller values are sent along even to a peer that has mapped the arena."""

@@ -56,22 +56,26 @@ _RESULTS: Final[dict[str, Any]] = {
 }
 
 
-class _Bindings(dict[str, tuple[Callable[..., bytes], Callable[[bytes], Any]]]):
-    """By name, the functions of ``_native/store/python.c`` and what reads their results."""
+class Bindings(dict[str, tuple[Callable[..., bytes], Callable[[bytes], Any]]]):
+    """By name, functions made by ``_native/store/binding.h``, and what reads their results."""
+
+    def __init__(self, part: str, **results: Any) -> None:
+        self._part, self._results = part, results
 
     def __missing__(self, name: str) -> tuple[Callable[..., bytes], Callable[[bytes], Any]]:
-        self[name] = builtin(f"p2pkv_py_store_{name}"), Decoder(_RESULTS.get(name, Any)).decode
+        decoder = Decoder(self._results.get(name, Any))
+        self[name] = builtin(f"p2pkv_py_{self._part}_{name}"), decoder.decode
         return self[name]
 
 
-_bindings: Final = _Bindings()
+_bindings: Final = Bindings("store", **_RESULTS)
 _stores: Final[WeakSet[Store]] = WeakSet()
 
 
 def _disown_all() -> None:
     """A forked process shares the index with the node, and must never write to it."""
     for store in _stores:
-        store.address = 0
+        store.address, store.inherited = 0, True
 
 
 os.register_at_fork(after_in_child=_disown_all)
@@ -86,6 +90,8 @@ class Store:
 
     address = 0
     """Of the ``struct p2pkv_store``; 0: closed."""
+    inherited = False
+    """Whether this is a forked process, in which a thread may have been stopped midway."""
 
     def __init__(
         self,
@@ -104,6 +110,7 @@ class Store:
                 f"{METADATA_BYTES + key_bytes_max}, the cost of one object"
             )
         self.arena = arena
+        self.bucket_count = bucket_count
         self.buckets: set[int] = set()
         """Those that are open."""
         self.metadata_limit_bytes = metadata_limit_bytes

@@ -16,6 +16,7 @@ from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings
+from p2pkv.replication_log import Batch
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
@@ -95,6 +96,17 @@ def make_replicas(
 
     journal = Journal(store, sessions.pins, lambda: 1, replicas)
     return journal, journal.replicas
+
+
+def batches(replicas: Replicas, now: int, located: bool = False) -> list[Batch]:
+    """The next batch for each member, with copies of its values."""
+    replicas.settle(now)
+    taken = []
+    for member in replicas.due:
+        if batch := replicas.logs.next_batch(member, now, located=located):
+            taken.append(batch._replace(payload=[memoryview(bytes(v)) for v in batch.payload]))
+            replicas.logs.release(batch)
+    return taken
 
 
 def owned(primary: Member, *backups: Member, epoch: int = 1, revision: int = 1) -> Versioned:
@@ -189,10 +201,10 @@ class Host:
 
     def acknowledge(self, now: int = 1) -> None:
         """B has got everything that it was to get."""
-        for batch in self.replicas.batches(now):
+        for batch in batches(self.replicas, now):
             acks = [
                 PrepareAck(p.bucket, p.epoch, p.first + len(p.ops) - 1, SyncSession(2))
-                for p in batch.prepares
+                for p in batch.body.prepares
             ]
             self.replicas.take_prepare_acks(B, acks, now)
 

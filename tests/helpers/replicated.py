@@ -6,12 +6,15 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
+from nodeside import batches
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import Op, OpKind, PrepareAck, SyncSession, Talk
-from p2pkv.replicas.local_replicas import Batch, Committed, Pace, Replicas
-from p2pkv.replication import Copy, Entry, Replica, Settings, Timing
+from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replication import Copy, Replica, Settings, Timing
+from p2pkv.replication_log import Arrival, Batch, LogOptions, Results
+from p2pkv.testing.sim.objects import SimObjects
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 BUCKET = BucketId(7)
@@ -24,41 +27,20 @@ def member(name: str, boot: int = 1) -> Member:
     return Member(NodeId(name), BootId(boot))
 
 
-def put(key: str, size: int = 1) -> Op:
-    return Op(int(OpKind.PUT), key.encode(), size=size)
+class Objects(SimObjects):
+    """A store, and by their keys what became of the operations."""
 
+    @property
+    def applied(self) -> list[str]:
+        return [t.entry.op.key.decode() for t in self.traced if t.committed]
 
-class Objects:
-    """Writes down what it is told to do."""
+    @property
+    def discarded(self) -> list[str]:
+        return [t.entry.op.key.decode() for t in self.traced if not t.committed]
 
-    def __init__(self) -> None:
-        self.applied: list[str] = []
-        self.discarded: list[str] = []
-        self.unknown: list[Any] = []
-        self.done: list[tuple[Any, int]] = []
-        self.dropped: list[bool] = []
-        self.opened = 0
-        self.hidden = 0
-
-    def apply(self, committed: Sequence[Committed], now: int) -> None:
-        for _, entries, copies in committed:
-            self.applied += [e.op.key.decode() for e in entries]
-            self.done += [(e.ticket, copies) for e in entries if e.ticket is not None]
-
-    def discard(self, bucket: BucketId, entry: Entry) -> None:
-        self.discarded.append(entry.op.key.decode())
-
-    def abandon(self, bucket: BucketId, entry: Entry) -> None:
-        self.unknown.append(entry.ticket)
-
-    def hide(self, bucket: BucketId) -> None:
-        self.hidden += 1
-
-    def open(self, bucket: BucketId) -> None:
-        self.opened += 1
-
-    def drop(self, bucket: BucketId, lost: bool) -> None:
-        self.dropped.append(lost)
+    @property
+    def allocated(self) -> int:
+        return self.store.stats().allocated
 
 
 class Node:
@@ -67,12 +49,15 @@ class Node:
     def __init__(self, cluster: Cluster, name: str, min_in_sync: int) -> None:
         self.me = member(name)
         self.cluster = cluster
-        self.objects = Objects()
+        self.objects = Objects(2 * BUCKET)
+        self.told: dict[str, tuple[int, int]] = {}
+        """Status and copies of each write that was answered."""
         self.fenced = False
         timing = Timing(slow_ns=SLOW_NS)
         settings = Settings(me=self.me, min_in_sync=min_in_sync, timing=timing)
+        pace = Pace(beacon_ns=BEACON_NS, copies_max=4, log=LogOptions(traced=True))
         self.replicas = Replicas(
-            settings, Pace(beacon_ns=BEACON_NS, copies_max=4), LEASE_NS, self.objects,
+            settings, pace, LEASE_NS, self.objects,
             cluster.registered.get, lambda now: not self.fenced,
         )  # fmt: skip
 
@@ -94,15 +79,31 @@ class Node:
         record = versioned or self.cluster.etcd
         self.replicas.adopt({BUCKET: record}, self.cluster.now)
 
+    @property
+    def has_dropped(self) -> bool:
+        """Whether it has let go of the bucket, and not as one that was taken away."""
+        return BUCKET not in self.objects.store.buckets and not self.replicas.lost_buckets
+
     def write(self, key: str) -> None:
-        self.replicas.submit(BUCKET, put(key), None, key)
+        def tell(results: Results) -> None:
+            [self.told[key]] = results
+
+        row = self.objects.stage(BUCKET, key.encode(), 1)
+        assert row is not None
+        self.replicas.logs.submit(Op(OpKind.PUT, b""), [row], tell, self.cluster.now)
+        self.replicas.settle(self.cluster.now)
 
     def batches(self) -> list[Batch]:
-        return self.replicas.batches(self.cluster.now)
+        return batches(self.replicas, self.cluster.now)
+
+    def begins(self, batch: Batch, sender: Node) -> Arrival:
+        size = sum(map(len, batch.payload))
+        arrival = Arrival(self.replicas.logs, sender.me, batch.body, size, self.cluster.now)
+        arrival.fill(batch.payload)
+        return arrival
 
     def takes(self, batch: Batch, sender: Node) -> list[PrepareAck]:
-        staged = [[None] * len(p.ops) for p in batch.prepares]
-        acks = self.replicas.take_prepares(sender.me, batch.prepares, staged, self.cluster.now)
+        acks = self.begins(batch, sender).accept().acks
         self.replicas.settle(self.cluster.now)
         return acks
 

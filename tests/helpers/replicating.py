@@ -8,21 +8,22 @@ from functools import partial
 from typing import Any, Self, cast
 
 import msgspec
-from nodeside import LIMITS, MIB, MS, A, B, C, S, answered, flat, make_store
+from nodeside import LIMITS, MIB, MS, A, B, C, S, answered, batches, flat, make_store
 
 from p2pkv import ring
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, OpKind
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.learning import Learning
-from p2pkv.replicas.local_replicas import Batch, Pace, Replicas
+from p2pkv.replicas.local_replicas import Pace, Replicas
 from p2pkv.replicas.snapshots import Cut, Failed, Outgoing
-from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, is_alone, send_staged
+from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Copy, Settings, Timing
+from p2pkv.replication_log import Batch, LogOptions
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
@@ -36,6 +37,7 @@ LEASE_NS = 500 * MS
 SLOW_NS = 2 * S
 PIECE_BYTES, PIECE_KEYS = 1024, 4
 PIECE_OF_LARGE = LIMITS.message_bytes_max // PIECES_PER_MESSAGE
+LOG = LogOptions(message_bytes_max=LIMITS.message_bytes_max)
 PINS = SOFT_PIN | HARD_PIN
 
 Content = dict[bytes, tuple[bytes, int, int, bool, int]]
@@ -56,12 +58,12 @@ class Node:
             answers_max=99,
         )  # fmt: skip
         self.fenced = False
-        self.wake = self.hurry = self.empty_rooms = lambda: None
+        self.wake = lambda: None
         """What the journal calls, for tests that listen."""
         replicas = partial(
             Replicas,
             Settings(me=me, min_in_sync=min_in_sync, timing=Timing(slow_ns=SLOW_NS)),
-            Pace(beacon_ns=BEACON_NS, copies_max=4, batch_bytes=LIMITS.message_bytes_max),
+            Pace(beacon_ns=BEACON_NS, copies_max=4, log=cluster.log),
             LEASE_NS,
             member_of={m.node: m for m in cluster.members}.get,
             may_grant=lambda now: not self.fenced,
@@ -72,8 +74,6 @@ class Node:
             lambda: cluster.now,
             replicas,
             wake=lambda: self.wake(),
-            hurry=lambda: self.hurry(),
-            empty_rooms=lambda: self.empty_rooms(),
         )
         self.replicas = self.journal.replicas
         self.learning = Learning(self.store, self.replicas)
@@ -125,6 +125,9 @@ class Node:
         return [Status(s) if s else bytes(v) for s, v in zip(statuses, views, strict=True)]
 
     # -- what it has
+
+    def batches(self, located: bool = False) -> list[Batch]:
+        return batches(self.replicas, self.cluster.now, located)
 
     def content(self, bucket: int = 0) -> Content:
         """What it holds of a bucket, without what is expired."""
@@ -186,7 +189,9 @@ class Cluster:
     """Nodes a, b, c. ``members`` of them that are connected exchange everything; etcd is a dict."""
 
     def __init__(self, stack: ExitStack, *, min_in_sync: int = 1, arena_bytes: int = MIB,
-                 sizes: dict[Member, int] | None = None, **store: Any) -> None:  # fmt: skip
+                 sizes: dict[Member, int] | None = None, log: LogOptions = LOG,
+                 **store: Any) -> None:  # fmt: skip
+        self.log = log
         self.now = 100 * S
         self.members = (A, B, C)
         self.revision = 10
@@ -260,26 +265,19 @@ class Cluster:
     def replicate(self) -> None:
         """PREPAREs leave, arrive and are acknowledged."""
         for node in self.nodes.values():
-            for batch in node.replicas.batches(self.now):
+            for batch in node.batches():
                 answer = self.prepare(node, batch)
                 if answer is None:
-                    buckets = [p.bucket for p in batch.prepares]
-                    node.replicas.not_delivered(batch.to, buckets)
+                    node.replicas.logs.not_delivered(batch.to)
                 else:
-                    node.journal.take_no_room(batch.to, answer.acks)
                     node.replicas.take_prepare_acks(batch.to, answer.acks, self.now)
 
     def prepare(self, node: Node, batch: Batch) -> Any:
         """Send a batch; the body of its answer. None: it was lost, or could not be staged."""
-        if is_alone(batch.entries, LIMITS.message_bytes_max):
-            if not self.stage(node, batch):
-                return None
-            body = wire.Replicate(batch.prepares, staged=True)
-            return self.send(node, batch.to, Kind.REPLICATE, body, [])
-        puts = [e.staged for e in batch.entries if e.op.kind == OpKind.PUT]
-        values = [bytes(node.store.value(item)) for item in puts if item.size]
-        body = wire.Replicate(batch.prepares)
-        return self.send(node, batch.to, Kind.REPLICATE, body, values)
+        if batch.body.staged and not self.stage(node, batch):
+            return None
+        values = [] if batch.body.staged else list(map(bytes, batch.payload))
+        return self.send(node, batch.to, Kind.REPLICATE, batch.body, values)
 
     def _stage(self, node: Node, batch: Batch) -> bool:
         return self.send_staged(node, batch, lambda body, frames: self.send(
@@ -290,10 +288,11 @@ class Cluster:
         self, node: Node, batch: Batch, exchange: Callable[[wire.Stage, list[bytes]], Any]
     ) -> bool:
         """Send a value in pieces as the replicator does; ``exchange`` answers None for a loss."""
-        bucket, entry = batch.prepares[0].bucket, batch.entries[0]
+        [prepare], [value] = batch.body.prepares, batch.payload
+        bucket, seq = prepare.bucket, prepare.first
         sending = send_staged(
-            batch.to, batch.prepares[0], node.store.value(entry.staged), PIECE_OF_LARGE,
-            lambda filled: node.replicas.note_staged(batch.to, bucket, entry, filled, self.now),
+            batch.to, prepare, value, PIECE_OF_LARGE,
+            lambda filled: node.replicas.note_staged(batch.to, bucket, seq, filled, self.now),
             lambda: self.now,
         )  # fmt: skip
         result: Any = None
@@ -394,7 +393,6 @@ class Cluster:
         self.now += by_ns
         for node in self.nodes.values():
             node.replicas.tick(self.now)
-            node.journal.tell_evictions()
             node.learning.reap(self.now)
         self.talk()
         self.replicate()

@@ -314,18 +314,18 @@ def test_etcd_is_killed_under_load_and_no_operation_fails() -> None:
 def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: EtcdCluster) -> None:
     seed = new_seed()
     with settled(etcd) as cluster, cluster.client(timeout=30.0) as kv:
-        keys = [cluster.key_of("n1", i) for i in range(20)]
+        other, *keys = [cluster.key_of("n1", i) for i in range(21)]
+        kv.put(other, b"stale")
         with Writer(kv, "writer", keys, seed) as writer:
             cluster["n1"].pause()
             paused = time.monotonic()
             assert writer.first_ack_after(paused) < 2 * FIRST_ACK_S_MAX
             # Its own clients, with connections from before, go on asking it.
             with cluster.client(timeout=30.0) as late:
-                late.put(keys[0], b"of another client")
-                writer.possible[keys[0]].add(b"of another client")
+                late.put(other, b"of another client")
                 cluster["n1"].resume()
-                for key in keys * 5:
-                    late.get(key)
+                for client in [late, kv] * 50:
+                    assert client.get(other) == b"of another client"
             wait_copied(cluster)
         writer.check()
 

@@ -26,7 +26,7 @@ static inline void serve_bucket(struct p2pkv_store *store, uint32_t bucket) {
 }
 
 static inline struct p2pkv_store *node_open(struct node *node) {
-    static _Alignas(64) uint8_t arena[ARENA];
+    uint8_t *arena = aligned_alloc(64, ARENA);
     void *index = mmap(NULL, p2pkv_store_layout(&OPTIONS).bytes, PROT_READ | PROT_WRITE,
                        MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     struct p2pkv_store *store = p2pkv_store_open(&OPTIONS, arena, index, -1, 0);
@@ -55,6 +55,7 @@ static inline void node_close(struct node *node) {
     p2pkv_extend(store, ARENA, true);
     assert(!p2pkv_lacks_pages(store, ARENA));
     p2pkv_sessions_clear(&node->sessions);
+    free(p2pkv_arena(store));
     p2pkv_store_close(store);
     munmap(node->index, p2pkv_store_layout(&OPTIONS).bytes);
 }

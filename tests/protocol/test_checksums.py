@@ -9,15 +9,14 @@ from typing import Any
 import msgspec
 import pytest
 from clientside import LATE, SMALL, A, B, Desk, Script, key_in, reply, statuses, table
-from nodeside import MIB, PLAIN, Host, answered, flat, make_store, owned, stored
+from nodeside import MIB, PLAIN, Host, answered, flat, make_store, stored
 from xxhash import xxh3_64_intdigest
 
-from p2pkv import ring
 from p2pkv.errors import BatchError, CorruptValue, P2PKVError, ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import Op, OpKind, SyncSession
+from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
@@ -25,7 +24,7 @@ from p2pkv.replicas.snapshots import Cut, Failed, Incoming, Outgoing
 from p2pkv.replication import Copy, Copying
 from p2pkv.server.sessions import Shared
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object, Reason
+from p2pkv.store.objects import Reason
 from p2pkv.store.store import Store
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.types import BucketId, Epoch
@@ -526,17 +525,3 @@ def test_an_owner_whose_value_arrives_damaged_looks_at_its_own_and_begins_again(
         copying.send([reply(wire.SnapshotAck(MOVED, 1, 0, Status.CORRUPT))])
     assert {item.key for item in store.objects(MOVED, 1)} == {b"stays"}
     assert store.stats().counters.lost[Reason.CORRUPT] == 1
-
-
-def test_an_operation_whose_value_arrives_damaged_is_not_kept_by_a_backup(host: Host) -> None:
-    host.compare(Checksums.SENT)
-    key = next(k for k in VALUES)
-    host.replicas.adopt({BucketId(b): owned(B, A, epoch=2, revision=2) for b in range(4)}, 1)
-    op = Op(int(OpKind.PUT), key, 3, 0, 0, xxh3_64_intdigest(b"abc"))
-    staged = host.journal.stage([ring.bucket_of(key, 4)], [op], 1)
-    assert isinstance(staged[0], Object)
-    host.store.write(staged[0].offset, b"abd")
-    assert host.handlers.arrivals.corrupt_among(staged, Checksums.SENT) == set(staged)
-    assert not host.store.stats().allocated
-    assert host.handlers.arrivals.corrupt_total == 1
-    host.store.validate()

@@ -125,7 +125,7 @@ def give_checksum(node: Node, key: bytes) -> None:
 
 def find_corrupt(node: Node, *keys: bytes) -> None:
     node.store.remove_batch([item_of(node, key) for key in keys], Reason.CORRUPT)
-    node.journal.tell_evictions()
+    node.replicas.settle(node.cluster.now)
 
 
 def damage(node: Node, key: bytes) -> None:
@@ -360,7 +360,7 @@ def test_an_object_keeps_its_time_to_live_when_it_is_written_again(cluster: Comp
     a.put(K, value=b"1", ttl_ms=60_000)
     cluster.settle()
     before = item_of(a, K).expires_at
-    assert a.journal.resend(item_of(a, K), cluster.now)
+    assert a.journal.repair(BUCKET, K, item_of(a, K))
     lose(cluster[B], K)
     cluster.settle()
     assert item_of(a, K).expires_at == before
@@ -371,7 +371,7 @@ def test_an_object_that_is_written_again_is_evicted_only_afterwards(
     cluster: Compared,
 ) -> None:
     a = cluster[A]
-    assert a.journal.resend(item_of(a, K), cluster.now)
+    assert a.journal.repair(BUCKET, K, item_of(a, K))
     a.evict(K)
     assert K in a.content()
     cluster.replicate()

@@ -68,7 +68,7 @@ def learner() -> Iterator[Learner]:
 def test_a_complete_copy_is_a_learner_and_serves_when_the_record_says_so(learner: Learner) -> None:
     assert learner.takes(Entry(b"k", 1), last=True, base=7) is OK
     assert learner.role is Role.LEARNER
-    assert learner.node.replicas.by_bucket[K].applied == 7
+    assert learner.node.replicas.by_bucket[K].log.applied == 7
     assert learner.node.get(b"k") == [NOT_PRIMARY]
     learner.plan(B, A, primary=B, in_sync=(B,), epoch=2)
     learner.cluster.run_until(lambda: K in learner.node.replicas.served)

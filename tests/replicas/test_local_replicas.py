@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, put
+from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster
 
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.protocol.replica_messages import Op, OpKind, Talk
@@ -55,26 +55,15 @@ def test_a_commit_is_told_again_until_a_beacon_is_answered(pair: Cluster) -> Non
     assert all(not t.commits for t in pair.talks(a)), "it goes on telling what is known"
 
 
-def test_a_batch_ends_where_it_has_enough_bytes(pair: Cluster) -> None:
-    a = pair["a"]
-    for n in range(5):
-        a.replicas.submit(BUCKET, put(f"k{n}", size=6 << 20), None, None)
-    sizes = []
-    while a.replicas.has_unsent:
-        [batch] = a.batches()
-        sizes.append(len(batch.entries))
-    assert sizes == [3, 2]
-
-
 def test_what_was_not_delivered_is_sent_again(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k")
     [lost] = a.batches()
     assert not a.batches()
-    a.replicas.not_delivered(lost.to, [BUCKET])
+    a.replicas.logs.not_delivered(lost.to)
     pair.replicate(a)
     assert a.objects.applied == ["k"]
-    assert b.replica.last == 1
+    assert b.replica.log.last == 1
 
 
 # -- who is gone
@@ -247,21 +236,3 @@ def test_silent_are_those_that_matter_and_are_not_known_to_be_gone(pair: Cluster
     assert b.replicas.silent(later + 1, BEACON_NS) == [a.me]
     a.replicas.suspect(b.me)
     assert a.replicas.silent(later + 1, BEACON_NS) == []
-
-
-def test_a_peer_that_is_busy_gets_its_batch_later(pair: Cluster) -> None:
-    a, b = pair["a"], pair["b"]
-    a.write("k")
-    assert a.replicas.batches(pair.now, busy={b.me}) == []
-    assert a.replicas.has_unsent
-    assert len(a.batches()) == 1
-
-
-def test_a_full_batch_leaves_other_buckets_for_the_next() -> None:
-    cluster = Cluster("ab")
-    a = cluster.start("a", "b")
-    a.replicas.submit(BUCKET, put("k1", size=20 << 20), None, None)
-    a.replicas.submit(BUCKET, put("k2", size=20 << 20), None, None)
-    assert [len(x.entries) for x in a.batches()] == [1]
-    assert [len(x.entries) for x in a.batches()] == [1]
-    assert a.batches() == []

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, member, put
+from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, member
 
 from p2pkv.protocol.replica_messages import (
     Beacon,
@@ -19,7 +19,8 @@ from p2pkv.protocol.replica_messages import (
     SyncSession,
     Talk,
 )
-from p2pkv.replication import Drop, Entry, Role, Tell
+from p2pkv.protocol.wire import Status
+from p2pkv.replication import Role
 
 
 @pytest.fixture
@@ -41,21 +42,20 @@ def alone() -> Cluster:
 # -- alone
 
 
-def test_a_bucket_with_one_copy_is_read_for_ever_and_written_past_the_log(alone: Cluster) -> None:
+def test_a_bucket_with_one_copy_is_read_for_ever_and_written_at_once(alone: Cluster) -> None:
     a = alone["a"]
-    assert a.replica.alone
     assert a.replicas.serve_until(BUCKET) > alone.now + 10**18
-    a.replica.note_written(3)
-    assert (a.replica.applied, a.replica.last) == (3, 3)
+    a.write("k")
+    assert a.told == {"k": (Status.OK, 1)}
     assert BUCKET not in a.replicas.shared
 
 
 def test_a_bucket_begins_empty_where_it_is_made(alone: Cluster) -> None:
     a = alone["a"]
-    assert a.objects.opened == 1
+    a.write("k")
     alone.set_record(epoch=2, generation=2)
     a.learns_record()
-    assert (a.objects.dropped, a.objects.opened) == ([True], 2)
+    assert (a.replicas.lost_buckets, a.objects.content(BUCKET)) == (1, {})
     assert a.replica.active
 
 
@@ -88,14 +88,10 @@ def test_a_record_that_wants_no_copies_does_no_harm(pair: Cluster) -> None:
 # -- the log
 
 
-def test_an_entry_describes_itself() -> None:
-    assert repr(Entry(3, 2, "op", None)) == "Entry(3, epoch 2, op)"
-
-
 def test_nothing_is_sent_to_who_does_not_follow_or_has_all(pair: Cluster) -> None:
-    a, b = pair["a"].replica, pair["b"]
-    assert a.unsent(member("x"), pair.now, 9, 9) == []
-    assert a.unsent(b.me, pair.now, 9, 9) == []
+    a, b = pair["a"].replicas.logs, pair["b"]
+    assert a.next_batch(member("x"), pair.now) is None
+    assert a.next_batch(b.me, pair.now) is None
     a.not_delivered(member("x"))
 
 
@@ -106,7 +102,7 @@ def test_what_is_not_acknowledged_in_time_is_sent_again(pair: Cluster) -> None:
     for _ in range(4):
         pair.tick()
     pair.replicate(a)
-    assert b.replica.last == 1
+    assert b.replica.log.last == 1
 
 
 @pytest.mark.parametrize("field", ["epoch", "session"])
@@ -131,15 +127,26 @@ def test_a_gap_is_not_taken(pair: Cluster) -> None:
     [batch] = a.batches()
     [ack] = b.takes(batch, a)
     assert ack.last == 0
-    assert b.objects.discarded == ["k2"]
+    assert b.objects.allocated == 0
+
+
+def test_what_was_lost_is_sent_again_though_writes_go_on(pair: Cluster) -> None:
+    a = pair["a"]
+    a.write("lost")
+    a.batches()
+    for n in range(4):
+        pair.tick()
+        a.write(f"k{n}")
+        pair.replicate(a)
+    assert len(a.told) == 5
 
 
 def test_writes_are_refused_below_min_in_sync() -> None:
     cluster = Cluster("ab", min_in_sync=2)
     a = cluster.start("a", assigned="ab")
-    assert not a.replica.writable
-    with pytest.raises(AssertionError, match="takes no writes"):
-        a.replicas.submit(BUCKET, put("k"), None, None)
+    assert not a.replica.log.writable
+    a.write("k")
+    assert (a.told, a.objects.allocated) == ({"k": (Status.NOT_ENOUGH_REPLICAS, 0)}, 0)
 
 
 # -- a new epoch, on the side of a backup
@@ -197,7 +204,7 @@ def test_what_a_backup_has_applied_is_not_compared_again(pair: Cluster) -> None:
     a.write("k1")
     pair.replicate(a)
     pair.tick()
-    assert b.replica.applied == 1
+    assert b.replica.log.applied == 1
     pair.set_record(epoch=2)
     b.learns_record()
     [ack] = offer(pair, b, base=0, origins=[1])
@@ -317,7 +324,7 @@ def test_who_is_no_longer_wanted_leaves_once_the_others_are_there() -> None:
     cluster.tick()
     assert cluster.decide(a).record.in_sync == (a.me, cluster["b"].me)
     cluster["c"].learns_record()
-    assert cluster["c"].objects.dropped == [False]
+    assert cluster["c"].has_dropped
 
 
 def test_a_hand_over_waits_for_what_is_not_committed(pair: Cluster) -> None:
@@ -383,8 +390,8 @@ def test_what_is_void_is_dropped(pair: Cluster) -> None:
     b.takes(batch, a)
     pair.set_record(in_sync=(a.me,))
     b.learns_record()
-    assert (b.objects.discarded, b.objects.dropped) == (["k"], [False])
-    assert not any(isinstance(i, (Drop, Tell)) for i in b.replica.out)
+    assert (b.objects.discarded, b.has_dropped) == (["k"], True)
+    assert not b.replica.out
 
 
 # -- checking
@@ -392,6 +399,6 @@ def test_what_is_void_is_dropped(pair: Cluster) -> None:
 
 def test_a_state_that_contradicts_itself_is_noticed(pair: Cluster) -> None:
     a = pair["a"].replica
-    a.last += 1
-    with pytest.raises(AssertionError, match="log"):
+    a.followers.clear()
+    with pytest.raises(AssertionError, match="I3"):
         a.validate()

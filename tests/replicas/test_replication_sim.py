@@ -17,9 +17,7 @@ from p2pkv.testing.sim.running import Order, new_pool, run
 SCHEDULES = 1000
 CHUNK = 100
 
-FOUND_SOON = {
-    "noepoch": 200, "dropstaged": 50, "eagershrink": 20, "lateexpand": 60, "nolease": 200,
-}  # fmt: skip
+FOUND_SOON = {"noepoch": 200, "eagershrink": 20, "nolease": 200}
 """Mutants, and within how many schedules they have to be found; the simulator's README has all."""
 LINK_MUTANTS = [
     "primarywins",

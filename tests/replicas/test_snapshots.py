@@ -648,7 +648,6 @@ class Schedule:
 
     def between(self) -> None:
         self.traffic()
-        self.peers.source.journal.tell_evictions()
         if self.random.random() < 0.3:
             self.peers.cluster.replicate()
 

@@ -15,7 +15,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Kind, Staged, Status
 from p2pkv.replicas import staged_values
-from p2pkv.replicas.local_replicas import Batch
+from p2pkv.replication_log import Batch
 from p2pkv.types import BucketId, Member
 
 KEY, OTHER = keys_in(0, 2)
@@ -36,7 +36,7 @@ def put_of(node: Node, key: bytes = KEY, value: bytes = VALUE) -> Any:
     """The put, and the batch that its operation leaves in."""
     written = node.put(key, value=value)
     assert written.pending
-    (batch,) = node.replicas.batches(node.cluster.now)
+    (batch,) = node.batches()
     return written, batch
 
 
@@ -93,7 +93,7 @@ def test_a_new_primary_sends_on_what_it_had_prepared(cluster: Cluster) -> None:
     with ExitStack() as stack, Cluster(stack, arena_bytes=16 * MIB) as three:
         node = three.start(A, B, C)
         node.put(KEY, value=VALUE)
-        batches = {batch.to: batch for batch in node.replicas.batches(three.now)}
+        batches = {batch.to: batch for batch in node.batches()}
         assert three.prepare(node, batches[B]) is not None
         three.cut_off = {A}
         three.run_until(lambda: 0 in three[B].replicas.served)
@@ -118,7 +118,7 @@ def test_after_a_loss_it_goes_on_where_the_backup_is(cluster: Cluster) -> None:
     assert not cluster.send_staged(node, batch, lossy)
     assert cluster.send_staged(node, batch, lossy)
     assert sum(sent) == SIZE + 2 * PIECE_OF_LARGE
-    assert cluster.prepare(node, batch).acks[0].last == batch.entries[0].seq
+    assert cluster.prepare(node, batch).acks[0].last == batch.body.prepares[0].first
     assert written.pending  # the acknowledgement was not looked at
 
 
@@ -241,31 +241,35 @@ def test_a_backup_that_gets_pieces_slowly_stays_in_sync(cluster: Cluster) -> Non
 def test_the_same_bytes_again_are_no_progress(cluster: Cluster) -> None:
     node = cluster[A]
     _, batch = put_of(node)
-    entry = batch.entries[0]
+    seq = batch.body.prepares[0].first
     follower = node.replicas.by_bucket[0].followers[B]
     for filled, now, progress in [(5, 1, 1), (9, 2, 2), (0, 3, 2), (9, 4, 2), (10, 5, 5)]:
-        assert node.replicas.note_staged(B, 0, entry, filled, cluster.now + now)
-        assert follower.progress_ns == cluster.now + progress
+        assert node.replicas.note_staged(B, 0, seq, filled, cluster.now + now)
+        assert follower.arrival_ns == cluster.now + progress
 
 
 def test_what_follows_in_its_bucket_waits_and_other_buckets_do_not(cluster: Cluster) -> None:
     node = cluster[A]
     (elsewhere,) = keys_in(1, 1)
-    put_of(node)
+    _, large = put_of(node)
     node.put(OTHER, elsewhere)
-    (batch,) = node.replicas.batches(cluster.now, (), {(B, 0)})
-    assert [p.bucket for p in batch.prepares] == [1]
-    (batch,) = node.replicas.batches(cluster.now)
-    assert [op.key for p in batch.prepares for op in p.ops] == [OTHER]
+    (batch,) = node.batches()
+    assert [p.bucket for p in batch.body.prepares] == [1]
+    node.replicas.take_prepare_acks(B, cluster.prepare(node, large).acks, cluster.now)
+    (batch,) = node.batches()
+    assert [op.key for p in batch.body.prepares for op in p.ops] == [OTHER]
 
 
-def test_such_a_value_is_the_last_of_its_batch(cluster: Cluster) -> None:
+def test_such_a_value_goes_alone_and_when_all_before_it_has_arrived(cluster: Cluster) -> None:
     node = cluster[A]
     node.put(OTHER)
     node.put(KEY, value=VALUE)
     node.put(OTHER)
-    (batch,) = node.replicas.batches(cluster.now)
-    assert [e.op.key for e in batch.entries] == [OTHER, KEY]
+    for key in (OTHER, KEY, OTHER):
+        (batch,) = node.batches()
+        assert [op.key for p in batch.body.prepares for op in p.ops] == [key]
+        assert not node.batches()
+        node.replicas.take_prepare_acks(B, cluster.prepare(node, batch).acks, cluster.now)
 
 
 # -- what a backup takes
@@ -347,20 +351,20 @@ def test_a_primary_stages_no_more_than_so_many(
 def test_what_is_not_there_as_a_whole_is_not_prepared(cluster: Cluster, filled: int) -> None:
     node = cluster[A]
     _, batch = put_of(node)
-    seq = batch.entries[0].seq
+    seq = batch.body.prepares[0].first
     if filled >= 0:
         take(cluster, piece(0, seq=seq), filled)
     link = cluster[B].session(b"link", A)
-    body = wire.Replicate(batch.prepares, staged=True)
+    body = wire.Replicate(batch.body.prepares, staged=True)
     response: Any = cluster[B].ask(Kind.REPLICATE, body, [], link)
     assert response[0] == Kind.ERROR
     assert "staged" in response[1].message
-    assert cluster[B].replicas.by_bucket[0].last < seq
+    assert cluster[B].replicas.by_bucket[0].log.last < seq
     assert staged_here(cluster) == (filled >= 0)
 
 
 def test_what_was_staged_is_prepared_by_itself(cluster: Cluster) -> None:
     _, batch = put_of(cluster[A])
-    several = [batch.prepares[0], batch.prepares[0]]
+    several = [batch.body.prepares[0], batch.body.prepares[0]]
     with pytest.raises(ProtocolError, match="by itself"):
         cluster[B].journal.oversized.claim(A, several)

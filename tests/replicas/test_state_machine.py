@@ -7,10 +7,9 @@ from contextlib import ExitStack
 
 import pytest
 from nodeside import KIB, MIB, MS, A, B, C, S
-from replicating import Cluster, Node, keys_in
+from replicating import LOG, Cluster, Node, keys_in
 
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.replica_messages import SOFT_PIN
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Role
@@ -88,9 +87,9 @@ def test_a_repeat_of_a_pending_write_waits_for_the_same_answer(cluster: Cluster,
     first = a.ask(Kind.PUT, body, [b"1"], request=77)
     assert a.ask(Kind.PUT, body, [b"1"], request=77) is first
     cluster.replicate()
-    kind, statuses, _ = a.ask(Kind.PUT, body, [b"1"], request=77).response  # type: ignore[union-attr]
+    kind, statuses, _ = a.ask(Kind.PUT, body, [b"1"], request=77)  # type: ignore[misc]
     assert (kind, statuses.statuses) == (Kind.STATUSES, b"")
-    assert a.replicas.by_bucket[0].last == 1
+    assert a.replicas.by_bucket[0].log.last == 1
 
 
 # -- decided by what is prepared, too
@@ -333,7 +332,6 @@ def test_what_the_primary_gave_up_makes_room_for_what_it_was_given_up_for(
     keys = keys_in(0, 60, "full")
     for key in keys:
         a.put(key, value=bytes(64 * KIB))
-        a.journal.tell_evictions()
         cluster.replicate()
     cluster.settle()
     assert len(a.keys()) < len(keys)
@@ -488,14 +486,19 @@ def test_below_min_in_sync_writes_are_refused_and_those_under_way_are_told_so() 
         assert again.copies == [2]
 
 
-def test_a_bucket_with_too_much_under_way_takes_no_more_for_the_moment(
-    cluster: Cluster, a: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("p2pkv.replicas.state_machine.IN_FLIGHT_MAX", 3)
-    cluster.cut_off = {B}
-    assert a.put(*keys_in(0, 3)).pending
-    last = a.delete(K)
-    assert last.statuses == [Status.STALLED]
+def test_a_bucket_with_too_much_under_way_takes_no_more_and_tells_evictions_later() -> None:
+    with ExitStack() as stack, Cluster(stack, log=LOG._replace(in_flight_max=3)) as cluster:
+        a, old = cluster.start(A, B), keys_in(0, 10, "old")
+        for key in old:
+            a.put(key)
+            cluster.replicate()
+        assert a.put(K, L, M).pending
+        assert a.delete(K).statuses == [Status.STALLED]
+        a.evict(*old)
+        cluster.replicate()
+        assert len(a.replicas.by_bucket[0].log) == 3
+        cluster.settle()
+        assert cluster[B].keys() == {K, L, M}
 
 
 # -- memory
@@ -511,7 +514,6 @@ def test_nothing_stays_allocated_on_either_side(cluster: Cluster, a: Node, b: No
     cluster.settle()
     assert a.content() == b.content()
     assert a.store.stats().allocated == b.store.stats().allocated == 0
-    assert not a.journal.staged
     assert cluster.now > 100 * S + MS
 
 
@@ -528,24 +530,6 @@ def test_a_put_that_only_what_is_under_way_keeps_from_its_room_is_to_be_asked_ag
     assert first.statuses == []
     assert a.put(ALONE, value=bytes(size // 2)).statuses == []
     assert a.get(K) == [MISS]
-
-
-def test_before_a_put_is_refused_room_that_is_only_kept_is_given_back(a: Node) -> None:
-    store = a.store
-    rooms = [store.reserve(KIB, MIB, 1) for _ in range(2)]
-    a.put(ALONE, value=bytes(1000))
-    emptied = []
-
-    def empty_rooms() -> None:
-        for room in rooms:
-            store.unreserve(room)
-        emptied.append(len(rooms))
-
-    a.empty_rooms = empty_rooms
-    a.put(ALONE, value=bytes(store.arena.size // 2))
-    assert emptied == []
-    assert a.put(ALONE, value=bytes(store.arena.size - HEADER_BYTES)).statuses == []
-    assert emptied == [2]
 
 
 @pytest.mark.parametrize("kind", [Kind.PUT, Kind.ALLOC])

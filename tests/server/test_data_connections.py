@@ -401,6 +401,10 @@ async def test_a_put_that_ran_on_another_connection_meanwhile_does_not_run_again
 
 @pytest.fixture
 def backup(node: DataNode) -> DataNode:
+    return as_backup(node)
+
+
+def as_backup(node: DataNode) -> DataNode:
     """It has copies of buckets whose primary is B, who is at the other end."""
     now, record = monotonic(), owned(B, A, epoch=2, revision=2)
     buckets = [BucketId(b) for b in range(node.host.BUCKETS)]
@@ -418,13 +422,22 @@ def replicate_of(seq: int, *values: bytes, commit: int = 0) -> bytes:
     return message(Kind.REPLICATE, seq, 0, body, sum(map(len, values))) + b"".join(values)
 
 
+class Primary(Greeted):
+    """Its first batch, which is Python's, has been answered."""
+
+    async def __aenter__(self) -> Primary:
+        await super().__aenter__()
+        assert acked(await self.ask(Kind.REPLICATE, 99, wire.Replicate([]))) == []
+        return self
+
+
 def acked(head: wire.Head) -> list[int]:
     assert head.kind == Kind.REPLICATED
     return [ack.last for ack in head.body.acks]
 
 
 async def test_values_of_a_primary_land_where_they_are_kept(backup: DataNode) -> None:
-    async with Greeted(backup) as raw:
+    async with Primary(backup) as raw:
         whole = replicate_of(1, b"1" * 50_000, b"", b"3" * 9)
         for part in (whole[:30], whole[30:20_000], whole[20_000:]):
             await raw.send(part)
@@ -438,40 +451,51 @@ async def test_values_of_a_primary_land_where_they_are_kept(backup: DataNode) ->
             b"1": 50_000, b"2": 0, b"3": 9, b"4": 100
         }  # fmt: skip
         assert bytes(backup.store.value(objects(backup)[0])) == b"1" * 50_000
-        assert backup.host.handlers.requests[Kind.REPLICATE] == 3
+        assert backup.natively(Kind.REPLICATE) == 3
         backup.server.drop_stalled(monotonic() + STALL_NS + MS)
         assert backup.store.stats().reserved_bytes == 0
     backup.store.validate()
 
 
 async def test_a_primary_that_goes_in_the_middle_leaves_nothing(backup: DataNode) -> None:
-    async with Greeted(backup) as raw:
+    async with Primary(backup) as raw:
         await raw.send(replicate_of(1, b"1" * 50_000)[:-1])
         await begun(backup)
     await until(lambda: not len(backup.server), "the connection is closed")
     stats = backup.store.stats()
     assert (stats.allocated, stats.reserved_bytes, stats.used_bytes) == (0, 0, 0)
-    assert backup.host.replicas.by_bucket[0].last == 0
+    assert backup.host.replicas.by_bucket[0].log.last == 0
 
 
 async def test_an_epoch_that_ends_while_values_arrive_is_not_acknowledged(
     backup: DataNode,
 ) -> None:
-    async with Greeted(backup) as raw:
+    async with Primary(backup) as raw:
         whole = replicate_of(1, b"1" * 50_000)
         await raw.send(whole[:-1])
         await begun(backup)
-        backup.host.replicas.by_bucket[0].epoch_seen = 3
+        backup.host.replicas.adopt({BucketId(0): owned(C, A, epoch=3, revision=3)}, monotonic())
         await raw.send(whole[-1:])
         assert acked((await raw.receive())[0]) == []
         backup.host.replicas.settle(monotonic())
         assert backup.store.stats().allocated == 0
 
 
+@pytest.mark.parametrize("peer", [Greeted, Primary], ids=["by Python", "by a thread"])
+async def test_a_value_that_arrives_damaged_is_no_copy(arena: Arena, peer: type[Greeted]) -> None:
+    ops = [Op(int(OpKind.PUT), key, 3, checksum=xxh3_64_intdigest(b"abc")) for key in (b"k", b"l")]
+    body = wire.Replicate([Prepare(0, 2, 0, 1, ops)])
+    async with DataNode(arena, arriving=Checksums.SENT) as node, peer(as_backup(node)) as raw:
+        [ack] = (await raw.ask(Kind.REPLICATE, 1, body, b"abdabc")).body.acks
+        assert (ack.last, ack.dropped, node.store.stats().allocated) == (2, [1], 1)
+        handlers = node.host.handlers
+        assert handlers.arrivals.corrupt_total + handlers.core.corrupt_total == 1
+
+
 async def test_operations_with_too_many_origins_leave_nothing(backup: DataNode) -> None:
     ops = [Op(int(OpKind.PUT), b"k", 50_000)]
     body = wire.Replicate([Prepare(0, 2, 0, 1, ops, [2, 2])])
-    async with Greeted(backup) as raw:
+    async with Primary(backup) as raw:
         await raw.send(message(Kind.REPLICATE, 1, 0, body, 50_000) + bytes(50_000))
         assert (await raw.receive())[0].kind == Kind.ERROR
         await raw.send(replicate_of(1, b"1" * 100))
@@ -482,13 +506,14 @@ async def test_operations_with_too_many_origins_leave_nothing(backup: DataNode) 
 @pytest.mark.parametrize("member", [Member(NodeId("stranger"), BootId(1)), C])
 async def test_who_is_not_the_primary_changes_nothing(backup: DataNode, member: Member) -> None:
     """It only says that it is a node, and names the right epoch."""
-    async with Greeted(backup) as raw:
+    async with Primary(backup) as raw:
         await raw.send(replicate_of(1, b"1" * 100))
         assert acked((await raw.receive())[0]) == [1]
-        backup.session.member = member
+    backup.session.member = member
+    async with Primary(backup) as raw:
         await raw.send(replicate_of(2, b"2" * 5000, commit=1))
         assert acked((await raw.receive())[0]) == []
-    assert backup.host.replicas.by_bucket[0].last == 1
+    assert backup.host.replicas.by_bucket[0].log.last == 1
     assert backup.store.stats().allocated == 1
     assert backup.host.journal.copies_dropped == 0
 
@@ -503,7 +528,11 @@ async def test_what_fails_in_the_middle_is_answered_and_leaves_nothing(
 
     monkeypatch.setattr(node.host.handlers.writing, "commit_sealed", fails)
     async with Greeted(node) as other, Greeted(node) as raw:
-        await raw.send(put_of(b"k", bytes(100_000), options=PutOptions(min_replicas=2)))
+        whole = put_of(b"k", bytes(100_000))
+        await raw.send(whole[:-1])
+        await begun(node)
+        node.set_gates(0)
+        await raw.send(whole[-1:])
         assert (await raw.receive())[0].body.fault == Fault.INTERNAL
         assert (await other.ask(Kind.PING, 1, wire.Empty())).kind == Kind.PONG
     stats = node.store.stats()
@@ -521,6 +550,23 @@ def shared(node: DataNode) -> DataNode:
     return node
 
 
+def acknowledge(node: DataNode) -> None:
+    node.host.acknowledge(monotonic())
+    node.server.flush()
+    node.session.answer_repeats()
+
+
+async def test_a_put_under_way_when_the_bucket_is_lost_is_indeterminate(shared: DataNode) -> None:
+    async with Greeted(shared) as raw:
+        await raw.send(put_of(b"k", b"1", 5))
+        await until(lambda: shared.host.under_way, "the put is under way")
+        lost = {BucketId(b): owned(B, epoch=3, revision=3) for b in range(shared.host.BUCKETS)}
+        shared.host.replicas.adopt(lost, monotonic())
+        shared.server.flush()
+        assert (await raw.receive())[0].body.statuses == bytes([Status.INDETERMINATE])
+    assert shared.store.stats().used_bytes == 0
+
+
 async def test_a_late_answer_leaves_when_it_is_there_and_earlier_ones_do_not_wait_for_it(
     shared: DataNode,
 ) -> None:
@@ -528,7 +574,7 @@ async def test_a_late_answer_leaves_when_it_is_there_and_earlier_ones_do_not_wai
         await raw.send(put_of(b"k", b"1", 5))
         head = await raw.ask(Kind.PING, 6, wire.Empty())
         assert (head.kind, head.request) == (Kind.PONG, 6)
-        shared.host.acknowledge(monotonic())
+        acknowledge(shared)
         head, _ = await raw.receive()
         assert (head.request, head.body) == (5, wire.Statuses(b"", bytes([2])))
 
@@ -541,12 +587,12 @@ async def test_a_repeat_on_another_connection_joins_a_write_that_is_under_way(
         await until(lambda: shared.host.under_way, "the put is under way")
         await second.send(put_of(b"k", b"1", 5))
         await second.ask(Kind.PING, 6, wire.Empty())
-        shared.host.acknowledge(monotonic())
+        acknowledge(shared)
         for raw in (first, second):
             head, _ = await raw.receive()
             assert (head.request, head.body.copies) == (5, bytes([2]))
-    puts = [b for b in shared.host.replicas.by_bucket.values() if b.last]
-    assert [b.last for b in puts] == [1]
+    puts = [b for b in shared.host.replicas.by_bucket.values() if b.log.last]
+    assert [b.log.last for b in puts] == [1]
 
 
 @pytest.mark.parametrize("reset", [False, True])
@@ -560,7 +606,7 @@ async def test_a_connection_that_is_gone_before_the_answer_does_no_harm(
             linger = struct.pack("ii", 1, 0)
             raw.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
     await until(lambda: len(shared.server) == 0, "the connection is closed")
-    shared.host.acknowledge(monotonic())
+    acknowledge(shared)
     async with Greeted(shared) as raw:
         await raw.send(put_of(b"k", b"1", 5))
         assert (await raw.receive())[0].body.copies == bytes([2])
@@ -571,13 +617,13 @@ async def test_a_late_answer_to_who_does_not_read_waits_in_its_turn(shared: Data
     async with Greeted(shared, receive_buffer=64 * KIB) as raw:
         await raw.send(put_of(b"large", bytes(512 * KIB), 4))
         await until(lambda: shared.host.under_way, "the put is under way")
-        shared.host.acknowledge(monotonic())
+        acknowledge(shared)
         await raw.receive()
         await raw.send(put_of(b"k", b"1", 5))
         get = message(Kind.GET, 6, 0, wire.Get([b"large"]), 0)
         await raw.send(get * 8)
         await until(lambda: shared.natively(Kind.GET) == 8, "answers that wait")
-        shared.host.acknowledge(monotonic())
+        acknowledge(shared)
         heads = [(await raw.receive())[0] for _ in range(9)]
         assert sorted(head.request for head in heads) == [5] + [6] * 8
 

@@ -14,7 +14,6 @@ from replicating import Cluster, Node, keys_in
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.local_replicas import Batch
 
 
 @pytest.fixture
@@ -31,22 +30,13 @@ def put(node: Node, *keys: bytes, size: int) -> Any:
     return node.ask(Kind.PUT, body, values)
 
 
-def located(node: Node, batch: Batch) -> wire.Replicate:
-    """The batch as it goes to a node on the same host."""
-    items = [entry.staged for entry in batch.entries]
-    arena = node.store.arena
-    source = str(arena.path), arena.size, arena.proof
-    offsets, versions = [i.offset for i in items], [i.version for i in items]
-    return wire.Replicate(batch.prepares, source, offsets, versions)
-
-
 def send(cluster: Cluster, body: wire.Replicate) -> Response | Deferred:
     return cluster[B].ask(Kind.REPLICATE, body, (), cluster[B].session(b"from a", A))
 
 
-def next_batch(cluster: Cluster) -> Batch:
-    (batch,) = cluster[A].replicas.batches(cluster.now)
-    return batch
+def located(cluster: Cluster) -> wire.Replicate:
+    (batch,) = cluster[A].batches(located=True)
+    return batch.body
 
 
 def acknowledge(cluster: Cluster, response: Response | Deferred | None) -> None:
@@ -60,7 +50,7 @@ def acknowledge(cluster: Cluster, response: Response | Deferred | None) -> None:
 def test_values_are_taken_from_the_senders_memory(cluster: Cluster) -> None:
     keys = keys_in(0, 3)
     writing = put(cluster[A], *keys, size=9000)
-    acknowledge(cluster, send(cluster, located(cluster[A], next_batch(cluster))))
+    acknowledge(cluster, send(cluster, located(cluster)))
     assert writing.response[1].copies == bytes([2] * 3)
     cluster.settle()
     assert cluster[B].content() == cluster[A].content()
@@ -70,7 +60,7 @@ def test_values_are_taken_from_the_senders_memory(cluster: Cluster) -> None:
 @pytest.mark.parametrize("wrong", ["version", "place", "proof"])
 def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: str) -> None:
     put(cluster[A], *keys_in(0, 2), size=9000)
-    body = located(cluster[A], next_batch(cluster))
+    body = located(cluster)
     assert body.source is not None
     changes: dict[str, Any] = {
         "version": {"versions": [body.versions[0], body.versions[1] + 1]},
@@ -88,7 +78,7 @@ def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: st
 
 def test_a_payload_that_is_missing_is_no_value_in_memory(cluster: Cluster) -> None:
     put(cluster[A], *keys_in(0, 2), size=9000)
-    body = located(cluster[A], next_batch(cluster))
+    body = located(cluster)
     response = send(cluster, msgspec.structs.replace(body, offsets=[body.offsets[0], 0]))
     assert not isinstance(response, Deferred)
     assert response[0] == Kind.ERROR

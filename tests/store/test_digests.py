@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from nodeside import MIB, A, B, C, make_store
-from replicating import plant
+from replicating import Cluster, Node, keys_in, plant
 
+from p2pkv.replicas.state_machine import Outcome
 from p2pkv.store.arena import Arena
 from p2pkv.store.digests import (
     NOTES_MAX,
@@ -25,8 +27,6 @@ from p2pkv.store.digests import (
     mark,
     pack,
     slices,
-    stamp_of,
-    take_note,
     unpack,
 )
 from p2pkv.store.objects import Reason
@@ -44,15 +44,12 @@ def store() -> Iterator[Store]:
 
 
 def digest_of(store: Store) -> int:
-    return take_note(store, 1, 0, None, ()).digest
+    summary = store.summary(1)
+    assert summary is not None
+    return summary.digest
 
 
 # -- stamps and digests
-
-
-def test_a_stamp_names_one_operation_of_one_epoch() -> None:
-    assert len({stamp_of(e, s) for e in range(1, 9) for s in (0, 1, 2, (1 << 40) - 1)}) == 32
-    assert 0 <= stamp_of((1 << 24) - 1, (1 << 40) - 1) < 1 << 64
 
 
 STEPS = st.lists(
@@ -126,28 +123,48 @@ def test_what_expires_is_in_no_digest(store: Store) -> None:
 # -- slices and notes
 
 
-@pytest.mark.parametrize("objects", [0, 1, SLICE_OBJECTS, SLICE_OBJECTS + 1, 15_000, 1 << 20])
-def test_slices_take_in_every_key_once(store: Store, objects: int) -> None:
+@pytest.fixture
+def primary() -> Iterator[Node]:
+    with ExitStack() as stack, Cluster(stack) as cluster:
+        yield cluster.start(A, B)
+
+
+def compare(node: Node, part: Slice) -> None:
+    node.journal.compare(0, part, Outcome(1, lambda done: None))
+
+
+def noted(node: Node) -> Note:
+    node.cluster.replicate()
+    note = node.journal.notes.last(0)
+    assert note is not None
+    return note
+
+
+@pytest.mark.parametrize("objects", [0, SLICE_OBJECTS, SLICE_OBJECTS + 1, 1 << 20])
+def test_slices_take_in_every_key_once_with_its_stamp(primary: Node, objects: int) -> None:
     parts = list(slices(objects))
     assert objects <= len(parts) * SLICE_OBJECTS
     assert len(parts) <= max(1, 2 * objects // SLICE_OBJECTS + 1)
-    keys = [b"%d" % i for i in range(50)]
-    for key in keys:
-        plant(store, 1, key, b"")
-    seen = [h for p in parts for h in take_note(store, 1, 1, p, ()).stamps or ()]
-    assert sorted(seen) == sorted(map(key_hash, keys))
+    keys, seen = keys_in(0, 50), []
+    primary.put(*keys)
+    primary.put(*keys_in(0, 5, "passing"), ttl_ms=60_000)
+    primary.cluster.replicate()
+    primary.store.sort(0, 25)
+    for part in parts:
+        compare(primary, part)
+        stamps = noted(primary).stamps or {}
+        assert all(hash_ >> 64 - part.bits == part.number for hash_ in stamps)
+        seen += stamps.items()
+    assert sorted(seen) == sorted((key_hash(k), 1 << 40 | seq) for seq, k in enumerate(keys, 1))
 
 
-@given(st.integers(0, 16), st.data())
-def test_a_slice_survives_the_way(bits: int, data: st.DataObject) -> None:
-    part = Slice(bits, data.draw(st.integers(0, (1 << bits) - 1)))
-    assert Slice.decode(part.encode()) == part
-
-
-@given(st.binary(max_size=5))
-def test_of_anything_else_the_whole_bucket_is_noted(data: bytes) -> None:
-    part = Slice.decode(data)
-    assert part is None or part.encode() == data
+def test_of_what_the_primary_is_ahead_of_its_log_nothing_is_concluded(primary: Node) -> None:
+    [key] = keys_in(0, 1)
+    primary.put(key)
+    primary.cluster.replicate()
+    compare(primary, Slice(0, 0))
+    primary.evict(key)
+    assert difference(noted(primary), {key_hash(key): 3, 7: 3}) == Difference([], [], [7])
 
 
 @given(STAMPS)
@@ -185,14 +202,6 @@ def test_a_difference_is_what_it_takes_to_make_the_copy_the_same(
     mended |= {h: ours[h] for h in (*found.missing, *found.stale)}
     assert mended == ours
     assert all(theirs[h] != ours[h] for h in found.stale)
-
-
-def test_of_what_the_primary_is_ahead_of_its_log_nothing_is_concluded(store: Store) -> None:
-    plant(store, 1, b"new", b"", 1)
-    plant(store, 1, b"newer", b"", 2)
-    copy = {key_hash(b"gone"): 3, key_hash(b"newer"): 1}
-    note = take_note(store, 1, 9, Slice(0, 0), [b"new", b"newer", b"gone"])
-    assert difference(note, copy) == Difference([], [], [])
 
 
 # -- books

@@ -44,7 +44,7 @@ def test_the_last_piece_twice_is_answered_twice_and_changes_nothing(cluster: Clu
     a.write("k")
     cluster.replicate(a)
     assert b.replicas.learned(BUCKET, copy.session, base, cluster.now)
-    assert b.replica.last == base + 1
+    assert b.replica.log.last == base + 1
     cluster.validate()
 
 
@@ -55,7 +55,7 @@ def test_a_confirmation_from_before_does_not_count_for_a_copy_under_way() -> Non
     for node in cluster:
         node.learns_record()
     cluster.talk()
-    late = NewEpochAck(BUCKET, 2, b.replica.last, b.replica.session)
+    late = NewEpochAck(BUCKET, 2, b.replica.log.last, b.replica.session)
     cluster.set_record(in_sync=(a.me,))
     for node in cluster:
         node.learns_record()
@@ -101,7 +101,7 @@ def test_an_incomplete_copy_goes_when_the_planner_wants_others(cluster: Cluster)
     base = cluster.begin_copy(copy, a, b)
     cluster.set_record(assigned=("a", "c"))
     b.learns_record()
-    assert b.objects.dropped == [False]
+    assert b.has_dropped
     assert not b.replicas.learned(BUCKET, copy.session, base, cluster.now)
 
 
@@ -133,7 +133,7 @@ def test_a_copy_that_will_not_be_completed_is_let_go_of(cluster: Cluster) -> Non
     _, b, copy = begin(cluster)
     b.replicas.begin_learning(BUCKET, copy.session, cluster.now)
     b.replicas.stop_learning(BUCKET, copy.session, cluster.now)
-    assert b.objects.dropped == [False]
+    assert b.has_dropped
 
 
 def test_a_prepare_from_before_a_copy_is_taken_for_what_it_is(cluster: Cluster) -> None:
@@ -147,7 +147,7 @@ def test_a_prepare_from_before_a_copy_is_taken_for_what_it_is(cluster: Cluster) 
     [first] = b.takes(batch, a)
     [second] = b.takes(batch, a)
     assert (first.last, second.last) == (base + 1, base + 1)
-    assert b.objects.discarded == ["k"]
+    assert b.objects.allocated == 1
 
 
 def test_a_copy_by_somebody_else_than_the_primary_is_refused(cluster: Cluster) -> None:
@@ -168,3 +168,18 @@ def test_the_learner_learns_what_is_committed_though_it_was_told_before_it_could
     cluster.replicate(a)
     cluster.tick()
     assert b.objects.applied == ["k"]
+
+
+def test_a_value_that_arrives_while_its_bucket_is_learned_anew_is_not_acknowledged() -> None:
+    cluster = Cluster("ab")
+    a, b = cluster.start("a", assigned="ab"), cluster["b"]
+    _, _, first = begin(cluster)
+    assert b.replicas.learned(BUCKET, first.session, cluster.begin_copy(first, a, b), cluster.now)
+    a.replicas.copy_done(BUCKET, first.session, cluster.now)
+    a.write("k")
+    arrival = b.begins(*a.batches(), a)
+    second = session(first.session.epoch, first.session.nonce + 1)
+    b.replicas.begin_learning(BUCKET, second, cluster.now)
+    assert b.replicas.learned(BUCKET, second, 0, cluster.now)
+    assert [ack.last for ack in arrival.accept().acks] == [0]
+    assert b.objects.store.stats().used_bytes == 0

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster
 
-from p2pkv.protocol.replica_messages import SteppedDown
+from p2pkv.protocol.replica_messages import NewEpochAck, SteppedDown, SyncSession
+from p2pkv.protocol.wire import Status
 from p2pkv.replication import Role
 
 
@@ -95,8 +96,8 @@ def test_who_waits_is_told_that_the_outcome_is_unknown(three: Cluster) -> None:
     three.replicate(a, to="b")
     three.set_record(epoch=2, primary=three["b"].me)
     a.learns_record()
-    assert a.objects.unknown == ["k"]
-    assert a.replica.log[1].ticket is None
+    assert a.told == {"k": (Status.INDETERMINATE, 0)}
+    assert len(a.replica.log) == 1
 
 
 def test_an_entry_of_another_epoch_is_replaced_though_it_has_the_same_number(
@@ -127,11 +128,12 @@ def test_a_prepare_before_the_new_epoch_is_not_taken(three: Cluster) -> None:
     three.set_record(epoch=2, primary=b.me, in_sync=(b.me, c.me))
     b.learns_record()
     c.learns_record()
-    b.replica.followers[c.me].confirmed = True  # as if its answer had overtaken
-    b.replicas.not_delivered(c.me, [BUCKET])
+    early = NewEpochAck(BUCKET, 2, 0, SyncSession(2))  # as if its answer had overtaken
+    b.replica.take_new_epoch_ack(c.me, early, three.now)
+    b.replicas.logs.not_delivered(c.me)
     [batch] = b.batches()
     assert c.takes(batch, b) == []
-    assert c.objects.discarded == ["k"]
+    assert c.objects.allocated == 0
 
 
 def test_the_old_primary_is_answered_nothing_once_the_epoch_is_known(three: Cluster) -> None:
@@ -148,6 +150,15 @@ def test_the_old_primary_is_answered_nothing_once_the_epoch_is_known(three: Clus
     assert talk.grant is None or BUCKET in talk.grant.refused
 
 
+def test_a_prepare_whose_bytes_arrive_after_the_new_epoch_is_not_taken(three: Cluster) -> None:
+    a, b, c = three["a"], three["b"], three["c"]
+    a.write("k")
+    arrival = c.begins(next(x for x in a.batches() if x.to == c.me), a)
+    c.learns_record(three.set_record(epoch=2, primary=b.me))
+    assert arrival.accept().acks == []
+    assert (c.replica.log.last, c.objects.allocated) == (0, 0)
+
+
 def test_a_shrink_of_unknown_outcome_keeps_the_member_in_the_ack_set() -> None:
     cluster = Cluster("ab")
     a, b = cluster.start("a", "b"), cluster["b"]
@@ -161,7 +172,7 @@ def test_a_shrink_of_unknown_outcome_keeps_the_member_in_the_ack_set() -> None:
     assert a.objects.applied == []
     a.replicas.decided(change, stands, cluster.now)
     assert a.objects.applied == ["k"]
-    assert a.objects.done == [("k", 1)]
+    assert a.told == {"k": (Status.OK, 1)}
 
 
 # -- in good order
@@ -226,7 +237,7 @@ def test_nothing_is_committed_that_an_eligible_member_lacks() -> None:
     cluster.tick("a")
     assert cluster.decide(a).record.eligible == ()
     assert a.objects.applied == ["k"]
-    assert not a.replica.writable
+    assert not a.replica.log.writable
 
 
 def test_reads_need_the_grant_of_an_eligible_member() -> None:
@@ -267,7 +278,7 @@ def test_an_eligible_member_that_is_named_no_more_is_not_taken_back() -> None:
     cluster.tick("a")
     cluster.decide(a)
     a.replica._take_back(b.me, cluster.now)
-    a.replicas._settle(cluster.now)
+    a.replicas.settle(cluster.now)
     cluster.talk("ab")
     assert a.replica.followers[b.me].confirmed
     cluster.tick("a")

@@ -10,6 +10,7 @@ struct p2pkv_service {
     uint64_t batch_keys_max, key_bytes_max, value_bytes_max, head_bytes_max, message_bytes_max;
     uint64_t revision; /* of the ring; changes while threads run */
     uint64_t corrupt;  /* values that did not arrive as they were sent; likewise */
+    struct p2pkv_logs *logs; /* NULL: all writes that need one go to Python */
 };
 
 #endif

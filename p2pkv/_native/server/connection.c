@@ -117,8 +117,7 @@ static bool is_new(const Connection *c, const struct p2pkv_session *session) {
     return session != NULL && p2pkv_recall(session, c->frame.number)->fate == P2PKV_WRITE_NEW;
 }
 
-/* What the client fills next, if this request is one that tells. */
-static struct p2pkv_reservation next_reservation(Connection *c, uint64_t now) {
+struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
     if (c->request.kind != P2PKV_KIND_FILLED && c->request.kind != P2PKV_KIND_LEASE)
         return (struct p2pkv_reservation){0};
     p2pkv_renew(c->service->store, &c->reservation, c->request.wants, now);
@@ -127,7 +126,7 @@ static struct p2pkv_reservation next_reservation(Connection *c, uint64_t now) {
 
 static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
     c->body.length = 0;
-    p2pkv_add_outcome(&c->body, &c->request, next_reservation(c, now));
+    p2pkv_add_outcome(&c->body, &c->request, p2pkv_next_reservation(c, now));
     return answer(c, P2PKV_KIND_STATUSES);
 }
 
@@ -138,6 +137,14 @@ static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session
     p2pkv_remember(session, c->frame.number, fate, P2PKV_KIND_STATUSES, c->body.bytes,
                    c->body.length);
     return answer_outcome(c, now);
+}
+
+/* It is answered when its copies have it. */
+static bool log_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
+    bool logged = p2pkv_log_write(c, now);
+    if (logged)
+        p2pkv_remember(session, c->frame.number, P2PKV_WRITE_UNDER_WAY, 0, NULL, 0);
+    return logged;
 }
 
 static enum p2pkv_step run_read(Connection *c, uint64_t now) {
@@ -151,7 +158,9 @@ static enum p2pkv_step run_read(Connection *c, uint64_t now) {
 
 static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, uint64_t now) {
     struct p2pkv_store *store = c->service->store;
-    if (!p2pkv_may_commit(store, &c->request, now) || !p2pkv_look_up(store, &c->request, now))
+    if (!p2pkv_may_commit(store, &c->request, now))
+        return log_write(c, session, now) ? P2PKV_STEP_ANSWERED : P2PKV_STEP_PASSED;
+    if (!p2pkv_look_up(store, &c->request, now))
         return P2PKV_STEP_PASSED;
     p2pkv_delete_values(store, &c->request);
     return answer_write(c, session, now);
@@ -161,7 +170,7 @@ static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, 
 static enum p2pkv_step begin_put(Connection *c, uint64_t now) {
     struct p2pkv_store *store = c->service->store;
     struct p2pkv_request *put = &c->request;
-    if (!p2pkv_gates_open(store, put, now))
+    if (!p2pkv_gates_open(store, put, now) || p2pkv_log_refuses(c))
         return P2PKV_STEP_PASSED;
     if (asks_for_pages(c, put->extents))
         return P2PKV_STEP_WAITS;
@@ -223,7 +232,7 @@ static enum p2pkv_step pass_sealed(Connection *c, uint64_t now) {
     p2pkv_add_array(out, c->request.count);
     P2PKV_EACH(item, &c->request) p2pkv_add_uint(out, item->key.bucket);
     p2pkv_seal_values(c->service->store, &c->request, out);
-    struct p2pkv_reservation next = next_reservation(c, now);
+    struct p2pkv_reservation next = p2pkv_next_reservation(c, now);
     p2pkv_add_uints(out, (uint64_t[]){next.start, next.bytes}, 2);
     return P2PKV_STEP_PASSED;
 }
@@ -231,10 +240,35 @@ static enum p2pkv_step pass_sealed(Connection *c, uint64_t now) {
 /* Looks again: since it began, it may have been cancelled or repeated, or a gate closed. */
 static enum p2pkv_step finish_put(Connection *c, uint64_t now) {
     struct p2pkv_session *session = heard(c, now);
-    if (!is_new(c, session) || !p2pkv_may_commit(c->service->store, &c->request, now))
+    if (!is_new(c, session))
         return pass_sealed(c, now);
+    if (!p2pkv_may_commit(c->service->store, &c->request, now))
+        return log_write(c, session, now) ? P2PKV_STEP_ANSWERED : pass_sealed(c, now);
     p2pkv_commit_values(c->service->store, &c->request, now);
     return answer_write(c, session, now);
+}
+
+/* -- between nodes */
+
+static struct iovec body_of(const Connection *c) {
+    return (struct iovec){c->in.bytes + c->in.start + sizeof c->frame,
+                          SIZES + c->frame.head_bytes - sizeof c->frame};
+}
+
+static enum p2pkv_step take_replicated(Connection *c, uint64_t now) {
+    return p2pkv_feed_take(c, body_of(c), now) ? P2PKV_STEP_WENT_ON : P2PKV_STEP_BROKEN;
+}
+
+static enum p2pkv_step begin_replicate(Connection *c, uint64_t now) {
+    if (!heard(c, now) || !p2pkv_backup_begin(c, body_of(c), now))
+        return P2PKV_STEP_PASSED;
+    c->state = P2PKV_AT_VALUES;
+    return P2PKV_STEP_WENT_ON;
+}
+
+static enum p2pkv_step finish_replicate(Connection *c, uint64_t now) {
+    p2pkv_backup_finish(c);
+    return answer(c, P2PKV_KIND_REPLICATED);
 }
 
 /* -- framing */
@@ -252,9 +286,14 @@ static enum p2pkv_step take_request(Connection *c, const uint8_t *message, size_
     enum p2pkv_step step = P2PKV_STEP_PASSED;
     memcpy(&c->frame, message, sizeof c->frame);
     c->began = now, c->body.length = 0;
-    if (c->frame.version == P2PKV_WIRE_VERSION &&
-        p2pkv_parse(c->service, c->frame.kind, message + sizeof c->frame, length - sizeof c->frame,
-                    &c->request))
+    struct iovec body = body_of(c);
+    bool known = c->frame.version == P2PKV_WIRE_VERSION;
+    if (c->feed)
+        step = known ? locked(take_replicated, c, now) : P2PKV_STEP_BROKEN;
+    else if (known && c->partner.member && c->frame.kind == P2PKV_KIND_REPLICATE)
+        step = locked(begin_replicate, c, now);
+    else if (known &&
+             p2pkv_parse(c->service, c->frame.kind, body.iov_base, body.iov_len, &c->request))
         step = locked(begin_request, c, now);
     if (step == P2PKV_STEP_PASSED)
         pass_request(c, message);
@@ -284,6 +323,8 @@ static enum p2pkv_step take_payload(Connection *c, uint64_t now) {
         pause_for(c, P2PKV_EVENT_ARRIVED, 0);
         return P2PKV_STEP_WAITS;
     }
+    if (c->arrival)
+        return p2pkv_backup_fill(c) ? locked(finish_replicate, c, now) : P2PKV_STEP_BROKEN;
     p2pkv_verify_values(c->service, &c->request);
     return locked(finish_put, c, now);
 }
@@ -309,7 +350,7 @@ bool p2pkv_is_busy(const Connection *c) {
 }
 
 bool p2pkv_is_client(const Connection *c) {
-    return c->state != P2PKV_AT_PREFACE && c->session[0] != NODE;
+    return c->state != P2PKV_AT_PREFACE && c->session[0] != NODE && !c->feed;
 }
 
 void p2pkv_shrink(Connection *c) {
@@ -324,6 +365,7 @@ void p2pkv_connection_end(Connection *c) {
     p2pkv_lock(c->service->store);
     if (c->state == P2PKV_AT_VALUES)
         p2pkv_abort_values(c->service->store, &c->request);
+    p2pkv_copies_end(c);
     p2pkv_unreserve(c->service->store, &c->reservation);
     p2pkv_unlock(c->service->store);
     p2pkv_shrink(c);

@@ -12,6 +12,7 @@
 
 #include <sys/uio.h>
 
+#include "copies.h"
 #include "request.h"
 #include "sessions.h"
 
@@ -32,13 +33,14 @@ enum p2pkv_event { /* the tags in server/events.py, which has their fields */
     P2PKV_EVENT_SEALED,
     P2PKV_EVENT_PAGES,
     P2PKV_EVENT_SENT,
-    P2PKV_EVENT_ENDED
+    P2PKV_EVENT_ENDED,
+    P2PKV_EVENT_LOGS
 };
 
 enum p2pkv_step {
     P2PKV_STEP_WAITS, /* for bytes, for Python, or for the peer to read */
     P2PKV_STEP_WENT_ON,
-    P2PKV_STEP_ANSWERED, /* `request` is done */
+    P2PKV_STEP_ANSWERED, /* `request` is done, or in the logs */
     P2PKV_STEP_PASSED,   /* a request has gone to Python */
     P2PKV_STEP_BROKEN    /* nonsense, or no memory: it is to be ended */
 };
@@ -73,6 +75,11 @@ struct p2pkv_connection { /* zeroed at first, but for the first three */
         uint64_t bytes;
     } out;
 
+    struct p2pkv_partner partner;
+    struct p2pkv_arrival *arrival; /* the REPLICATE in work */
+    struct p2pkv_feed *feed;       /* if this node is the one that asks */
+    bool stirred; /* the logs may have something for other connections; for the caller to clear */
+
     struct p2pkv_items events; /* for the caller to take */
 };
 
@@ -96,6 +103,9 @@ bool p2pkv_is_client(const struct p2pkv_connection *c);
 void p2pkv_shrink(struct p2pkv_connection *c);
 /* Gives back all that it has, but its events. */
 void p2pkv_connection_end(struct p2pkv_connection *c);
+
+/* What the client fills next, if this request is one that tells. Under the store's lock. */
+struct p2pkv_reservation p2pkv_next_reservation(struct p2pkv_connection *c, uint64_t now);
 
 /* Begins an event, to which so many fields are to be added. */
 struct p2pkv_packer *p2pkv_add_event(struct p2pkv_connection *c, enum p2pkv_event event,

@@ -1,7 +1,7 @@
 #ifndef P2PKV_SERVER_PRIVATE_H
 #define P2PKV_SERVER_PRIVATE_H
 
-/* What threads.c, sockets.c and tallies.c share. */
+/* What threads.c, sockets.c, feeds.c and tallies.c share. */
 
 #include <pthread.h>
 
@@ -10,7 +10,7 @@
 
 typedef struct p2pkv_server Server;
 
-enum { TALLIED_KINDS = P2PKV_KIND_FILLED + 1, DURATIONS = 36 };
+enum { TALLIED_KINDS = P2PKV_KIND_REPLICATE + 1, DURATIONS = 36 };
 
 struct tally { /* events.Tally; written by one thread */
     _Atomic uint64_t requests, passed, keys, misses, bytes, duration_ns;
@@ -22,6 +22,7 @@ struct poller {
     int epoll, wake;
     pthread_t thread;
     bool started;
+    bool stirred; /* one of its connections was, since the last flush */
     struct tally tallies[TALLIED_KINDS][P2PKV_TRANSPORTS];
 };
 
@@ -36,6 +37,8 @@ struct peer {
     bool shares, patient, has_read;
     uint64_t progress; /* when bytes last went either way */
     int on_way;        /* bytes that the peer's kernel had not acknowledged when last asked */
+    uint64_t sent_bytes;
+    struct peer *next_feed;
 };
 
 /* Slots outlive their peers, so an event for one that has ended finds another id. An id is the
@@ -55,6 +58,7 @@ struct p2pkv_server {
     struct slot *slots;
     size_t slots_used, slots_max;
     uint32_t serial;
+    struct peer *feeds; /* under the store's lock */
 
     pthread_mutex_t events_lock;
     struct p2pkv_items events;
@@ -71,11 +75,23 @@ enum ending { /* events.Ending */
     DROPPED
 };
 
+/* -- threads.c */
+
+/* Locked, until `peer_leave`; or NULL if it has ended. */
+struct peer *peer_enter(Server *server, uint64_t id);
+void peer_leave(Server *server, struct peer *peer, enum ending ending);
+
+/* -- feeds.c */
+
+void feed_forget(Server *server, struct peer *peer);
+
 /* -- sockets.c, under the slot's lock */
 
 /* Receives, answers and sends, until nothing is there or others are to have their turn. */
 enum ending peer_turn(struct peer *peer, struct poller *by, bool readable);
 enum ending peer_send(struct peer *peer);
+/* Bytes that the peer's kernel has acknowledged. */
+uint64_t peer_arrived(const struct peer *peer);
 bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now);
 
 /* -- tallies.c */

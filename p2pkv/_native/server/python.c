@@ -326,6 +326,26 @@ METHOD(server_drop) {
     Py_RETURN_NONE;
 }
 
+/* (id, member, source, the memory's address and bytes, feed) */
+METHOD(server_introduce) {
+    struct iovec memory = {PyLong_AsVoidPtr(args[4]), number(args[5])};
+    struct p2pkv_partner partner = {number(args[2]), bytes(args[3]), memory};
+    if (PyErr_Occurred())
+        return NULL;
+    p2pkv_server_introduce(server, number(args[1]), partner, number(args[6]));
+    Py_RETURN_NONE;
+}
+
+METHOD(server_flush) {
+    p2pkv_server_flush(server);
+    Py_RETURN_NONE;
+}
+
+METHOD(server_feed_state) {
+    struct p2pkv_feed_state state = p2pkv_server_feed_state(server, number(args[1]));
+    return Py_BuildValue("KKKK", state.sent, state.answered, state.payload_bytes, state.arrived);
+}
+
 METHOD(server_sweep) {
     struct p2pkv_survey survey = p2pkv_server_sweep(server, number(args[1]));
     return Py_BuildValue("KKK", survey.busy, survey.reading, survey.remote_client);

@@ -49,7 +49,7 @@ enum ending peer_send(struct peer *peer) {
             return ending_of(errno);
         p2pkv_output_sent(&peer->connection, (uint64_t)sent);
         peer->progress = p2pkv_now_ns();
-        turn += (size_t)sent;
+        turn += (size_t)sent, peer->sent_bytes += (size_t)sent;
     }
     return GOES_ON;
 }
@@ -119,7 +119,14 @@ enum ending peer_turn(struct peer *peer, struct poller *by, bool readable) {
         ending = peer_send(peer);
     if (!ending && held_back) /* no event tells of what is in the buffer already */
         ending = work(peer, by, p2pkv_now_ns());
+    by->stirred |= c->stirred, c->stirred = false;
     return ending;
+}
+
+uint64_t peer_arrived(const struct peer *peer) {
+    int on_way = 0;
+    ioctl(peer->fd, SIOCOUTQ, &on_way);
+    return peer->sent_bytes > (uint64_t)on_way ? peer->sent_bytes - (uint64_t)on_way : 0;
 }
 
 /* Not one that may be writing into the arena: only the kernel's word that it is gone ends that. */

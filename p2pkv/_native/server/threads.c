@@ -49,8 +49,7 @@ static struct slot *slot_of(Server *server, uint64_t id) {
     return &server->slots[(uint32_t)id];
 }
 
-/* Locked, until `leave`; or NULL if it has ended. */
-static struct peer *enter(Server *server, uint64_t id) {
+struct peer *peer_enter(Server *server, uint64_t id) {
     struct slot *slot = slot_of(server, id);
     if (pthread_mutex_trylock(&slot->lock) != 0) {
         slot->waiting++;
@@ -87,13 +86,15 @@ static bool watch(Server *server, struct peer *peer) {
     return epoll_ctl(watcher->epoll, change, peer->fd, &event) == 0;
 }
 
-static void leave(Server *server, struct peer *peer, enum ending ending) {
+void peer_leave(Server *server, struct peer *peer, enum ending ending) {
     struct p2pkv_connection *c = &peer->connection;
     struct slot *slot = slot_of(server, c->id);
     if (!ending && !watch(server, peer))
         ending = DROPPED;
     if (ending) {
         unwatch(peer);
+        if (c->feed)
+            feed_forget(server, peer);
         p2pkv_connection_end(c);
         struct p2pkv_packer *out = p2pkv_add_event(c, P2PKV_EVENT_ENDED, 2);
         p2pkv_add_uint(out, ending);
@@ -106,6 +107,16 @@ static void leave(Server *server, struct peer *peer, enum ending ending) {
 }
 
 /* -- polling */
+
+/* After a round, so that the writes of all its connections leave together. */
+static void flush(struct poller *by) {
+    if (by->stirred && !p2pkv_server_flush(by->server)) {
+        struct p2pkv_items events = {.count = 1};
+        p2pkv_add_uints(&events.packed, (uint64_t[]){P2PKV_EVENT_LOGS, 0}, 2);
+        post(by->server, &events);
+    }
+    by->stirred = false;
+}
 
 /* Within how long its next request may be hoped for. */
 static int64_t soon_ns(const struct p2pkv_connection *c) {
@@ -123,7 +134,7 @@ static int64_t serve(struct poller *by, struct epoll_event event) {
         sched_yield();
         return SPIN_NS;
     }
-    struct peer *peer = enter(by->server, event.data.u64);
+    struct peer *peer = peer_enter(by->server, event.data.u64);
     if (peer == NULL)
         return 0;
     enum ending ending = GOES_ON;
@@ -132,7 +143,7 @@ static int64_t serve(struct poller *by, struct epoll_event event) {
     else
         ending = peer_turn(peer, by, event.events & ~EPOLLOUT);
     int64_t soon = ending ? 0 : soon_ns(&peer->connection);
-    leave(by->server, peer, ending);
+    peer_leave(by->server, peer, ending);
     return soon;
 }
 
@@ -147,6 +158,7 @@ uint64_t p2pkv_server_poll(Server *server) {
         serve(&server->pollers[0], ready[i]);
         served = ready[i].data.u64 ? ready[i].data.u64 : served;
     }
+    flush(&server->pollers[0]);
     return served;
 }
 
@@ -169,6 +181,7 @@ static void *run(void *argument) {
             count = epoll_wait(poller->epoll, ready, READY_MAX, -1);
         for (int i = 0; i < count; i++)
             soon = serve(poller, ready[i]);
+        flush(poller);
     }
     return NULL;
 }
@@ -194,45 +207,46 @@ uint64_t p2pkv_server_add(Server *server, int fd, enum p2pkv_transport transport
                                .transport = transport,
                                .progress = p2pkv_now_ns()};
     bool refused = proven != NULL && !p2pkv_admit(&slot->peer.connection, proven);
-    leave(server, &slot->peer, refused ? DROPPED : GOES_ON);
+    peer_leave(server, &slot->peer, refused ? DROPPED : GOES_ON);
     return id;
 }
 
 void p2pkv_server_resume(Server *server, uint64_t id, bool shares, const struct iovec *targets,
                          size_t count) {
-    struct peer *peer = enter(server, id);
+    struct peer *peer = peer_enter(server, id);
     if (peer == NULL)
         return;
     peer->shares = shares;
     peer->progress = p2pkv_now_ns();
     bool resumed = p2pkv_resume(&peer->connection, targets, count);
-    leave(server, peer, resumed ? peer_turn(peer, &server->pollers[0], count > 0) : DROPPED);
+    peer_leave(server, peer, resumed ? peer_turn(peer, &server->pollers[0], count > 0) : DROPPED);
+    flush(&server->pollers[0]);
 }
 
 void p2pkv_server_answer(Server *server, uint64_t id, uint8_t kind, uint64_t number,
                          struct iovec body, const struct iovec *payload, size_t count) {
-    struct peer *peer = enter(server, id);
+    struct peer *peer = peer_enter(server, id);
     if (peer == NULL)
         return;
     struct p2pkv_connection *c = &peer->connection;
     bool has_turn_soon = c->paused || c->out.first != NULL;
     if (!p2pkv_queue(c, kind, number, body, payload, count))
-        leave(server, peer, DROPPED);
+        peer_leave(server, peer, DROPPED);
     else
-        leave(server, peer, has_turn_soon ? GOES_ON : peer_send(peer));
+        peer_leave(server, peer, has_turn_soon ? GOES_ON : peer_send(peer));
 }
 
 void p2pkv_server_drop(Server *server, uint64_t id) {
-    struct peer *peer = enter(server, id);
+    struct peer *peer = peer_enter(server, id);
     if (peer != NULL)
-        leave(server, peer, DROPPED);
+        peer_leave(server, peer, DROPPED);
 }
 
 struct p2pkv_survey p2pkv_server_sweep(Server *server, uint64_t now) {
     struct p2pkv_survey survey = {0};
     for (size_t at = 0; at < server->slots_used; at++) {
         uint64_t id = server->slots[at].id;
-        struct peer *peer = id ? enter(server, id) : NULL;
+        struct peer *peer = id ? peer_enter(server, id) : NULL;
         if (peer == NULL)
             continue;
         bool busy = p2pkv_is_busy(&peer->connection);
@@ -243,7 +257,7 @@ struct p2pkv_survey p2pkv_server_sweep(Server *server, uint64_t now) {
         if (!busy && now > peer->progress + IDLE_NS)
             p2pkv_shrink(&peer->connection);
         bool stalled = busy && peer_stands_still(peer, server->stall_ns, now);
-        leave(server, peer, stalled ? DROPPED : GOES_ON);
+        peer_leave(server, peer, stalled ? DROPPED : GOES_ON);
     }
     return survey;
 }

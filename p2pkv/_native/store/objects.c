@@ -185,6 +185,10 @@ static void end_allocation(Store *store, uint32_t id) {
     store->figures.allocated--;
 }
 
+bool p2pkv_is_allocated(const Store *store, p2pkv_ref ref) {
+    return id_of(store, ref, ALLOCATED, SEALED);
+}
+
 bool p2pkv_abort(Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, ALLOCATED, SEALED);
     if (id) {

@@ -164,6 +164,8 @@ void p2pkv_seal(struct p2pkv_store *store, p2pkv_ref ref, uint64_t checksum);
 enum p2pkv_status p2pkv_commit(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp,
                                p2pkv_ref parent, uint64_t now);
 
+/* Whether it may still be committed. */
+bool p2pkv_is_allocated(const struct p2pkv_store *store, p2pkv_ref ref);
 /* False: it was committed or is gone, and is left alone. */
 bool p2pkv_abort(struct p2pkv_store *store, p2pkv_ref ref);
 
@@ -207,6 +209,12 @@ enum p2pkv_status p2pkv_repin(struct p2pkv_store *store, p2pkv_ref ref, uint32_t
 /* Adds (bucket, key, stamp, checksum, reason) of what the store itself evicted or found corrupt in
  * buckets that are not alone, since this was called last. */
 void p2pkv_take_losses(struct p2pkv_store *store, struct p2pkv_packer *out);
+
+/* Adds an objects.Summary. */
+void p2pkv_add_summary(const struct p2pkv_store *store, uint32_t bucket, struct p2pkv_packer *out);
+/* Adds (key hash, stamp) of each object that does not expire and is in this digests.Slice. */
+void p2pkv_add_stamps(const struct p2pkv_store *store, uint32_t bucket, uint32_t bits,
+                      uint32_t number, struct p2pkv_packer *out);
 
 /* -- keys in order */
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
-from p2pkv.testing.sim.mutants import MUTANTS, planted
+from p2pkv.testing.sim.mutants import MUTANTS, SWITCHES, planted
 from p2pkv.testing.sim.running import Order, make_replayable, run_many
 from p2pkv.testing.sim.simulation import Verdict
 
@@ -20,7 +20,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=int, default=1000, help="how many schedules")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--links", action="store_true", help="short schedules of failing links")
-    parser.add_argument("--mutant", default="", choices=["", *MUTANTS], help="a mistake to plant")
+    parser.add_argument(
+        "--mutant", default="", choices=["", *MUTANTS, *SWITCHES], help="a mistake to plant"
+    )
     parser.add_argument("--processes", type=int, help="default: one for each processor")
     parser.add_argument("--until-found", action="store_true", help="stop at the first violation")
     parser.add_argument("--trace", action="store_true", help="run --first alone and tell all of it")

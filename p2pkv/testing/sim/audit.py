@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from collections.abc import Mapping
+from typing import Protocol
 
 from p2pkv.placement.records import BucketRecord, Versioned, View
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replication import Entry, Replica
+from p2pkv.replication import Replica
+from p2pkv.replication_log import Entry, Traced
 from p2pkv.testing.sim.etcd_model import EtcdModel
+from p2pkv.testing.sim.objects import Content, SimObjects, changed
 from p2pkv.types import BucketId, Member
-
-Operation = tuple[int, Any, Any]
-"""Origin, operation, value. With its place in the history it is one of its kind."""
-
-
-class Held(Protocol):
-    """The objects of a process, and how many values it has staged."""
-
-    stores: dict[int, dict[bytes, Any]]
-    staged: int
 
 
 class Audited(Protocol):
@@ -28,7 +21,7 @@ class Audited(Protocol):
     replicas: Replicas
 
     @property
-    def objects(self) -> Held: ...
+    def objects(self) -> SimObjects: ...
 
     @property
     def view(self) -> View: ...
@@ -46,8 +39,8 @@ class History:
     __slots__ = ("operations", "states")
 
     def __init__(self) -> None:
-        self.operations: list[Operation] = []
-        self.states: list[dict[bytes, Any]] = [{}]
+        self.operations: list[Entry] = []
+        self.states: list[Content] = [{}]
 
 
 class Auditor:
@@ -74,49 +67,51 @@ class Auditor:
 
     # -- committing
 
-    def applied(self, life: Audited, bucket: int, entry: Entry, value: Any, copies: int) -> None:
-        """A node has carried out what it takes to be committed."""
-        self.in_force(bucket)
+    def stepped(self, life: Audited, generations: Mapping[int, int]) -> None:
+        """Look at what a node has committed in one step, before which it had these generations."""
+        traced, life.objects.traced = life.objects.traced, []
+        for event in traced:
+            if event.committed:
+                self._applied(life, generations[event.bucket], event)
+        for bucket in {event.bucket for event in traced}:
+            if life.replicas.by_bucket[bucket].synced:
+                self.compare(life, bucket)
+
+    def _applied(self, life: Audited, generation: int, event: Traced) -> None:
+        bucket, entry, seq = event.bucket, event.entry, event.entry.seq
+        record = self.in_force(bucket)
         if bucket in self.forgotten:
             return
-        replica = life.replicas.by_bucket[bucket]
-        history = self._history(bucket, replica.generation)
-        operation = (entry.origin, entry.op, value)
-        seq = entry.seq
+        history = self._history(bucket, generation)
         if seq <= len(history.operations):
-            if history.operations[seq - 1] != operation:
+            if history.operations[seq - 1] != entry:
                 raise Violation(
-                    f"divergence: {life.me} has {operation} as {seq} of bucket {bucket}, "
+                    f"divergence: {life.me} has {entry} in bucket {bucket}, "
                     f"committed was {history.operations[seq - 1]}"
                 )
-            self._compare(life, bucket, history, seq)
             return
-        if not replica.tenure:
+        if not event.as_primary:
             raise Violation(f"early-commit: {life.me} is not primary of {bucket} and commits {seq}")
         if seq != len(history.operations) + 1:
             raise Violation(f"gap: {life.me} commits {seq} of bucket {bucket} first")
-        history.operations.append(operation)
-        history.states.append(dict(life.objects.stores[bucket]))
+        history.operations.append(entry)
+        history.states.append(changed(history.states[-1], entry.op))
         self.committed += 1
-        self._members_have(bucket, self.in_force(bucket))
+        self._members_have(bucket, record)
 
-    def _compare(self, life: Audited, bucket: int, history: History, seq: int) -> None:
-        store = life.objects.stores.get(bucket)
-        if store != history.states[seq]:
-            raise Violation(
-                f"content: {life.me} has {store} of bucket {bucket} after {seq}, "
-                f"not {history.states[seq]}"
-            )
-
-    def learned(self, life: Audited, bucket: int) -> None:
-        """A copy is complete."""
+    def compare(self, life: Audited, bucket: int) -> None:
+        """A complete copy has the objects that its place in the history asks for."""
         if bucket in self.forgotten:
             return
         replica = life.replicas.by_bucket[bucket]
-        history = self._history(bucket, replica.generation)
-        if replica.applied > len(history.operations):
-            raise Violation(f"early-commit: {life.me} learned {replica.applied} of {bucket}")
-        self._compare(life, bucket, history, replica.applied)
+        states, seq = self._history(bucket, replica.generation).states, replica.log.applied
+        if seq >= len(states):
+            raise Violation(f"early-commit: {life.me} learned {seq} of {bucket}")
+        if (content := life.objects.content(bucket)) != states[seq]:
+            raise Violation(
+                f"content: {life.me} has {content} of bucket {bucket} after {seq}, "
+                f"not {states[seq]}"
+            )
 
     # -- membership
 
@@ -169,9 +164,6 @@ class Auditor:
     def check(self, life: Audited) -> None:
         """After anything that may have changed who serves."""
         life.replicas.validate()
-        expected = sum(len(r.log) for r in life.replicas.by_bucket.values())
-        if life.objects.staged != expected:
-            raise Violation(f"staged: {life.objects.staged} values for {expected} in the log")
         for bucket, replica in life.replicas.by_bucket.items():
             if replica.tenure:
                 owner = self._tenures.setdefault((bucket, replica.tenure), life.me)
@@ -181,6 +173,14 @@ class Auditor:
                     )
             if life.may_read(bucket):
                 self.may_read(life, bucket)
+
+    def check_memory(self, life: Audited) -> None:
+        """At the end of a life: nothing is allocated or held but for the logs."""
+        life.objects.store.validate()
+        stats, logs = life.objects.store.stats(), [r.log for r in life.replicas.by_bucket.values()]
+        puts = sum(entry.op.size > 0 for log in logs for entry in log.entries())
+        if stats.allocated != puts or stats.retiring:
+            raise Violation(f"staged: {life.me} has {stats} for {puts} puts in its logs")
 
     def may_read(self, life: Audited, bucket: int) -> None:
         """A node is about to answer a read: nobody else could."""
@@ -198,10 +198,10 @@ def _lack(replica: Replica | None, generation: int, history: History) -> str:
     if replica is None or replica.generation != generation or not replica.synced:
         return f"has nothing ({replica and (replica.generation, replica.synced)})"
     count = len(history.operations)
-    if replica.last < count:
-        return f"lacks {replica.last + 1} to {count}"
-    for seq in range(replica.applied + 1, count + 1):
-        entry = replica.log[seq]
-        if (entry.origin, entry.op, entry.staged.value) != history.operations[seq - 1]:
-            return f"has another {seq}: {entry}, not {history.operations[seq - 1]}"
+    entries = replica.log.entries()
+    if (last := entries[-1].seq if entries else replica.log.last) < count:
+        return f"lacks {last + 1} to {count}"
+    for entry in entries:
+        if entry.seq <= count and entry != history.operations[entry.seq - 1]:
+            return f"has {entry}, not {history.operations[entry.seq - 1]}"
     return ""

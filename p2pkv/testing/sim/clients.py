@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from p2pkv.protocol.replica_messages import Op, OpKind
+from p2pkv.protocol.wire import Status
+from p2pkv.replication_log import Results, Row
+from p2pkv.store.objects import IF_ABSENT
 from p2pkv.testing.linearizability import Kind, Operation
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Violation
+from p2pkv.testing.sim.objects import TTL_MS
 from p2pkv.types import BucketId
 
 if TYPE_CHECKING:
@@ -24,21 +30,6 @@ def key_of(bucket: int, number: int) -> bytes:
     return b"b%d/k%d" % (bucket, number)
 
 
-class Call:
-    """One call of a client, from its sending until the client knows or gives up."""
-
-    __slots__ = ("called", "client", "generation", "key", "kind", "returned", "value")
-
-    def __init__(self, client: str, kind: str, key: bytes, value: Any, called: int) -> None:
-        self.client = client
-        self.kind = kind
-        self.key = key
-        self.value = value
-        self.called = called
-        self.returned: int | None = None
-        self.generation = 0
-
-
 class Records:
     """The history of each key in each generation of its bucket."""
 
@@ -46,8 +37,7 @@ class Records:
         self.histories: dict[tuple[int, int, bytes], list[list[Any]]] = {}
         self.acknowledged = 0
         self.reads = 0
-        self.closed = False
-        """Whether nothing more is given up."""
+        self.values = itertools.count(1)
 
     def begin(
         self,
@@ -63,11 +53,6 @@ class Records:
         row = [who, kind, value, called, None, None]
         self.histories.setdefault((bucket, generation, key), []).append(row)
         return row
-
-    def evict(self, life: Life, bucket: BucketId, key: bytes) -> None:
-        """A node gives a value up."""
-        if not self.closed:
-            Served(life, self, str(life.me), life.world.now, [], None).evict(bucket, key)
 
     def operations(self) -> dict[tuple[int, int, bytes], list[Operation]]:
         found = {}
@@ -90,7 +75,6 @@ class Client:
         self.name = f"c{number}"
         self.stopped = False
         self._guess: dict[int, int] = {}
-        self._values = 0
         self._pace_ns = (
             around.world.rng.choice([60] if around.plan.short else [4, 10, 25]) * 1_000_000
         )
@@ -109,7 +93,6 @@ class Client:
         target = self._guess.get(bucket)
         if target is None or rng.random() < 0.05:
             target = rng.randrange(len(self.nodes))
-        self._values += 1
         called = world.now
         state: dict[str, Any] = {"open": True, "rows": []}
 
@@ -136,7 +119,7 @@ class Client:
         def serve(life: Life) -> None:
             life.asked_ns = life.now
             Served(life, self.records, self.name, called, state["rows"], reply).serve(
-                kind, BucketId(bucket), number, f"{self.name}.{self._values}"
+                kind, BucketId(bucket), number
             )
 
         if rng.random() >= self.around.network.loss:
@@ -150,7 +133,7 @@ class Client:
 
 
 class Served:
-    """One request at a node: decides what it does, and answers once that is committed."""
+    """One request at a node: submits it to the log, and answers what that says."""
 
     def __init__(
         self, life: Life, records: Records, client: str, called: int, rows: list[Any], reply: Any
@@ -162,7 +145,7 @@ class Served:
         self.rows = rows
         self.reply = reply
 
-    def serve(self, kind: str, bucket: BucketId, number: int, value: str) -> None:
+    def serve(self, kind: str, bucket: BucketId, number: int) -> None:
         life = self.life
         replica = life.replicas.get(bucket)
         if replica is None or life.fenced(life.now):
@@ -171,10 +154,11 @@ class Served:
         self.bucket, self.replica, self.key = bucket, replica, key_of(bucket, number)
         if kind == "get":
             self._get()
-        elif not replica.writable:
+        elif not replica.log.writable:
             self.reply(NOT_HERE)
         else:
-            getattr(self, f"_{kind}")(value)
+            getattr(self, f"_{kind}")()
+            life.replicas.settle(life.now)
             life.flush()
 
     def _row(self, kind: Kind, key: bytes, value: Any = None) -> list[Any]:
@@ -189,7 +173,7 @@ class Served:
             self.reply(NOT_HERE)
             return
         self.life.auditor.may_read(self.life, self.bucket)
-        found = self.life.objects.stores[self.bucket].get(self.key)
+        found = self.life.objects.content(self.bucket).get(self.key)
         self._read(Kind.GET, found[0] if found else None)
 
     def _read(self, kind: Kind, result: Any, value: Any = None) -> None:
@@ -198,63 +182,51 @@ class Served:
         self.records.reads += 1
         self.reply([result])
 
-    def _put(self, value: str) -> None:
+    def _put(self) -> None:
+        value = next(self.records.values)
         self._row(Kind.PUT, self.key, value)
-        self._submit(Op(OpKind.PUT, self.key, size=1), value, [True])
+        self._submit(OpKind.PUT, self.life.objects.stage(self.bucket, self.key, value))
 
-    def _put_if_absent(self, value: str) -> None:
-        before, entry = self.life.pending_value(self.bucket, self.key)
-        if before is not None:
-            self._unchanged(Kind.PUT_IF_ABSENT, entry, value)
-        else:
-            self._row(Kind.PUT_IF_ABSENT, self.key, value)
-            self._submit(Op(OpKind.PUT, self.key, size=1), value, [True])
-
-    def _delete(self, _: str) -> None:
-        before, entry = self.life.pending_value(self.bucket, self.key)
-        if before is None:
-            self._unchanged(Kind.DELETE, entry)
-        else:
-            self._row(Kind.DELETE, self.key)
-            self._submit(Op(OpKind.DELETE, self.key), None, [True])
-
-    def _unchanged(self, kind: Kind, entry: Any, value: Any = None) -> None:
-        """Refused because of what is there: true once that is committed, or if we may read."""
-        if entry is not None:
-            self._row(kind, self.key, value)
-            entry.ticket.tell.append(self._answer([False]))
-        elif self.life.may_read(self.bucket):
-            self._read(kind, False, value)
-        else:
+    def _put_if_absent(self) -> None:
+        value = next(self.records.values)
+        if not self.life.may_read(self.bucket):  # a refusal is a read
             self.reply(NOT_HERE)
+        elif row := self.life.objects.stage(self.bucket, self.key, value, IF_ABSENT):
+            self._row(Kind.PUT_IF_ABSENT, self.key, value)
+            self._submit(OpKind.PUT, row)
+        else:
+            self._read(Kind.PUT_IF_ABSENT, False, value)
 
-    def _delete_range(self, _: str) -> None:
-        there = []
-        for number in range(measures.KEYS):
-            key = key_of(self.bucket, number)
-            there.append(self.life.pending_value(self.bucket, key)[0] is not None)
+    def _delete(self) -> None:
+        self._row(Kind.DELETE, self.key)
+        self._submit(OpKind.DELETE)
+
+    def _delete_range(self) -> None:
+        life, prospect = self.life, self.life.prospect(self.bucket)
+        keys = [key_of(self.bucket, number) for number in range(measures.KEYS)]
+        for key in keys:
             self._row(Kind.DELETE, key)
-        self._submit(Op(OpKind.DELETE_RANGE, b"b%d/" % self.bucket), None, there)
+        answer = self._answer(lambda _: [key in prospect for key in keys])
+        count, *_ = life.replicas.logs.submit_range(self.bucket, b"b", len(keys), answer, life.now)
+        if count != len(prospect):
+            raise Violation(f"count: {life.me} deletes {count} keys of {prospect}")
 
-    def _expire(self, _: str) -> None:
-        self._submit(Op(OpKind.EXPIRE, self.key, ttl_ms=50), None, [])
+    def _expire(self) -> None:
+        self._submit(OpKind.EXPIRE)
 
-    def evict(self, bucket: BucketId, key: bytes) -> None:
-        """The node itself gives a value up: a delete that returns when it is committed."""
-        self.bucket, self.replica = bucket, self.life.replicas.by_bucket[bucket]
-        row = self._row(Kind.DELETE, key)
+    def _submit(self, kind: OpKind, row: Row | None = None) -> None:
+        op = Op(kind, b"", ttl_ms=TTL_MS if kind == OpKind.EXPIRE else 0)
+        rows = [row or (self.bucket, self.key, 0, 0)]
+        answer = self._answer(lambda done: [done] * len(self.rows))
+        self.life.replicas.logs.submit(op, rows, answer, self.life.now)
 
-        def tell(committed: bool) -> None:
-            if committed:
-                row[-2], row[-1] = self.life.world.now, True
+    def _answer(self, told: Callable[[bool], list[bool]]) -> Callable[[Results], None]:
+        def answer(results: Results) -> None:
+            [(status, _)] = results
+            done = status in (Status.OK, Status.NOT_ENOUGH_REPLICAS)
+            self.reply(None if status == Status.INDETERMINATE else told(done))
 
-        self.life.submit(self.bucket, Op(OpKind.EVICT, key), None, tell)
-
-    def _submit(self, op: Op, value: Any, results: list[Any]) -> None:
-        self.life.submit(self.bucket, op, value, self._answer(results))
-
-    def _answer(self, results: list[Any]) -> Any:
-        return lambda committed: self.reply(results if committed else None)
+        return answer
 
 
 def check_histories(records: Records, forgotten: set[int]) -> None:

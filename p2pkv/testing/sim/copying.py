@@ -60,8 +60,8 @@ class Copier:
         self._tries = 0
         self._sent_ns = 0
         self._piece: Piece | None = None
-        life.objects.dirty[copy.bucket] = set()
-        self._keys = sorted(life.objects.stores[copy.bucket])
+        life.objects.store.take_changes(copy.bucket, watch=True)
+        self._keys = sorted(life.objects.content(copy.bucket))
         life.world.note(life.me, "copies", copy.bucket, "to", copy.to, copy.session)
         self._next()
 
@@ -72,7 +72,7 @@ class Copier:
     def _end(self) -> None:
         if self.life.copiers.get(self.bucket) is self:
             del self.life.copiers[self.bucket]
-            self.life.objects.dirty.pop(self.bucket, None)
+            self.life.objects.store.take_changes(self.bucket, watch=False)
             self.life.replicas.copy_failed(self.bucket, self.session, self.life.now)
 
     def _next(self) -> None:
@@ -80,8 +80,7 @@ class Copier:
         objects = self.life.objects
         base: int | None = None
         if not self._keys:
-            dirty = objects.dirty[self.bucket]
-            self._keys, objects.dirty[self.bucket] = sorted(dirty), set()
+            self._keys = sorted(set(objects.store.take_changes(self.bucket, watch=True) or ()))
             self._rounds += 1
             if self._index >= 0 and (len(self._keys) < 2 or self._rounds > ROUNDS_MAX):
                 base = self.life.replicas.copy_cut(self.bucket, self.session, self.life.now)
@@ -90,7 +89,7 @@ class Copier:
                     return
         count = len(self._keys) if base is not None else 1
         keys, self._keys = self._keys[:count], self._keys[count:]
-        store = objects.stores[self.bucket]
+        store = objects.content(self.bucket)
         self._index += 1
         self._tries = 0
         self._piece = Piece(
@@ -113,7 +112,7 @@ class Copier:
                 self._next()
             else:
                 del self.life.copiers[self.bucket]
-                self.life.objects.dirty.pop(self.bucket, None)
+                self.life.objects.store.take_changes(self.bucket, watch=False)
                 self.life.replicas.copy_done(self.bucket, self.session, self.life.now)
 
     def tick(self, now: int) -> None:
@@ -149,19 +148,14 @@ class Student:
         )
 
     def _put(self, piece: Piece) -> bool:
-        store = self.life.objects.stores[self.bucket]
-        for key, value in piece.items.items():
-            if value is None:
-                store.pop(key, None)
-            else:
-                store[key] = value
+        self.life.objects.learn(self.bucket, piece.items, self.life.now)
         self._next += 1
         if piece.base is not None:
             life = self.life
             if not life.replicas.learned(self.bucket, self.session, piece.base, life.now):
                 return False
             self._complete = True
-            life.auditor.learned(life, self.bucket)
+            life.auditor.compare(life, self.bucket)
         return True
 
     def tick(self, now: int) -> None:

@@ -1,17 +1,19 @@
 """Deliberate mistakes in the replicas, to see that random schedules find them.
 
 Each replaces methods of the real classes for as long as it is planted; product code knows nothing
-of them.
+of them. Those of the native log are switches, which only the library's flavour ``mutants`` has.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from msgspec.structs import replace
 
+from p2pkv._native.library import FLAVOUR
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement import cluster_view
 from p2pkv.placement.detours import Detours
@@ -22,9 +24,7 @@ from p2pkv.placement.planner import Planner
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import (
-    Changed,
     Copying,
-    Discard,
     Follower,
     Replica,
 )
@@ -37,18 +37,41 @@ Patch = tuple[Any, str, Any]
 """A class or module, and what to put in place of one of its names."""
 MUTANTS: dict[str, tuple[str, Callable[[], list[Patch]]]] = {}
 """By name: what is wrong, and the methods that make it so."""
+SWITCHES = {
+    "anyprimary": "operations are taken from anybody, in any epoch (I2)",
+    "lateexpand": "a learner has to acknowledge only when it is known to be in sync (I3)",
+    "unconfirmed": "a follower that is not in step yet is not waited for (I4)",
+    "commitsent": "what was sent counts as acknowledged (I4)",
+    "earlyrefusal": "a refusal does not wait for the entry that it rests on (I4)",
+    "onlycommitted": "conditions ignore what is under way",
+    "norange": "conditions ignore a range that is being deleted",
+    "tellprepared": "backups are told that all is committed that is prepared (I5)",
+    "gap": "a backup appends operations that do not follow on its log (I5)",
+    "dropstaged": "a new primary drops what it has prepared (I9)",
+    "keepsuffix": "a backup keeps what the new primary does not have (I9)",
+    "origins": "a suffix is compared by its length, not by origin (I9)",
+    "noorigins": "inherited entries are sent as if they were of this epoch (I9)",
+    "nosid": "acknowledgements of an earlier session count (I11)",
+    "abandonok": "a deposed primary answers as if it had committed (I13)",
+    "bound": "below min_in_sync is committed what an eligible member lacks (I15)",
+}
+"""By name what is wrong where ``_native/replication`` says ``MUTANT(name)``."""
 
 
 @contextmanager
 def planted(name: str) -> Iterator[None]:
     """With the mutant of this name; "": as it should be."""
-    patches = MUTANTS[name][1]() if name else []
+    if name in SWITCHES and FLAVOUR != "mutants":
+        raise RuntimeError(f"mutant {name} is native: set P2PKV_TEST_NATIVE=mutants")
+    os.environ["P2PKV_TEST_MUTANT"] = name
+    patches = MUTANTS[name][1]() if name and name not in SWITCHES else []
     before = [(owner, attribute, owner.__dict__[attribute]) for owner, attribute, _ in patches]
     for owner, attribute, value in patches:
         setattr(owner, attribute, value)
     try:
         yield
     finally:
+        del os.environ["P2PKV_TEST_MUTANT"]
         for owner, attribute, value in before:
             setattr(owner, attribute, value)
 
@@ -67,30 +90,6 @@ def mutant(description: str) -> Callable[[Callable[[], list[Patch]]], Callable[[
 @mutant("whoever says so is taken for the primary, in any epoch (I2)")
 def noepoch() -> list[Patch]:
     return [(Replica, "is_led_by", lambda self, sender, epoch: True)]
-
-
-@mutant("a suffix is compared by its length, not by origin (I9)")
-def origins() -> list[Patch]:
-    def keep(self: Any, message: Any) -> None:
-        end = min(self.last, message.base + len(message.origins))
-        for seq in range(end + 1, self.last + 1):
-            self.out.append(Discard(self.bucket, self.log.pop(seq)))
-        self.last = max(end, self.applied)
-
-    return [(Replica, "_keep_common", keep)]
-
-
-@mutant("a new primary drops what it has prepared (I9)")
-def dropstaged() -> list[Patch]:
-    begin = Replica._begin_tenure
-
-    def dropping(self: Any, record: Any, now: int) -> None:
-        for seq in range(self.applied + 1, self.last + 1):
-            self.out.append(Discard(self.bucket, self.log.pop(seq)))
-        self.last = self.applied
-        begin(self, record, now)
-
-    return [(Replica, "_begin_tenure", dropping)]
 
 
 @mutant("a new primary serves before the others know of it (I9)")
@@ -119,28 +118,6 @@ def eagershrink() -> list[Patch]:
     return [(Replica, "_propose_shrunk", eager)]
 
 
-def _advance_without(skipped: Callable[[Any, Any, Any], bool]) -> list[Patch]:
-    advance = Replica.advance
-
-    def advancing(self: Any, now: int) -> None:
-        followers = self.followers
-        self.followers = {m: f for m, f in followers.items() if not skipped(self, m, f)}
-        advance(self, now)
-        self.followers = followers
-
-    return [(Replica, "advance", advancing)]
-
-
-@mutant("a learner has to acknowledge only when it is known to be in sync (I3)")
-def lateexpand() -> list[Patch]:
-    return _advance_without(lambda r, m, f: not r._counted(m))
-
-
-@mutant("between its last piece and its acknowledgement a learner is not waited for")
-def cutnotwaited() -> list[Patch]:
-    return _advance_without(lambda r, m, f: not f.confirmed and r._copied(m))
-
-
 @mutant("a learner counts as in step before its last piece has arrived")
 def earlylearner() -> list[Patch]:
     cut = Replica.copy_cut
@@ -148,7 +125,8 @@ def earlylearner() -> list[Patch]:
     def cutting(self: Any, session: Any, now: int) -> Any:
         base = cut(self, session, now)
         if base is not None:
-            self.followers[self.copying.member] = Follower(self.applied, session, now)
+            self.followers[self.copying.member] = Follower(now, session, base)
+            self._changed(now)
         return base
 
     return [(Replica, "copy_cut", cutting)]
@@ -166,16 +144,6 @@ def lateconfirm() -> list[Patch]:
     return [(Replica, "take_new_epoch_ack", taking)]
 
 
-@mutant("acknowledgements of an earlier session count (I11)")
-def nosid() -> list[Patch]:
-    def take(self: Any, sender: Any, ack: Any, now: int) -> None:
-        follower = self.followers.get(sender)
-        if ack.epoch == self.tenure and follower is not None:
-            self._acknowledge(follower, ack.last, now)
-
-    return [(Replica, "take_prepare_ack", take)]
-
-
 @mutant("a copy may begin before the learner knows the record that it goes by (I11)")
 def norevision() -> list[Patch]:
     return [(SyncSession, "revision", property(lambda self: 0))]
@@ -189,7 +157,7 @@ def voidunwanted() -> list[Patch]:
         follow(self, before, record, now)
         unwanted = self.me.node not in record.assigned and not self._named(record)
         if self.generation and unwanted:
-            self._void(lost=False)
+            self._void(now, lost=False)
 
     return [(Replica, "_follow", following)]
 
@@ -210,12 +178,7 @@ def snapregress() -> list[Patch]:
 
 @mutant("a follower leaves only for silence, not for lack of progress (I14)")
 def hbonly() -> list[Patch]:
-    return [(Replica, "_stuck", lambda self, follower, now: False)]
-
-
-@mutant("below min_in_sync is committed what an eligible member lacks (I15)")
-def bound() -> list[Patch]:
-    return [(Replica, "_bound", property(lambda self: False))]
+    return [(Replica, "_stuck", lambda self, member, follower, now: False)]
 
 
 @mutant("the result of one's own transaction is not adopted (I12)")
@@ -230,9 +193,9 @@ def staleafter() -> list[Patch]:
 def commitonce() -> list[Patch]:
     tell = Replicas._tell_commits
 
-    def telling(self: Any, member: Any, claims: Any, now: int) -> None:
+    def telling(self: Any, member: Any, *rest: Any) -> None:
         self._doubtful.pop(member, None)
-        tell(self, member, claims, now)
+        tell(self, member, *rest)
 
     return [(Replicas, "_tell_commits", telling)]
 
@@ -281,7 +244,7 @@ def releasedbyany() -> list[Patch]:
         take(self, sender, message, now)
         if self.tenure:
             self._released = self.tenure - 1
-            self.advance(now)
+            self.activate(now)
 
     return [(Replica, "take_stepped_down", taking)]
 
@@ -291,9 +254,9 @@ def takenback() -> list[Patch]:
     def take_back(self: Any, member: Any, now: int) -> None:
         self.copying = Copying(member, SyncSession(self.tenure))
         self.copying.cut = True
-        self.followers[member] = Follower(0, None, now)
+        self.followers[member] = Follower(now)
+        self._changed(now)
         self._offer_epoch(now)
-        self.out.append(Changed(self.bucket))
 
     return [(Replica, "_take_back", take_back)]
 
@@ -454,7 +417,7 @@ def dropunnamed() -> list[Patch]:
         follow(self, before, record, now)
         if self._spared is not None:
             self._spared = None
-            self._void(lost=False)
+            self._void(now, lost=False)
 
     return [(Replica, "_follow", following)]
 
@@ -463,7 +426,7 @@ def dropunnamed() -> list[Patch]:
 def readstaged() -> list[Patch]:
     def get(self: Any) -> None:
         if self.life.may_read(self.bucket):
-            self._read(Kind.GET, self.life.pending_value(self.bucket, self.key)[0])
+            self._read(Kind.GET, self.life.prospect(self.bucket).get(self.key, [None])[0])
         else:
             self.reply(NOT_HERE)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import Any
 
 import msgspec
@@ -20,20 +21,20 @@ from p2pkv.placement.records import (
     View,
     difference,
 )
-from p2pkv.protocol.replica_messages import Op, OpKind, Prepare, PrepareAck, Talk
-from p2pkv.protocol.wire import Status
-from p2pkv.replicas.local_replicas import Batch, Pace, Replicas
-from p2pkv.replication import Entry, Settings, Timing
+from p2pkv.protocol.replica_messages import PrepareAck, Talk
+from p2pkv.protocol.wire import Replicate, Status
+from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replication import Settings, Timing
+from p2pkv.replication_log import Arrival, Batch, LogOptions
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Auditor
 from p2pkv.testing.sim.copying import Copier, Piece, Student
 from p2pkv.testing.sim.etcd_model import EtcdModel
-from p2pkv.testing.sim.objects import SimObjects, Ticket
+from p2pkv.testing.sim.objects import VALUE_BYTES, Content, SimObjects, changed
 from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, Network, World
 from p2pkv.types import BucketId, Member, NodeId, Revision
 
-SENDS_MAX = 32
-"""Batches for one member that follow on each other at once."""
+LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 
 WAY_OF = {
     "take_talk": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS, "take_ping": REQUESTS,
@@ -54,8 +55,6 @@ class Surroundings(msgspec.Struct):
     etcd: EtcdModel
     auditor: Auditor
     plan: measures.Plan
-    evict: Callable[[Any, BucketId, bytes], None]
-    """Has a node give a value up, on the record."""
 
 
 class SimNode:
@@ -132,6 +131,7 @@ class SimNode:
         if self.life is not None:
             self.around.world.note(self.life.me, "crashes")
             self.around.auditor.lives.pop(self.life.me, None)
+            self.life.end()
             self.life = None
             self._waiting.clear()
             self.paused_until = 0
@@ -147,14 +147,16 @@ class Life:
         self.world, self.network = around.world, around.network
         self.etcd, self.auditor = around.etcd, around.auditor
         self.round_trips = around.plan.round_trips
-        self.objects = SimObjects(self, around.auditor)
+        self.objects = SimObjects(measures.BUCKETS)
+        self._generations: dict[int, int] = {}
+        """Of the buckets here, after the last step."""
         timing = Timing(
             resend_ns=measures.RESEND_NS,
             slow_ns=measures.SLOW_NS,
             promote_step_ns=measures.PROMOTE_STEP_NS,
         )
         settings = Settings(me=me, min_in_sync=around.plan.min_in_sync, timing=timing)
-        pace = Pace(beacon_ns=measures.BEACON_NS, entries_max=3, batch_bytes=4, copies_max=2)
+        pace = Pace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
         self.replicas = Replicas(
             settings, pace, measures.LEASE_NS, self.objects, self._member_of,
             lambda now: not self.fenced(now),
@@ -171,6 +173,7 @@ class Life:
         self.link_monitor = LinkMonitor(
             self.replicas, PATIENCE, lambda: self.asked_ns, node.clock()
         )
+        self.arriving: set[Arrival] = set()
         self.copiers: dict[int, Copier] = {}
         self.students: dict[int, Student] = {}
         self.contact_ns = node.clock()
@@ -195,6 +198,12 @@ class Life:
         self.world.after(self.world.rng.random() * measures.TICK_NS, self._ticking)
         self.world.after(self.network.delay_ns(), self._watching)
         self.flush()
+
+    def end(self) -> None:
+        for arrival in self.arriving:
+            arrival.abort()
+        self.auditor.check_memory(self)
+        self.objects.close()
 
     @property
     def now(self) -> int:
@@ -236,7 +245,6 @@ class Life:
         answers = now - self.contact_ns < measures.SESSION_NS // 2
         self._probe(now)
         self.replicas.tick(now, answers, self.link_monitor.verdicts)
-        self._make_room(now)
         for copier in list(self.copiers.values()):
             copier.tick(now)
         for student in list(self.students.values()):
@@ -269,21 +277,6 @@ class Life:
     def take_pong(self, sender: Member) -> None:
         self.link_monitor.take_pong(sender)
 
-    def _make_room(self, now: int) -> None:
-        """Evict a value now and then, and give up what has lived long enough."""
-        if self.world.rng.random() < 0.02:
-            for bucket in list(self.replicas.served):
-                for key, (_, ttl_ms) in sorted(self.objects.stores.get(bucket, {}).items()):
-                    if ttl_ms or self.world.rng.random() < 0.2:
-                        self.world.after(0, self.node.do, self, self.evict, bucket, key)
-
-    def evict(self, bucket: BucketId, key: bytes) -> None:
-        replica = self.replicas.get(bucket)
-        if replica is None or not replica.writable or self.fenced(self.now):
-            return
-        if self.pending_value(bucket, key)[0] is not None:
-            self.node.around.evict(self, bucket, key)
-
     def _in_contact(self, sent_ns: int, revision: int) -> None:
         """etcd has answered. It counts once what stood there then has been read."""
         self._fencing.append((sent_ns, revision))
@@ -299,14 +292,15 @@ class Life:
 
     def flush(self) -> None:
         """Let everything out that wants to leave."""
-        if not self.replicas.talkative or self.over:
+        if self.over:
             return
-        for _ in range(SENDS_MAX):
-            batches = self.replicas.batches(self.now) if self.replicas.has_unsent else []
-            for batch in batches:
+        self._audit()
+        replicas = self.replicas
+        for member in replicas.due if replicas.shared else ():
+            while batch := replicas.logs.next_batch(member, self.now):
                 self._send_batch(batch)
-            if not batches:
-                break
+        if not (replicas.talks or replicas.proposals or replicas.copies):
+            return
         for talk in self.replicas.talk():
             self.send(talk.to, "take_talk", self._encoded(talk))
         proposals, self.replicas.proposals = self.replicas.proposals, []
@@ -315,6 +309,16 @@ class Life:
         copies, self.replicas.copies = self.replicas.copies, []
         for copy in copies:
             self.copiers[copy.bucket] = Copier(self, copy)
+
+    def _audit(self) -> None:
+        if self.objects.traced:
+            self.auditor.stepped(self, self._generations)
+        for bucket, replica in self.replicas.by_bucket.items():
+            if replica.generation != (before := self._generations.get(bucket, 0)):
+                self._generations[bucket] = replica.generation
+                if before:
+                    self.students.pop(bucket, None)
+                    self.auditor.dropped(self, bucket)
 
     def _encoded(self, message: Any) -> Any:
         if not self.round_trips:
@@ -333,31 +337,30 @@ class Life:
         self.replicas.take_talk(talk, self.now)
 
     def _send_batch(self, batch: Batch) -> None:
-        values = [e.staged.value for e in batch.entries]
-        prepares = [self._encoded(p) for p in batch.prepares]
-        self.send(batch.to, "take_batch", self.me, batch.to, prepares, values)
-        buckets = [p.bucket for p in batch.prepares]
-        self.world.after(
-            measures.PREPARE_TIMEOUT_NS, self.node.do, self, self._give_up_batch, batch.to, buckets
-        )
+        logs = self.replicas.logs
+        self.send(batch.to, "take_batch", self.me, batch.to, batch.body, b"".join(batch.payload))
+        logs.release(batch)
+        if self.world.rng.random() < 0.2:  # as if no answer came; some did, which must do no harm
+            timeout = measures.PREPARE_TIMEOUT_NS
+            self.world.after(timeout, self.node.do, self, logs.not_delivered, batch.to)
 
-    def _give_up_batch(self, to: Member, buckets: Sequence[int]) -> None:
-        """As with an answer that did not come; some did, which must do no harm."""
-        if self.world.rng.random() < 0.2:
-            self.replicas.not_delivered(to, buckets)
-
-    def take_batch(
-        self, sender: Member, to: Member, prepares: Sequence[Prepare], values: Sequence[Any]
-    ) -> None:
+    def take_batch(self, sender: Member, to: Member, body: Replicate, payload: bytes) -> None:
         if to != self.me:
             return
-        staged, start = [], 0
-        for prepare in prepares:
-            staged.append([self.objects.stage(v) for v in values[start : start + len(prepare.ops)]])
-            start += len(prepare.ops)
-        acks = self.replicas.take_prepares(sender, prepares, staged, self.now)
-        self.world.after(0, self.node.do, self, lambda: self.replicas.settle(self.now))
-        self.send(sender, "take_acks", self.me, sender, [self._encoded(a) for a in acks])
+        arrival = Arrival(self.replicas.logs, sender, body, len(payload), self.now)
+        self.replicas.settle(self.now)
+        self.arriving.add(arrival)
+        if self.network.straggling and self.world.rng.random() < 0.1:  # the bytes take their time
+            delay = 4 * self.network.delay_ns()
+            self.world.after(delay, self.node.do, self, self._accept, sender, arrival, payload)
+        else:
+            self._accept(sender, arrival, payload)
+
+    def _accept(self, sender: Member, arrival: Arrival, payload: bytes) -> None:
+        self.arriving.remove(arrival)
+        if payload:
+            arrival.fill([payload])
+        self.send(sender, "take_acks", self.me, sender, arrival.accept().acks)
 
     def take_acks(self, sender: Member, to: Member, acks: Sequence[PrepareAck]) -> None:
         if to == self.me:
@@ -539,29 +542,10 @@ class Life:
             return False
         return now < replicas.read_limit(now) or replicas.status(bucket, now) == Status.OK
 
-    def pending_value(self, bucket: int, key: bytes) -> tuple[Any, Entry | None]:
-        """What a key will be when all that is prepared is committed, and the last to change it."""
-        replica = self.replicas.by_bucket[bucket]
-        for seq in range(replica.last, replica.applied, -1):
-            entry: Entry = replica.log[seq]
-            kind = entry.op.kind
-            if kind == OpKind.DELETE_RANGE and key.startswith(entry.op.key):
-                return None, entry
-            if entry.op.key == key and kind != OpKind.EXPIRE:
-                return (entry.staged.value if kind == OpKind.PUT else None), entry
-        found = self.objects.stores[bucket].get(key)
-        return (found[0] if found else None), None
-
-    def submit(self, bucket: BucketId, op: Op, value: Any, tell: Callable[[bool], None]) -> None:
-        """Have an operation committed; to be called only while the replica is writable."""
-        replica = self.replicas.by_bucket[bucket]
-        if bucket not in self.replicas.shared:
-            replica.note_written(1)
-            self.objects.write(bucket, replica.applied, replica.tenure, op, value)
-            tell(True)
-            return
-        ticket = Ticket(tell)
-        ticket.entry = self.replicas.submit(bucket, op, self.objects.stage(value), ticket)
+    def prospect(self, bucket: int) -> Content:
+        """What a bucket will hold when all that is prepared is committed."""
+        ops = [entry.op for entry in self.replicas.by_bucket[bucket].log.entries()]
+        return reduce(changed, ops, self.objects.content(bucket))
 
     # -- copies
 
@@ -573,6 +557,7 @@ class Life:
             if not self.replicas.may_learn(piece.bucket, piece.session, piece.sender):
                 return
             self.replicas.begin_learning(piece.bucket, piece.session, self.now)
+            self.auditor.dropped(self, piece.bucket)
             student = self.students[piece.bucket] = Student(self, piece)
         if student is not None and student.session == piece.session:
             student.take(piece)
@@ -581,7 +566,3 @@ class Life:
         copier = self.copiers.get(bucket)
         if to == self.me and copier is not None and copier.session == session:
             copier.acknowledged(index)
-
-    def dropped(self, bucket: int) -> None:
-        """The bucket's objects have been let go of."""
-        self.students.pop(bucket, None)

@@ -1,117 +1,67 @@
-"""The objects of one node: a dict for each bucket, and who waits for what."""
+"""The objects of one node: a real store, small enough to be read whole after each step."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+import weakref
+from collections.abc import Mapping
 
 from p2pkv.protocol.replica_messages import Op, OpKind
-from p2pkv.replicas.local_replicas import Committed
-from p2pkv.replication import Entry
-from p2pkv.testing.sim.audit import Auditor
-from p2pkv.types import BucketId
+from p2pkv.replication_log import Event, Row, Traced
+from p2pkv.store.arena import Arena
+from p2pkv.store.objects import DECIDED, Object
+from p2pkv.store.store import Store
 
-Store = dict[bytes, tuple[Any, int]]
-"""Value and time to live by key."""
+VALUE_BYTES = 4
+TTL_MS = 1 << 30
+"""Longer than a schedule."""
 
-
-class Staged:
-    """A value that takes memory until it is applied or discarded."""
-
-    __slots__ = ("value",)
-
-    def __init__(self, value: Any) -> None:
-        self.value = value
+Content = dict[bytes, tuple[int, bool]]
+"""By key the value, and whether it will expire. A value is a number, and also its own checksum, so
+that an operation tells which one it puts."""
 
 
-class Ticket:
-    """Who waits for an operation: told True (committed) or False (outcome unknown), once."""
-
-    __slots__ = ("entry", "tell")
-
-    def __init__(self, tell: Callable[[bool], None]) -> None:
-        self.tell: list[Callable[[bool], None]] = [tell]
-        self.entry: Entry | None = None
-
-    def done(self, committed: bool) -> None:
-        waiting, self.tell = self.tell, []
-        for tell in waiting:
-            tell(committed)
-
-
-def change(store: Store, op: Op, value: Any) -> list[bytes]:
-    """Carry out an operation; the keys that it concerned."""
-    key, kind = op.key, op.kind
-    if kind == OpKind.PUT:
-        store[key] = (value, op.ttl_ms)
-    elif kind in (OpKind.DELETE, OpKind.EVICT):
-        store.pop(key, None)
-    elif kind == OpKind.EXPIRE:
-        if key in store:
-            store[key] = (store[key][0], op.ttl_ms)
-    elif kind == OpKind.DELETE_RANGE:
-        keys = [k for k in store if k.startswith(key)]
-        for k in keys:
-            del store[k]
-        return keys
-    return [key]
+def changed(content: Content, op: Op) -> Content:
+    """What an operation has to make of a bucket."""
+    if op.kind == OpKind.PUT:
+        return {**content, op.key: (op.checksum, False)}
+    if op.kind == OpKind.EXPIRE:
+        return {key: (value, ends or key == op.key) for key, (value, ends) in content.items()}
+    return {key: held for key, held in content.items() if not key.startswith(op.key)}
 
 
 class SimObjects:
     """See ``p2pkv.replicas.local_replicas.Objects``."""
 
-    def __init__(self, life: Any, auditor: Auditor) -> None:
-        self.life = life
-        self.auditor = auditor
-        self.stores: dict[int, Store] = {}
-        self.dirty: dict[int, set[bytes]] = {}
-        """Keys changed since a copy of the bucket began."""
-        self.staged = 0
+    def __init__(self, buckets: int, size: int = 64 << 10) -> None:
+        arena = Arena.create(size, "sim")
+        arena.path.unlink()
+        self.close = weakref.finalize(self, arena.close)
+        self.store = Store(arena, bucket_count=buckets, metadata_limit_bytes=1 << 17)
+        self.traced: list[Traced] = []
 
-    def stage(self, value: Any) -> Staged:
-        self.staged += 1
-        return Staged(value)
+    def take(self, event: Event, now: int) -> None:
+        assert isinstance(event, Traced), event
+        self.traced.append(event)
 
-    def _unstage(self, staged: Any) -> Any:
-        self.staged -= 1
-        return staged.value
+    def content(self, bucket: int) -> Content:
+        items, value = self.store.objects(bucket, 0), self.store.value
+        return {o.key: (int.from_bytes(value(o)), bool(o.expires_at)) for o in items}
 
-    def apply(self, committed: Sequence[Committed], now: int) -> None:
-        for bucket, entries, copies in committed:
-            for entry in entries:
-                value = self._unstage(entry.staged)
-                self._carry_out(bucket, entry.op, value)
-                self.auditor.applied(self.life, bucket, entry, value, copies)
-                if entry.ticket is not None:
-                    entry.ticket.done(True)
+    def _fill(self, bucket: int, key: bytes, value: int, flags: int, ttl_ms: int) -> Object | None:
+        store = self.store
+        [item] = store.allocate_batch([bucket], [key], [VALUE_BYTES], 0, flags=flags, ttl_ms=ttl_ms)
+        if not isinstance(item, Object):
+            return None
+        store.value(item)[:] = value.to_bytes(VALUE_BYTES)
+        return item
 
-    def write(self, bucket: BucketId, seq: int, origin: int, op: Op, value: Any) -> None:
-        """Carry out an operation past the log, where nobody else must have it."""
-        self._carry_out(bucket, op, value)
-        self.auditor.applied(self.life, bucket, Entry(seq, origin, op, None), value, 1)
+    def stage(self, bucket: int, key: bytes, value: int, flags: int = 0) -> Row | None:
+        """A put whose bytes are there. None: what is committed refuses it."""
+        item = self._fill(bucket, key, value, flags, 0)
+        return (bucket, key, item.ref, value) if item else None
 
-    def _carry_out(self, bucket: int, op: Op, value: Any) -> None:
-        keys = change(self.stores[bucket], op, value)
-        dirty = self.dirty.get(bucket)
-        if dirty is not None:
-            dirty.update(keys)
-
-    def discard(self, bucket: BucketId, entry: Entry) -> None:
-        self._unstage(entry.staged)
-        if entry.ticket is not None:
-            entry.ticket.done(False)
-
-    def abandon(self, bucket: BucketId, entry: Entry) -> None:
-        entry.ticket.done(False)
-
-    def hide(self, bucket: BucketId) -> None:
-        pass
-
-    def open(self, bucket: BucketId) -> None:
-        self.stores[bucket] = {}
-
-    def drop(self, bucket: BucketId, lost: bool) -> None:
-        self.stores.pop(bucket, None)
-        self.dirty.pop(bucket, None)
-        self.life.dropped(bucket)
-        self.auditor.dropped(self.life, bucket)
+    def learn(self, bucket: int, items: Mapping[bytes, tuple[int, bool] | None], now: int) -> None:
+        """Take objects past the log; None: it is gone."""
+        self.store.delete_batch([bucket] * len(items), list(items), now)
+        made = [self._fill(bucket, k, v[0], DECIDED, TTL_MS * v[1]) for k, v in items.items() if v]
+        self.store.commit_batch(filter(None, made), now)

@@ -7,9 +7,11 @@ from collections.abc import Iterator, Sequence
 from multiprocessing import get_context
 from multiprocessing.pool import Pool
 from typing import NamedTuple
+from unittest.mock import patch
 
+from p2pkv._native import _build
 from p2pkv.testing.sim.bad_links import BadLinks
-from p2pkv.testing.sim.mutants import planted
+from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.simulation import Simulation, Verdict
 from p2pkv.types import Member
 
@@ -45,23 +47,23 @@ def _hash_by_value(member: Member) -> int:
     return hash((member.node, member.boot))
 
 
-def new_pool(processes: int | None = None) -> Pool:
-    """Processes in which a seed means the same. Default: one for each processor."""
-    before = os.environ.get("PYTHONHASHSEED")
-    os.environ["PYTHONHASHSEED"] = "0"
-    try:
+def new_pool(processes: int | None = None, switches: bool = False) -> Pool:
+    """Processes in which a seed means the same. Default: one for each processor.
+
+    ``switches``: they load the library with the native mutants, which is built for that.
+    """
+    variables = {"PYTHONHASHSEED": "0"}
+    if switches:
+        _build.Build("mutants").library(_build.HERE / _build.library_name("mutants"))
+        variables["P2PKV_TEST_NATIVE"] = "mutants"
+    with patch.dict(os.environ, variables):
         return get_context("spawn").Pool(processes, make_replayable)
-    finally:
-        if before is None:
-            del os.environ["PYTHONHASHSEED"]
-        else:
-            os.environ["PYTHONHASHSEED"] = before
 
 
 def run_many(
     seeds: Sequence[int], mutant: str = "", processes: int | None = None, links: bool = False
 ) -> Iterator[Verdict]:
     """Verdicts in any order, from several processes."""
-    with new_pool(processes) as pool:
+    with new_pool(processes, mutant in SWITCHES) as pool:
         orders = [Order(seed, mutant, links) for seed in seeds]
         yield from pool.imap_unordered(run, orders, chunksize=4)

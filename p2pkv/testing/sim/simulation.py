@@ -45,9 +45,7 @@ class Simulation:
         self.etcd = EtcdModel(self.world, self.plan)
         self.auditor = Auditor(self.etcd)
         self.records = Records()
-        around = Surroundings(
-            self.world, self.network, self.etcd, self.auditor, self.plan, self.records.evict
-        )
+        around = Surroundings(self.world, self.network, self.etcd, self.auditor, self.plan)
         self.nodes = [SimNode(around, number) for number in range(self.plan.nodes)]
         for node in self.nodes:
             node.others = self.nodes
@@ -100,7 +98,7 @@ class Simulation:
             primary = self.auditor.lives.get(record.primary)
             if primary is None or not primary.may_read(bucket):
                 return f"bucket {bucket} cannot be read"
-            if not primary.replicas.by_bucket[bucket].writable:
+            if not primary.replicas.by_bucket[bucket].log.writable:
                 return f"bucket {bucket} cannot be written"
         return ""
 
@@ -108,7 +106,6 @@ class Simulation:
         """Every bucket takes a write, and all copies have the same."""
         for client in self.clients:
             client.stopped = True
-        self.records.closed = True
         self.world.run_until(self.world.now + measures.CLIENT_TIMEOUT_NS)
         self._await_wellness()
         buckets = [BucketId(b) for b in range(measures.BUCKETS)]
@@ -116,7 +113,7 @@ class Simulation:
         for bucket in buckets:
             primary = self._primary(bucket)
             served = Served(primary, self.records, "probe", self.world.now, [], answers.append)
-            served.serve("put", bucket, 0, "probe")
+            served.serve("put", bucket, 0)
         self.world.run_until(self.world.now + measures.PROBE_NS)
         if answers != [[True]] * len(buckets):
             raise Violation(f"not-well: writes to all buckets were answered {answers}")
@@ -130,15 +127,14 @@ class Simulation:
     def _compare(self, bucket: BucketId) -> None:
         record = self.etcd.view.buckets[bucket].record
         primary = self._primary(bucket)
-        last = primary.replicas.by_bucket[bucket].applied
+        last = primary.replicas.by_bucket[bucket].log.applied
         for member in record.in_sync:
             life = self.auditor.lives[member]
             replica = life.replicas.by_bucket[bucket]
-            if (
-                replica.applied < last
-                or life.objects.stores[bucket] != primary.objects.stores[bucket]
-            ):
-                raise Violation(f"not-well: {member} has applied {replica.applied} of {last}")
+            if replica.log.applied < last or life.objects.content(
+                bucket
+            ) != primary.objects.content(bucket):
+                raise Violation(f"not-well: {member} has applied {replica.log.applied} of {last}")
 
     def state(self) -> str:
         """All replicas, for a person to look at."""
@@ -155,6 +151,8 @@ class Simulation:
         """Run it all."""
         try:
             self.run()
+            for life in self.lives():
+                life.end()
             violation = ""
         except Violation as e:
             violation = str(e)
@@ -173,13 +171,12 @@ def _described(life: Life, bucket: BucketId) -> str:
     replica = life.replicas.get(bucket)
     if replica is None or replica.role is Role.ABSENT:
         return "absent" if replica is None else f"absent, epoch seen {replica.epoch_seen}"
-    followers = {
-        str(m): (f.acked, f.sent, f.confirmed, f.session) for m, f in replica.followers.items()
-    }
+    followers = {str(m): (replica.log.progress(m), f.session) for m, f in replica.followers.items()}
     return (
         f"{replica.role.value} gen {replica.generation} tenure {replica.tenure} synced "
         f"{replica.synced} {replica.session} seen {replica.epoch_seen} rev {replica.revision} "
-        f"applied {replica.applied} last {replica.last} reads {life.may_read(bucket)} "
+        f"applied {replica.log.applied} last {replica.log.last} "
+        f"reads {life.may_read(bucket)} "
         f"followers {followers} copying {replica.copying and replica.copying.session} "
         f"proposing {replica.proposing}"
     )

@@ -1,0 +1,101 @@
+/* What a committed entry does to the store: the same on every copy, whatever that has evicted. */
+
+#include "private.h"
+
+enum { SLICE_BYTES = 3, SLICE_BITS_MAX = 16 }; /* digests.Slice */
+
+static void remove_key(Logs *logs, const struct p2pkv_key *key, enum p2pkv_reason reason) {
+    p2pkv_remove(logs->store, p2pkv_find(logs->store, key, 0), reason);
+}
+
+static void apply_put(Logs *logs, const struct entry *entry, uint64_t now) {
+    if (entry->done) {
+        p2pkv_restamp(logs->store, entry->op.value, stamp_of(entry));
+        return;
+    }
+    p2pkv_ref none = 0, *parent = entry->waiting ? &entry->waiting->outcome->parent : &none;
+    if (p2pkv_commit(logs->store, entry->op.value, stamp_of(entry), *parent, now))
+        remove_key(logs, &entry->op.key, P2PKV_EVICTED); /* the old value must not stay */
+    *parent = entry->op.value;
+}
+
+/* A backup hears of it later than it was decided, maybe when the old time is over. */
+static void apply_expiry(Logs *logs, struct log *log, const struct p2pkv_op *op, uint64_t now) {
+    uint64_t late = log->terms.serving ? 0 : least(now, logs->options.lapsed_kept_ns);
+    p2pkv_expire(logs->store, p2pkv_find(logs->store, &op->key, now - late),
+                 op->ttl_ms ? now + op->ttl_ms * MILLISECOND : 0);
+}
+
+/* Not by `p2pkv_delete_range`, which would let other threads see half of this entry. */
+static void apply_range(Logs *logs, const struct p2pkv_op *op) {
+    struct p2pkv_range range = range_of(op);
+    p2pkv_sort(logs->store, range.bucket, UINT64_MAX);
+    for (p2pkv_ref ref; (ref = p2pkv_next(logs->store, &range, NULL, 0));)
+        p2pkv_remove(logs->store, ref, P2PKV_DELETED);
+}
+
+/* Who pins what, and until when, is for Python to know. */
+static void apply_pin(Logs *logs, const struct p2pkv_op *op, uint64_t now) {
+    p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now);
+    if (!ref)
+        return;
+    if (op->kind == P2PKV_OP_UNPIN)
+        p2pkv_repin(logs->store, ref, 0, P2PKV_SOFT_PIN | P2PKV_HARD_PIN);
+    struct p2pkv_packer *out = event(logs, PINNED, 3);
+    p2pkv_add_uint(out, op->key.bucket);
+    p2pkv_add_uint(out, ref);
+    add_op(out, op);
+}
+
+/* Hashes of the keys of which this node may be ahead of its log. */
+static void add_unsettled(struct p2pkv_packer *out, const struct log *log) {
+    struct p2pkv_items hashes = {0};
+    for (uint64_t seq = log->applied + 1; seq <= log->last; seq++, hashes.count++)
+        p2pkv_add_uint(&hashes.packed, entry_at(log, seq)->op.key.hash);
+    for (const struct entry *entry = log->untold; entry; entry = entry->next, hashes.count++)
+        p2pkv_add_uint(&hashes.packed, entry->op.key.hash);
+    out->failed |= hashes.packed.failed;
+    p2pkv_add_items(out, &hashes);
+}
+
+static void take_note(Logs *logs, struct log *log, const struct entry *entry) {
+    collect_losses(logs);
+    const uint8_t *slice = entry->op.extra;
+    struct p2pkv_packer *out = event(logs, NOTED, 5);
+    p2pkv_add_uint(out, log->bucket);
+    p2pkv_add_uint(out, stamp_of(entry));
+    p2pkv_add_summary(logs->store, log->bucket, out);
+    if (entry->op.extra_length == SLICE_BYTES && slice[0] <= SLICE_BITS_MAX)
+        p2pkv_add_stamps(logs->store, log->bucket, slice[0], slice[1] << 8 | slice[2], out);
+    else
+        p2pkv_add_nil(out);
+    add_unsettled(out, log);
+}
+
+void apply(Logs *logs, struct log *log, const struct entry *entry, uint64_t now) {
+    const struct p2pkv_op *op = &entry->op;
+    switch (op->kind) {
+    case P2PKV_OP_PUT:
+        apply_put(logs, entry, now);
+        break;
+    case P2PKV_OP_DELETE:
+        remove_key(logs, &op->key, P2PKV_DELETED);
+        break;
+    case P2PKV_OP_EVICT:
+        remove_key(logs, &op->key, P2PKV_EVICTED);
+        break;
+    case P2PKV_OP_EXPIRE:
+        apply_expiry(logs, log, op, now);
+        break;
+    case P2PKV_OP_DELETE_RANGE:
+        apply_range(logs, op);
+        break;
+    case P2PKV_OP_PIN:
+    case P2PKV_OP_UNPIN:
+        if (!entry->done)
+            apply_pin(logs, op, now);
+        break;
+    case P2PKV_OP_COMPARE:
+        take_note(logs, log, entry);
+    }
+}

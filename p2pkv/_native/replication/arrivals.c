@@ -1,0 +1,155 @@
+/*
+ * A backup takes operations in two steps, between which their bytes arrive without the lock. The
+ * terms may change meanwhile, so the second step checks everything again.
+ *
+ * Without room for a value it goes on without that key, says so, and is not counted as a copy.
+ */
+
+#include <errno.h>
+
+#include "private.h"
+
+enum { PULL_THREADS = 2 }; /* a client waits, and one core does not use up the memory's bandwidth */
+
+/* The log, if it is in step with the sender (I2). */
+static struct log *following(Logs *logs, p2pkv_member from, const struct prepare *prepare) {
+    struct log *log = log_of(logs, prepare->bucket);
+    if (log == NULL || !log->terms.primary)
+        return NULL;
+    bool in_step = log->terms.primary == from && log->terms.epoch == prepare->epoch;
+    return in_step || MUTANT(anyprimary) ? log : NULL;
+}
+
+static bool is_wanted(const struct prepare *prepare, const struct entry *entry) {
+    return prepare->from && entry->seq >= prepare->from;
+}
+
+/* -- making room */
+
+/* What the primary has given up goes first, though that is not committed: a backup may give up
+ * anything, and would give up something else instead. */
+static void make_way(Logs *logs, struct log *log, struct prepare *prepare, uint64_t now) {
+    log_commit(logs, log, prepare->commit, now);
+    if (prepare->entries && (prepare->entries->seq <= log->last + 1 || MUTANT(gap)))
+        prepare->from = log->last + 1;
+    for (const struct entry *entry = prepare->entries; entry; entry = entry->next)
+        if (entry->op.kind == P2PKV_OP_EVICT && is_wanted(prepare, entry))
+            p2pkv_remove(logs->store, p2pkv_find(logs->store, &entry->op.key, 0), P2PKV_EVICTED);
+}
+
+static enum p2pkv_status allocate(Logs *logs, const struct p2pkv_op *op,
+                                  struct p2pkv_arriving *value, uint64_t now) {
+    struct p2pkv_put put = {op->key, op->size, op->ttl_ms, (op->flags & COPIED) | P2PKV_DECIDED};
+    struct p2pkv_allocation made = p2pkv_allocate(logs->store, &put, NULL, now);
+    value->ref = made.ref;
+    return made.status;
+}
+
+bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now) {
+    struct prepare *end = arrival->prepares + arrival->prepare_count;
+    for (struct prepare *prepare = arrival->prepares; prepare < end; prepare++) {
+        struct log *log = following(logs, arrival->from, prepare);
+        if (log)
+            make_way(logs, log, prepare, now);
+    }
+    bool stalled = false;
+    struct p2pkv_arriving *value = arrival->values;
+    for (const struct prepare *prepare = arrival->prepares; prepare < end; prepare++)
+        for (const struct entry *entry = prepare->entries; entry; entry = entry->next) {
+            if (entry->op.kind != P2PKV_OP_PUT)
+                continue;
+            if (is_wanted(prepare, entry) && !arrival->staged)
+                stalled |= allocate(logs, &entry->op, value, now) == P2PKV_STALLED;
+            if (p2pkv_hold(logs->store, value->ref))
+                value->offset = p2pkv_object_of(logs->store, value->ref).offset;
+            else
+                value->ref = 0;
+            value++;
+        }
+    return !stalled;
+}
+
+/* -- the bytes */
+
+int p2pkv_arrival_pull(uintptr_t address, uintptr_t arena, uintptr_t source,
+                       uint64_t source_bytes) {
+    const struct p2pkv_arrival *arrival = (void *)address;
+    p2pkv_pulled *pulled = malloc((arrival->count + 1) * sizeof *pulled);
+    if (pulled == NULL)
+        return ENOMEM;
+    size_t count = 0;
+    for (const struct p2pkv_arriving *v = arrival->values; v < arrival->values + arrival->count; v++)
+        if (v->ref && v->source_offset)
+            pulled[count++] = (p2pkv_pulled){v->source_offset, v->offset, v->size, v->version};
+    /* Around the caches, whatever the size: nobody reads a copy soon. */
+    int error = 0;
+    if (count)
+        error = p2pkv_pull(source, source_bytes, arena, UINT64_MAX, pulled, count, PULL_THREADS, 0);
+    free(pulled);
+    return error;
+}
+
+uint64_t p2pkv_arrival_verify(uintptr_t address, uintptr_t arena) {
+    const struct p2pkv_arrival *arrival = (void *)address;
+    uint64_t corrupt = 0;
+    for (struct p2pkv_arriving *v = arrival->values; v < arrival->values + arrival->count; v++)
+        if (v->ref && v->checksum)
+            corrupt += v->corrupt = p2pkv_hash((void *)(arena + v->offset), v->size) != v->checksum;
+    return corrupt;
+}
+
+/* -- appending */
+
+static bool accept_put(Logs *logs, struct log *log, struct entry *entry,
+                       struct p2pkv_arriving *value) {
+    if (!value->ref || value->corrupt) {
+        struct p2pkv_op *op = &entry->op;
+        *op = (struct p2pkv_op){P2PKV_OP_EVICT, op->key, .flags = NO_ROOM, .extra = op->extra};
+        note_lost(logs, &op->key, stamp_of(entry), 0);
+        return log_append(log, entry);
+    }
+    /* It is not, if the bucket was dropped and learned anew meanwhile. */
+    if (!p2pkv_is_allocated(logs->store, value->ref) || !log_append(log, entry))
+        return false;
+    p2pkv_seal(logs->store, value->ref, value->checksum);
+    p2pkv_release(logs->store, value->ref);
+    entry->op.value = value->ref, value->ref = 0;
+    logs->counters.pulled_bytes += value->source_offset ? value->size : 0;
+    return true;
+}
+
+static void accept_prepare(Logs *logs, struct log *log, struct prepare *prepare,
+                           struct p2pkv_arriving *value) {
+    for (struct entry *entry; (entry = prepare->entries);) {
+        prepare->entries = entry->next;
+        bool put = entry->op.kind == P2PKV_OP_PUT;
+        bool next = is_wanted(prepare, entry) && (entry->seq == log->last + 1 || MUTANT(gap)) &&
+                    log->last - log->applied < LOG_ENTRIES_MAX;
+        if (!next || !(put ? accept_put(logs, log, entry, value) : log_append(log, entry)))
+            free(entry);
+        value += put;
+    }
+}
+
+void p2pkv_arrival_accept(Logs *logs, struct p2pkv_arrival *arrival, struct p2pkv_packer *answer) {
+    struct p2pkv_items acks = {0};
+    for (size_t i = 0; i < arrival->prepare_count; i++) {
+        struct prepare *prepare = &arrival->prepares[i];
+        struct log *log = following(logs, arrival->from, prepare);
+        if (log) {
+            accept_prepare(logs, log, prepare, &arrival->values[prepare->first_value]);
+            add_ack(&acks.packed, log), acks.count++;
+        }
+    }
+    p2pkv_add_array(answer, 1);
+    p2pkv_add_items(answer, &acks);
+}
+
+void p2pkv_arrival_end(Logs *logs, struct p2pkv_arrival *arrival) {
+    for (size_t i = 0; i < arrival->count; i++)
+        if (arrival->values[i].ref) {
+            p2pkv_abort(logs->store, arrival->values[i].ref);
+            p2pkv_release(logs->store, arrival->values[i].ref);
+        }
+    arrival_free(arrival);
+}

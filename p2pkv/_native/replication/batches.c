@@ -1,0 +1,179 @@
+/* What one member has not been sent, of all buckets together, as the body of REPLICATE. */
+
+#include "private.h"
+
+enum { OP_BYTES = 128 }; /* of a head, beside key and extra: an operation and all told with it */
+
+struct filling {
+    Logs *logs;
+    struct p2pkv_batch *batch;
+    struct iovec source;
+    struct p2pkv_items prepares;
+    uint64_t ops, value_bytes, head_bytes;
+    bool located, staged;
+};
+
+static bool is_located(const struct filling *f, uint64_t size) {
+    return f->source.iov_len && size >= f->logs->options.locate_min;
+}
+
+static bool is_oversized(const struct filling *f, const struct p2pkv_op *op) {
+    return op->size > f->logs->options.message_bytes_max && !is_located(f, op->size);
+}
+
+/* Counts it in, if it fits. The first one always does. */
+static bool take_room(struct filling *f, const struct p2pkv_op *op) {
+    const struct p2pkv_log_options *options = &f->logs->options;
+    uint64_t head_bytes = f->head_bytes + OP_BYTES + op->key.length + op->extra_length;
+    uint64_t value_bytes = f->value_bytes + op->size;
+    if (f->ops && (f->ops == P2PKV_BATCH_OPS || head_bytes > options->head_bytes_max ||
+                   value_bytes > least(options->batch_bytes, options->message_bytes_max)))
+        return false;
+    f->ops++, f->head_bytes = head_bytes, f->value_bytes = value_bytes;
+    return true;
+}
+
+/* Held, since it may be committed without this member, and be gone, before it is sent. */
+static void add_value(struct filling *f, struct p2pkv_op *op) {
+    if (!p2pkv_hold(f->logs->store, op->value)) {
+        *op = (struct p2pkv_op){P2PKV_OP_EVICT, op->key, .extra = op->extra};
+        return;
+    }
+    uint64_t offset = p2pkv_object_of(f->logs->store, op->value).offset;
+    bool located = is_located(f, op->size);
+    f->batch->values[f->batch->count++] =
+        (struct p2pkv_sent){op->value, offset, located ? 0 : op->size};
+    f->located |= located;
+}
+
+static void add_prepare(struct filling *f, const struct log *log, uint64_t first, uint64_t count) {
+    struct p2pkv_packer *out = &f->prepares.packed;
+    bool inherited = false;
+    f->prepares.count++;
+    p2pkv_add_array(out, 6);
+    p2pkv_add_uint(out, log->bucket);
+    p2pkv_add_uint(out, log->terms.epoch);
+    p2pkv_add_uint(out, MUTANT(tellprepared) ? log->last : log->applied);
+    p2pkv_add_uint(out, first);
+    p2pkv_add_array(out, count);
+    for (uint64_t i = 0; i < count; i++) {
+        struct entry *entry = entry_at(log, first + i);
+        if (entry->op.kind == P2PKV_OP_PUT)
+            add_value(f, &entry->op);
+        add_op(out, &entry->op);
+        inherited |= entry->origin != log->terms.epoch && !MUTANT(noorigins);
+    }
+    p2pkv_add_array(out, inherited ? count : 0);
+    for (uint64_t i = 0; inherited && i < count; i++)
+        p2pkv_add_uint(out, entry_at(log, first + i)->origin);
+}
+
+/* How many entries from `first` on go with this batch. */
+static uint64_t choose(struct filling *f, struct follower *follower, uint64_t first,
+                       enum p2pkv_batching which) {
+    const struct log *log = follower->log;
+    if (is_oversized(f, &entry_at(log, first)->op)) {
+        /* It may take another connection, so nothing of its bucket is under way beside it. */
+        bool ready = follower->acked + 1 >= first;
+        f->logs->urgent |= ready && !(which & P2PKV_SEND_STAGED);
+        f->staged = ready && which & P2PKV_SEND_STAGED && !f->ops;
+        follower->staging = f->staged ? first : 0;
+        return f->staged;
+    }
+    uint64_t count = 0, limit = least(log->last + 1 - first, f->logs->options.entries_max);
+    while (which & P2PKV_SEND_MESSAGES && count < limit &&
+           take_room(f, &entry_at(log, first + count)->op))
+        count++;
+    return count;
+}
+
+/* Whether it has more to be sent. */
+static bool add_follower(struct filling *f, struct follower *follower, enum p2pkv_batching which,
+                         uint64_t now) {
+    const struct log *log = follower->log;
+    uint64_t first = most(follower->sent, log->applied) + 1;
+    if (first > log->last || !follower->terms.session.epoch)
+        return false;
+    uint64_t count = choose(f, follower, first, which);
+    if (count == 0)
+        return true;
+    add_prepare(f, log, first, count);
+    if (follower->tried <= follower->acked)
+        follower->progress_at = now; /* it had everything; only now it has something to do */
+    if (follower->sent <= follower->acked)
+        follower->owing_since = now;
+    follower->sent = first + count - 1;
+    follower->tried = most(follower->tried, follower->sent);
+    return follower->sent < log->last && !f->staged;
+}
+
+static void add_places(struct filling *f, struct p2pkv_packer *out) {
+    size_t count = f->located ? f->batch->count : 0;
+    if (f->located)
+        p2pkv_add_packed(out, f->source.iov_base, f->source.iov_len);
+    else
+        p2pkv_add_nil(out);
+    p2pkv_add_array(out, count);
+    for (size_t i = 0; i < count; i++) {
+        struct p2pkv_object value = p2pkv_object_of(f->logs->store, f->batch->values[i].ref);
+        p2pkv_add_uint(out, is_located(f, value.size) ? value.offset : 0);
+    }
+    p2pkv_add_array(out, count);
+    for (size_t i = 0; i < count; i++)
+        p2pkv_add_uint(out, p2pkv_object_of(f->logs->store, f->batch->values[i].ref).version);
+}
+
+/* Who had a turn and has more goes to the end of the queue, so that no bucket starves. */
+static void fill(struct filling *f, struct peer *peer, enum p2pkv_batching which, uint64_t now) {
+    struct follower **link = &peer->due, *follower, *again = NULL;
+    while ((follower = *link) && !f->staged) {
+        size_t before = f->prepares.count;
+        bool more = add_follower(f, follower, which, now);
+        if (more && f->prepares.count == before) {
+            link = &follower->next_due;
+            continue;
+        }
+        if (!(*link = follower->next_due))
+            peer->due_end = link;
+        follower->due = false;
+        if (more)
+            follower->next_due = again, again = follower;
+    }
+    while ((follower = again)) {
+        again = follower->next_due;
+        follower_wake(follower);
+    }
+}
+
+bool p2pkv_next_batch(Logs *logs, p2pkv_member to, struct iovec source, enum p2pkv_batching which,
+                      struct p2pkv_batch *batch, uint64_t now) {
+    struct peer *peer = peer_of(logs, to);
+    if (peer == NULL || peer->due == NULL)
+        return false;
+    collect_losses(logs); /* they go along with what they made room for */
+    struct filling f = {logs, batch, source, .head_bytes = OP_BYTES + source.iov_len};
+    batch->count = 0;
+    fill(&f, peer, which, now);
+    if (f.prepares.count == 0)
+        return false;
+    batch->body = (struct p2pkv_packer){.failed = f.prepares.packed.failed};
+    p2pkv_add_array(&batch->body, 5);
+    p2pkv_add_items(&batch->body, &f.prepares);
+    add_places(&f, &batch->body);
+    p2pkv_add_packed(&batch->body, f.staged ? "\xc3" : "\xc2", 1);
+    if (!batch->body.failed)
+        return true;
+    while (batch->count) /* as if it was lost on the way */
+        p2pkv_release(logs->store, batch->values[--batch->count].ref);
+    free(batch->body.bytes);
+    p2pkv_not_delivered(logs, to);
+    return false;
+}
+
+p2pkv_member p2pkv_next_due(Logs *logs, void **cursor) {
+    struct peer *peer = *cursor ? ((struct peer *)*cursor)->next : logs->peers;
+    while (peer && !peer->due)
+        peer = peer->next;
+    *cursor = peer;
+    return peer ? peer->member : 0;
+}

@@ -1,0 +1,269 @@
+/*
+ * The primary decides what a write does by the committed objects *and* what is prepared, and
+ * appends an operation that needs no condition any more. So all copies do the same, whatever each
+ * has evicted. An answer that rests on an entry is given once that is committed.
+ */
+
+#include "private.h"
+
+/* -- a key as the next operation will find it */
+
+static bool is_within(const struct p2pkv_op *range, const struct p2pkv_key *key) {
+    if (key->length < range->key.length || memcmp(key->bytes, range->key.bytes, range->key.length))
+        return false;
+    if (!range->extra_length)
+        return true;
+    int order = memcmp(key->bytes, range->extra, least(key->length, range->extra_length));
+    return order < 0 || (order == 0 && key->length <= range->extra_length);
+}
+
+static bool is_of(const struct entry *entry, const struct p2pkv_key *key) {
+    const struct p2pkv_key *own = &entry->op.key;
+    return own->hash == key->hash && own->length == key->length &&
+           !memcmp(own->bytes, key->bytes, key->length);
+}
+
+static bool changes_value(const struct entry *entry) {
+    return entry->op.kind <= P2PKV_OP_EVICT && !entry->done;
+}
+
+/* The last entry that gives the key a value or takes it; with `any`, that concerns it at all. */
+static struct entry *under_way(struct log *log, const struct p2pkv_key *key, bool any) {
+    struct entry *found = entry_at(log, *chain_of(log, key));
+    while (found && !(is_of(found, key) && (any || changes_value(found))))
+        found = entry_at(log, found->earlier);
+    uint64_t seq = MUTANT(norange) ? 0 : least(log->last_range, log->last);
+    for (; seq > (found ? found->seq : log->applied); seq--) {
+        struct entry *entry = entry_at(log, seq);
+        if (entry->op.kind == P2PKV_OP_DELETE_RANGE && is_within(&entry->op, key))
+            return entry;
+    }
+    return MUTANT(onlycommitted) ? NULL : found;
+}
+
+struct prospect {
+    bool there;
+    uint32_t flags;
+    struct entry *by; /* NULL: it is committed */
+};
+
+static struct prospect prospect_of(Logs *logs, const struct p2pkv_key *key, uint64_t now) {
+    struct entry *entry = under_way(&logs->logs[key->bucket], key, false);
+    if (entry)
+        return (struct prospect){entry->op.kind == P2PKV_OP_PUT, (uint32_t)entry->op.flags, entry};
+    p2pkv_ref ref = p2pkv_find(logs->store, key, now);
+    return (struct prospect){ref != 0, ref ? p2pkv_object_of(logs->store, ref).flags : 0};
+}
+
+/* -- appending and answering */
+
+enum p2pkv_status p2pkv_refusal(Logs *logs, uint32_t bucket, uint64_t min_replicas) {
+    const struct log *log = log_of(logs, bucket);
+    if (log == NULL || !log->terms.leading)
+        return P2PKV_NOT_PRIMARY;
+    if (!log->terms.serving)
+        return P2PKV_MOVING;
+    if (copies_without(log, 0) < most(min_replicas, logs->options.min_in_sync) &&
+        !p2pkv_is_alone(logs->store, bucket))
+        return P2PKV_NOT_ENOUGH_REPLICAS;
+    return log->last - log->applied < logs->options.in_flight_max ? P2PKV_OK : P2PKV_STALLED;
+}
+
+/* The entry, or NULL for want of memory. */
+static struct entry *propose(struct log *log, struct entry *entry) {
+    if (entry == NULL || !log_append(log, entry)) {
+        free(entry);
+        return NULL;
+    }
+    entry->origin = log->terms.epoch;
+    for (struct follower *follower = log->followers; follower; follower = follower->next)
+        follower_wake(follower);
+    return entry;
+}
+
+static void wait_for(struct entry *entry, struct p2pkv_result *result, enum p2pkv_status status) {
+    result->status = (uint8_t)status, result->next = entry->waiting;
+    entry->waiting = result;
+    result->outcome->waiting++;
+}
+
+void p2pkv_decided(Logs *logs, uint32_t bucket, enum p2pkv_status status,
+                   struct p2pkv_result *result) {
+    result_set(result, status, status ? 0 : p2pkv_copies(logs, bucket));
+}
+
+/* The operation changes nothing, maybe because of an entry. */
+static void decline(Logs *logs, const struct p2pkv_op *op, struct entry *because,
+                    enum p2pkv_status status, struct p2pkv_result *result) {
+    p2pkv_abort(logs->store, op->value);
+    if (because && !MUTANT(earlyrefusal))
+        wait_for(because, result, status);
+    else
+        p2pkv_decided(logs, op->key.bucket, status, result);
+}
+
+static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status status,
+                   struct p2pkv_result *result, uint64_t now) {
+    struct log *log = &logs->logs[op->key.bucket];
+    struct entry *entry = propose(log, entry_new(op));
+    if (entry == NULL) {
+        decline(logs, op, NULL, P2PKV_OUT_OF_MEMORY, result);
+        return;
+    }
+    entry->done = op->kind == P2PKV_OP_PIN || op->kind == P2PKV_OP_UNPIN;
+    wait_for(entry, result, status);
+    if (!log->followers)
+        advance(logs, log, now);
+}
+
+/* -- what clients ask for */
+
+static struct p2pkv_op put_of(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value,
+                              uint64_t now) {
+    struct p2pkv_object object = p2pkv_object_of(logs->store, value);
+    if (object.expires_at)
+        object.ttl_ms = (object.expires_at - now + MILLISECOND - 1) / MILLISECOND;
+    return (struct p2pkv_op){P2PKV_OP_PUT, *key, object.size, object.ttl_ms, object.flags & COPIED,
+                             p2pkv_checksum_of(logs->store, value), .value = value};
+}
+
+static void submit_put(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *result,
+                       uint64_t now) {
+    struct prospect old = prospect_of(logs, &op->key, now);
+    enum p2pkv_status told;
+    if (!p2pkv_is_allocated(logs->store, op->value)) {
+        result_set(result, P2PKV_CONFLICT, 0);
+    } else if (old.there &&
+               p2pkv_keeps_old(old.flags, p2pkv_object_of(logs->store, op->value).flags, &told)) {
+        decline(logs, op, old.by, told, result);
+    } else {
+        p2pkv_seal(logs->store, op->value, op->checksum);
+        struct p2pkv_op put = put_of(logs, &op->key, op->value, now);
+        append(logs, &put, P2PKV_OK, result, now);
+    }
+}
+
+void p2pkv_submit(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *result,
+                  uint64_t now) {
+    enum p2pkv_status refusal = p2pkv_refusal(logs, op->key.bucket, result->outcome->min_replicas);
+    if (refusal) {
+        decline(logs, op, NULL, refusal, result);
+    } else if (op->kind == P2PKV_OP_PUT) {
+        submit_put(logs, op, result, now);
+    } else {
+        struct prospect old = prospect_of(logs, &op->key, now);
+        /* What is not here is deleted too: another copy may have kept what this one evicted. */
+        bool missed = op->kind == P2PKV_OP_DELETE && !old.there;
+        if (op->kind == P2PKV_OP_EXPIRE && !old.there)
+            decline(logs, op, old.by, P2PKV_MISS, result);
+        else
+            append(logs, op, missed ? P2PKV_MISS : P2PKV_OK, result, now);
+    }
+}
+
+/* Counts committed keys that nothing is under way of, and ends the range at `last` if it has more
+ * than `limit` keys. */
+static uint64_t count_committed(Logs *logs, struct p2pkv_op *op, uint64_t limit,
+                                uint8_t last[P2PKV_KEY_MAX], uint64_t now) {
+    struct p2pkv_range range = range_of(op);
+    uint64_t count = 0, length = 0;
+    p2pkv_sort(logs->store, range.bucket, UINT64_MAX);
+    for (p2pkv_ref ref; (ref = p2pkv_next(logs->store, &range, last, length));) {
+        if (limit == 0) {
+            op->extra = last, op->extra_length = length;
+            break;
+        }
+        length = p2pkv_copy_key(logs->store, ref, last);
+        struct p2pkv_key key = p2pkv_key_in(range.bucket, last, length);
+        struct prospect prospect = prospect_of(logs, &key, now);
+        limit -= prospect.there, count += prospect.there && !prospect.by;
+    }
+    return count;
+}
+
+static uint64_t count_prepared(struct log *log, const struct p2pkv_op *range) {
+    uint64_t count = 0;
+    for (uint64_t seq = log->applied + 1; seq <= log->last; seq++) {
+        const struct entry *entry = entry_at(log, seq);
+        count += entry->op.kind == P2PKV_OP_PUT && is_within(range, &entry->op.key) &&
+                 under_way(log, &entry->op.key, false) == entry;
+    }
+    return count;
+}
+
+bool p2pkv_submit_range(Logs *logs, const struct p2pkv_key *prefix, uint64_t limit, uint64_t *count,
+                        struct p2pkv_result *result, uint64_t now) {
+    struct p2pkv_op op = {P2PKV_OP_DELETE_RANGE, *prefix};
+    uint8_t last[P2PKV_KEY_MAX];
+    if (!p2pkv_refusal(logs, prefix->bucket, result->outcome->min_replicas)) {
+        *count += count_committed(logs, &op, most(limit, 1), last, now);
+        *count += count_prepared(&logs->logs[prefix->bucket], &op);
+    }
+    p2pkv_submit(logs, &op, result, now);
+    return op.extra_length > 0;
+}
+
+/* -- what nobody waits for */
+
+bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint64_t now) {
+    struct log *log = log_of(logs, key->bucket);
+    if (p2pkv_refusal(logs, key->bucket, 1) || !log->followers || under_way(log, key, true))
+        return false;
+    p2pkv_ref there = p2pkv_find(logs->store, key, now);
+    if (there ? value != there : value && !p2pkv_is_allocated(logs->store, value))
+        return false;
+    p2pkv_seal(logs->store, value, 0);
+    struct p2pkv_op op = value ? put_of(logs, key, value, now)
+                               : (struct p2pkv_op){P2PKV_OP_EVICT, *key};
+    struct entry *entry = propose(log, entry_new(&op));
+    if (entry && there)
+        entry->done = p2pkv_hold(logs->store, there);
+    return entry != NULL;
+}
+
+/* What the primary gave up, the copies need not keep, unless the key has come back. */
+void tell_evictions(Logs *logs, struct log *log) {
+    while (log->untold && !p2pkv_refusal(logs, log->bucket, 1)) {
+        struct entry *entry = log->untold;
+        log->untold = entry->next;
+        if (log->followers && !prospect_of(logs, &entry->op.key, 0).there)
+            propose(log, entry);
+        else
+            free(entry);
+    }
+}
+
+void note_lost(Logs *logs, const struct p2pkv_key *key, uint64_t stamp, uint64_t checksum) {
+    const uint64_t fields[] = {key->bucket, key->hash, stamp, checksum,
+                               logs->logs[key->bucket].terms.leading};
+    struct p2pkv_packer *out = event(logs, LOST, 5);
+    for (size_t i = 0; i < 5; i++)
+        p2pkv_add_uint(out, fields[i]);
+}
+
+static void collect_loss(Logs *logs, struct p2pkv_unpacker *in) {
+    size_t length;
+    p2pkv_unpack_array(in);
+    struct log *log = &logs->logs[p2pkv_unpack_uint(in)];
+    const uint8_t *bytes = p2pkv_unpack_bytes(in, &length);
+    struct p2pkv_op op = {P2PKV_OP_EVICT, p2pkv_key_in(log->bucket, bytes, length)};
+    uint64_t stamp = p2pkv_unpack_uint(in), checksum = p2pkv_unpack_uint(in);
+    struct entry *entry;
+    if (p2pkv_unpack_uint(in) == P2PKV_CORRUPTED || !log->terms.leading) {
+        note_lost(logs, &op.key, stamp, checksum);
+    } else if ((entry = entry_new(&op))) {
+        entry->next = log->untold, log->untold = entry;
+        tell_evictions(logs, log);
+    }
+}
+
+void collect_losses(Logs *logs) {
+    struct p2pkv_packer losses = {0};
+    p2pkv_take_losses(logs->store, &losses);
+    if (!losses.failed) { /* else they are found when copies are compared */
+        struct p2pkv_unpacker in = {losses.bytes, losses.bytes + losses.length};
+        for (size_t left = p2pkv_unpack_array(&in); left > 0; left--)
+            collect_loss(logs, &in);
+    }
+    free(losses.bytes);
+}

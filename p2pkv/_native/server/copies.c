@@ -1,0 +1,214 @@
+/* See copies.h. The rules are the log's; this carries them to and from connections. */
+
+#include "connection.h"
+
+typedef struct p2pkv_connection Connection;
+
+enum { PULLED_MAX = 64 << 20 }; /* copying more would keep a thread from its reads for too long */
+
+/* -- a client's writes */
+
+struct asker {
+    uint64_t connection, number, room_start, room_bytes;
+    size_t session_hint;
+    uint8_t session[P2PKV_SESSION_ID];
+};
+
+_Static_assert(sizeof(struct asker) <= sizeof((struct p2pkv_outcome *)0)->owner, "it fits");
+
+bool p2pkv_log_refuses(const Connection *c) {
+    struct p2pkv_logs *logs = c->service->logs;
+    P2PKV_EACH(item, &c->request) {
+        if (logs && !p2pkv_is_alone(c->service->store, item->key.bucket) &&
+            p2pkv_refusal(logs, item->key.bucket, c->request.min_replicas))
+            return true;
+    }
+    return false;
+}
+
+static void submit_put(struct p2pkv_service *service, struct p2pkv_item *item,
+                       struct p2pkv_result *result, uint64_t now) {
+    if (item->ref && !item->status) {
+        uint8_t key[P2PKV_KEY_MAX]; /* the request's bytes may have made way for its payload */
+        struct p2pkv_op op = {P2PKV_OP_PUT, item->key, .checksum = item->checksum};
+        p2pkv_copy_key(service->store, item->ref, key);
+        op.key.bytes = key, op.value = item->ref;
+        p2pkv_submit(service->logs, &op, result, now);
+    } else {
+        p2pkv_abort(service->store, item->ref);
+        p2pkv_decided(service->logs, item->key.bucket, item->status, result);
+    }
+    p2pkv_release(service->store, item->ref);
+    item->ref = 0;
+}
+
+bool p2pkv_log_write(Connection *c, uint64_t now) {
+    struct p2pkv_service *service = c->service;
+    struct p2pkv_request *request = &c->request;
+    if (!service->logs || !p2pkv_gates_open(service->store, request, now))
+        return false;
+    struct p2pkv_outcome *outcome = p2pkv_outcome_begin(request->count, request->min_replicas, 0);
+    if (outcome == NULL)
+        return false;
+    P2PKV_EACH(item, request) {
+        struct p2pkv_result *result = &outcome->results[item - request->items];
+        if (request->kind == P2PKV_KIND_DELETE)
+            p2pkv_submit(service->logs, &(struct p2pkv_op){P2PKV_OP_DELETE, item->key}, result, now);
+        else
+            submit_put(service, item, result, now);
+    }
+    struct p2pkv_reservation room = p2pkv_next_reservation(c, now);
+    struct asker asker = {c->id, c->frame.number, room.start, room.bytes, c->session_hint};
+    memcpy(asker.session, c->session, sizeof asker.session);
+    memcpy(outcome->owner, &asker, sizeof asker);
+    p2pkv_outcome_end(service->logs, outcome);
+    return c->stirred = true;
+}
+
+/* A wire.Statuses without its room. */
+static void add_results(struct p2pkv_packer *out, const struct p2pkv_outcome *outcome) {
+    bool refused = false, several = false;
+    for (size_t i = 0; i < outcome->count; i++)
+        refused |= outcome->results[i].status, several |= outcome->results[i].copies > 1;
+    p2pkv_add_array(out, 3);
+    p2pkv_add_bytes_length(out, refused ? outcome->count : 0);
+    for (size_t i = 0; refused && i < outcome->count; i++)
+        p2pkv_add_packed(out, &outcome->results[i].status, 1);
+    p2pkv_add_bytes_length(out, several ? outcome->count : 0);
+    for (size_t i = 0; several && i < outcome->count; i++)
+        p2pkv_add_packed(out, &outcome->results[i].copies, 1);
+}
+
+bool p2pkv_answer_finished(struct p2pkv_service *service, uint64_t *connection, uint64_t *number,
+                           struct p2pkv_packer *body) {
+    struct p2pkv_outcome *outcome = p2pkv_take_finished(service->logs);
+    struct asker asker;
+    if (outcome == NULL)
+        return false;
+    memcpy(&asker, outcome->owner, sizeof asker);
+    *connection = asker.connection, *number = asker.number, body->length = 0;
+    add_results(body, outcome);
+    free(outcome);
+
+    /* A repeat is told of no reservation, which may be another's by then. */
+    size_t results = body->length;
+    p2pkv_add_uints(body, (uint64_t[]){0, 0}, 2);
+    struct p2pkv_session *session = &service->sessions->all[asker.session_hint];
+    if (session->open && !memcmp(session->id, asker.session, sizeof session->id))
+        p2pkv_remember(session, *number, body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED,
+                       P2PKV_KIND_STATUSES, body->bytes, body->length);
+    body->length = results;
+    p2pkv_add_uints(body, (uint64_t[]){asker.room_start, asker.room_bytes}, 2);
+    return true;
+}
+
+/* -- a feed */
+
+static struct p2pkv_flight *flight_of(struct p2pkv_feed *feed, uint64_t number) {
+    for (size_t i = 0; i < P2PKV_FEED_BATCHES; i++)
+        if (feed->flights[i].number == number)
+            return &feed->flights[i];
+    return NULL;
+}
+
+static bool flight_begin(Connection *c, struct p2pkv_flight *flight) {
+    struct iovec payload[P2PKV_BATCH_OPS];
+    const struct p2pkv_batch *batch = &flight->batch;
+    size_t count = 0;
+    for (const struct p2pkv_sent *v = batch->values; v < batch->values + batch->count; v++) {
+        payload[count] = (struct iovec){p2pkv_arena(c->service->store) + v->offset, v->bytes};
+        count += v->bytes > 0, flight->payload_bytes += v->bytes;
+    }
+    flight->number = ++c->feed->sent;
+    struct iovec body = {batch->body.bytes, batch->body.length};
+    bool queued = p2pkv_queue(c, P2PKV_KIND_REPLICATE, flight->number, body, payload, count);
+    free(batch->body.bytes);
+    return queued;
+}
+
+static void flight_end(Connection *c, struct p2pkv_flight *flight) {
+    while (flight->batch.count)
+        p2pkv_release(c->service->store, flight->batch.values[--flight->batch.count].ref);
+    flight->number = flight->payload_bytes = 0;
+}
+
+bool p2pkv_feed_send(Connection *c, uint64_t now) {
+    for (struct p2pkv_flight *flight; (flight = flight_of(c->feed, 0));) {
+        if (!p2pkv_next_batch(c->service->logs, c->partner.member, c->partner.source,
+                              P2PKV_SEND_MESSAGES, &flight->batch, now))
+            break;
+        if (!flight_begin(c, flight))
+            return false;
+    }
+    return true;
+}
+
+bool p2pkv_feed_take(Connection *c, struct iovec body, uint64_t now) {
+    struct p2pkv_flight *flight = c->frame.number ? flight_of(c->feed, c->frame.number) : NULL;
+    c->stirred = true;
+    if (!flight || c->frame.kind != P2PKV_KIND_REPLICATED || c->frame.payload_bytes ||
+        !p2pkv_take_acks(c->service->logs, c->partner.member, body, now))
+        return false;
+    flight_end(c, flight);
+    c->feed->answered++;
+    return true;
+}
+
+/* -- a backup's end */
+
+static bool is_for_a_thread(Connection *c, const struct p2pkv_arrival *arrival) {
+    struct iovec source = arrival->source, known = c->partner.source;
+    for (size_t i = 0; i < arrival->count; i++)
+        c->request.bytes += arrival->values[i].size;
+    if (arrival->staged || arrival->payload_bytes != c->frame.payload_bytes)
+        return false;
+    return !source.iov_len || (c->request.bytes <= PULLED_MAX && source.iov_len == known.iov_len &&
+                               !memcmp(source.iov_base, known.iov_base, known.iov_len));
+}
+
+bool p2pkv_backup_begin(Connection *c, struct iovec body, uint64_t now) {
+    struct p2pkv_arrival *arrival = p2pkv_arrival_read(c->partner.member, body);
+    struct iovec *target;
+    if (arrival == NULL)
+        return false;
+    c->request.kind = P2PKV_KIND_REPLICATE, c->request.count = c->request.bytes = 0;
+    if (!is_for_a_thread(c, arrival) || !p2pkv_arrival_stage(c->service->logs, arrival, now) ||
+        !(target = p2pkv_input_expect(&c->in, arrival->count))) {
+        p2pkv_arrival_end(c->service->logs, arrival);
+        return false;
+    }
+    for (struct p2pkv_arriving *v = arrival->values; v < arrival->values + arrival->count; v++) {
+        uint8_t *place = v->ref ? p2pkv_arena(c->service->store) + v->offset : NULL;
+        *target++ = (struct iovec){place, v->source_offset ? 0 : v->size};
+    }
+    c->arrival = arrival;
+    return true;
+}
+
+bool p2pkv_backup_fill(Connection *c) {
+    uintptr_t arrival = (uintptr_t)c->arrival, arena = (uintptr_t)p2pkv_arena(c->service->store);
+    struct iovec memory = c->partner.memory;
+    if (p2pkv_arrival_pull(arrival, arena, (uintptr_t)memory.iov_base, memory.iov_len))
+        return false;
+    if (c->service->checksums >= P2PKV_SUMS_SENT)
+        __atomic_fetch_add(&c->service->corrupt, p2pkv_arrival_verify(arrival, arena),
+                           __ATOMIC_RELAXED);
+    return true;
+}
+
+void p2pkv_backup_finish(Connection *c) {
+    p2pkv_arrival_accept(c->service->logs, c->arrival, &c->body);
+    p2pkv_arrival_end(c->service->logs, c->arrival);
+    c->arrival = NULL;
+}
+
+void p2pkv_copies_end(Connection *c) {
+    if (c->arrival)
+        p2pkv_arrival_end(c->service->logs, c->arrival);
+    for (size_t i = 0; c->feed && i < P2PKV_FEED_BATCHES; i++)
+        flight_end(c, &c->feed->flights[i]);
+    if (c->feed && c->feed->answered < c->feed->sent)
+        p2pkv_not_delivered(c->service->logs, c->partner.member);
+    free(c->feed);
+    c->arrival = NULL, c->feed = NULL;
+}

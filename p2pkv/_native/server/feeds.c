@@ -1,0 +1,103 @@
+/* Gets what the logs have for other connections to these: batches to feeds, answers to clients. */
+
+#include "private.h"
+
+enum { DUE_MAX = 1024 }; /* feeds that get their batches in one go; answers bring on the rest */
+
+/* -- which connection feeds whom, under the store's lock */
+
+static uint64_t feed_to(Server *server, p2pkv_member member) {
+    for (const struct peer *peer = server->feeds; peer; peer = peer->next_feed)
+        if (peer->connection.partner.member == member)
+            return peer->connection.id;
+    return 0;
+}
+
+void feed_forget(Server *server, struct peer *peer) {
+    p2pkv_lock(server->service->store);
+    struct peer **link = &server->feeds;
+    while (*link != peer)
+        link = &(*link)->next_feed;
+    *link = peer->next_feed;
+    p2pkv_unlock(server->service->store);
+}
+
+void p2pkv_server_introduce(Server *server, uint64_t id, struct p2pkv_partner partner, bool feed) {
+    struct peer *peer = peer_enter(server, id);
+    if (peer == NULL)
+        return;
+    struct p2pkv_connection *c = &peer->connection;
+    c->partner = partner;
+    if (feed && c->state == P2PKV_AT_PREFACE && (c->feed = calloc(1, sizeof *c->feed))) {
+        c->state = P2PKV_AT_HEAD;
+        p2pkv_lock(server->service->store);
+        peer->next_feed = server->feeds, server->feeds = peer;
+        p2pkv_unlock(server->service->store);
+    }
+    peer_leave(server, peer, feed && !c->feed ? DROPPED : GOES_ON);
+}
+
+struct p2pkv_feed_state p2pkv_server_feed_state(Server *server, uint64_t id) {
+    struct p2pkv_feed_state state = {0};
+    struct peer *peer = peer_enter(server, id);
+    if (peer == NULL)
+        return state;
+    const struct p2pkv_feed *feed = peer->connection.feed;
+    state = (struct p2pkv_feed_state){feed->sent, feed->answered, .arrived = peer_arrived(peer)};
+    for (size_t i = 0; i < P2PKV_FEED_BATCHES; i++)
+        state.payload_bytes += feed->flights[i].payload_bytes;
+    peer_leave(server, peer, GOES_ON);
+    return state;
+}
+
+/* -- passing on; the store's lock is given up for the sockets */
+
+static void send_batches(Server *server, uint64_t id) {
+    struct peer *peer = peer_enter(server, id);
+    if (peer == NULL)
+        return;
+    p2pkv_lock(server->service->store);
+    bool queued = p2pkv_feed_send(&peer->connection, p2pkv_now_ns());
+    p2pkv_unlock(server->service->store);
+    peer_leave(server, peer, queued ? peer_send(peer) : DROPPED);
+}
+
+/* Whether all who are due have a feed. */
+static bool send_due(Server *server) {
+    uint64_t due[DUE_MAX], count = 0;
+    bool all = true;
+    void *cursor = NULL;
+    for (p2pkv_member to; count < DUE_MAX && (to = p2pkv_next_due(server->service->logs, &cursor));)
+        if ((due[count] = feed_to(server, to)))
+            count++;
+        else
+            all = false;
+    p2pkv_unlock(server->service->store);
+    for (size_t i = 0; i < count; i++)
+        send_batches(server, due[i]);
+    p2pkv_lock(server->service->store);
+    return all;
+}
+
+static void answer_finished(Server *server) {
+    struct p2pkv_packer body = {0};
+    for (uint64_t id, number; p2pkv_answer_finished(server->service, &id, &number, &body);) {
+        p2pkv_unlock(server->service->store);
+        if (body.failed)
+            p2pkv_server_drop(server, id);
+        else
+            p2pkv_server_answer(server, id, P2PKV_KIND_STATUSES, number,
+                                (struct iovec){body.bytes, body.length}, NULL, 0);
+        p2pkv_lock(server->service->store);
+    }
+    free(body.bytes);
+}
+
+bool p2pkv_server_flush(Server *server) {
+    p2pkv_lock(server->service->store);
+    bool all = send_due(server);
+    answer_finished(server);
+    all &= !p2pkv_take_urgency(server->service->logs);
+    p2pkv_unlock(server->service->store);
+    return all;
+}

@@ -1,0 +1,230 @@
+"""Gets the batches of the logs to one other member.
+
+As a rule native threads send them over a *feed*, a data connection of their own, which this module
+only opens and watches. The event loop carries them while there is none, and values in pieces.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from p2pkv import clock
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.drivers.calls import Call
+from p2pkv.protocol.requests import Answer, Reply, Request
+from p2pkv.protocol.wire import Kind, Welcome
+from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replicas.staged_values import send_staged
+from p2pkv.replication_log import Batch, Batching
+from p2pkv.transport.stream import open_data
+from p2pkv.types import Member
+
+BATCHES_MAX = 4
+"""Under way at the same time; and as many values in pieces."""
+BATCH_TIMEOUT_NS = 5 * clock.SECOND_NS
+"""For an answer, from when a batch has arrived, or has last got on."""
+LONG_BYTES = 1 << 20
+"""From here on batches may be on their way for long."""
+APART_NS = 60 * clock.SECOND_NS
+"""So long values go along to a peer that refused a batch, even if it is on this host."""
+RETRY_NS = 50 * clock.MILLISECOND_NS
+REOPEN_NS = clock.SECOND_NS
+"""From the end of a feed to the next."""
+
+
+class Flow(NamedTuple):
+    """Batches so far, the payload of those without an answer, and bytes that reached the peer."""
+
+    sent: int = 0
+    answered: int = 0
+    payload_bytes: int = 0
+    arrived: int = 0
+
+
+class Feed(Protocol):
+    """A connection on which native threads send batches and take their answers."""
+
+    @property
+    def ended(self) -> bool: ...
+
+    def flow(self) -> Flow: ...
+
+    def drop(self) -> None: ...
+
+
+class Threads(Protocol):
+    """The node's native server."""
+
+    def feed(self, sock: socket.socket, to: Member, source: bytes) -> Feed | None:
+        """Takes over a socket whose preface is sent. ``source``: ``Logs.source``, or empty."""
+
+    def flush(self) -> None:
+        """Send what the logs have for feeds, and answer the writes that have finished."""
+
+
+class Sender:
+    """See the module. ``wake`` has ``send`` called soon."""
+
+    def __init__(
+        self,
+        to: Member,
+        replicas: Replicas,
+        driver: AsyncDriver,
+        threads: Threads,
+        group: asyncio.TaskGroup,
+        wake: Callable[[], object],
+        piece_bytes: int,
+    ) -> None:
+        self._to = to
+        self._replicas = replicas
+        self._logs = replicas.logs
+        self._driver = driver
+        self._threads = threads
+        self._group = group
+        self._wake = wake
+        self._piece_bytes = piece_bytes
+        self._feed: Feed | None = None
+        self._feed_is_near = False
+        self._opening: asyncio.Task[None] | None = None
+        self._drained: asyncio.Event | None = None
+        """A feed waits for what is under way, which it would overtake."""
+        self._posted: list[tuple[Call, int]] = []
+        self._answered = 0
+        self._staging: set[int] = set()
+        """Buckets of which a value goes in pieces."""
+        self._flow = Flow()
+        self._moved_ns = clock.monotonic()
+        self._retry_ns = self._reopen_ns = self._apart_ns = 0
+
+    def send(self, now: int) -> None:
+        """Begin with what no feed takes."""
+        if self._feed and self._feed.ended:
+            self._feed, self._reopen_ns = None, now + REOPEN_NS
+        while now >= self._retry_ns and (which := self._room()):
+            batch = self._logs.next_batch(self._to, now, located=self._is_near(now), which=which)
+            if batch is None:
+                return
+            if not batch.body.staged:
+                self._post(batch)
+            elif (bucket := batch.body.prepares[0].bucket) in self._staging:
+                self._logs.release(batch)  # asked for again, while it is on its way
+            else:
+                self._staging.add(bucket)
+                self._group.create_task(self._send_staged(batch))
+
+    def _room(self) -> Batching:
+        messages = not (self._feed or self._drained) and len(self._posted) < BATCHES_MAX
+        staged = len(self._staging) < BATCHES_MAX
+        return Batching(Batching.MESSAGES * messages | Batching.STAGED * staged)
+
+    def _is_near(self, now: int) -> bool:
+        """Whether it takes values from this node's memory by itself."""
+        if self._feed:
+            return self._feed_is_near
+        return now >= self._apart_ns and self._driver.shares_memory(self._to)
+
+    # -- by the event loop
+
+    def _post(self, batch: Batch) -> None:
+        request = Request(self._to, Kind.REPLICATE, batch.body, batch.payload)
+        posted = self._driver.post(request, partial(self._end, batch))
+        if not posted.ended:
+            self._posted.append((posted, sum(map(len, batch.payload))))
+
+    async def _send_staged(self, batch: Batch) -> None:
+        """A value that no message holds, in pieces, and then its operation."""
+        to, [prepare], [value] = self._to, batch.body.prepares, batch.payload
+        answer: Answer | None = None
+
+        def still(filled: int) -> bool:
+            now = clock.monotonic()
+            return self._replicas.note_staged(to, prepare.bucket, prepare.first, filled, now)
+
+        try:
+            pieces = send_staged(to, prepare, value, self._piece_bytes, still, clock.monotonic)
+            if await self._driver.run(pieces):
+                request = Request(to, Kind.REPLICATE, batch.body)
+                deadline = clock.monotonic() + BATCH_TIMEOUT_NS
+                [answer] = await self._driver.exchange((request,), deadline)
+        finally:
+            self._staging.discard(prepare.bucket)
+            self._end(batch, answer)
+
+    def _end(self, batch: Batch, answer: Answer | None) -> None:
+        now = clock.monotonic()
+        self._logs.release(batch)
+        self._posted = [sent for sent in self._posted if not sent[0].ended]
+        self._answered += 1
+        if self._drained and not self._posted:
+            self._drained.set()
+        self._wake()
+        if isinstance(answer, Reply) and answer.kind != Kind.REPLICATED:
+            self._apart_ns = now + APART_NS
+        elif isinstance(answer, Reply):
+            acks = answer.body.acks
+            self._replicas.take_prepare_acks(self._to, acks, now)
+            if not batch.body.staged or (acks and acks[0].last >= batch.body.prepares[0].first):
+                return
+        self._retry_ns = now + RETRY_NS
+        self._logs.not_delivered(self._to)
+
+    # -- the feed
+
+    async def _open(self, welcome: Welcome, session: bytes) -> None:
+        try:
+            with suppress(OSError):  # the event loop goes on carrying the batches
+                sock, preface, prover = open_data(welcome, session, local=False, patient=False)
+                with sock:
+                    async with asyncio.timeout(BATCH_TIMEOUT_NS / clock.SECOND_NS):
+                        await asyncio.get_running_loop().sock_sendall(sock, preface)
+                        if prover:
+                            await prover.prove(sock)
+                    if self._posted:
+                        self._drained = asyncio.Event()
+                        await self._drained.wait()
+                    self._feed_is_near = self._is_near(clock.monotonic())
+                    source = self._logs.source if self._feed_is_near else b""
+                    self._feed = self._threads.feed(sock.dup(), self._to, source)
+        finally:
+            self._opening = self._drained = None
+            self._reopen_ns = clock.monotonic() + REOPEN_NS
+            self._wake()
+
+    def close(self) -> None:
+        """Wait for no answer any more."""
+        if self._opening:
+            self._opening.cancel()
+            self._opening = None
+        if self._feed:
+            self._feed.drop()
+        for posted, _ in self._posted:
+            self._driver.give_up(posted)
+
+    # -- time
+
+    def tick(self, now: int) -> None:
+        """What gets on over a slow way is as good as an answer; standing still is not (I14)."""
+        wanted = not (self._feed or self._opening) and now >= self._reopen_ns
+        if wanted and (way := self._driver.way_in(self._to)):
+            self._opening = self._group.create_task(self._open(*way))
+        before, flow = self._flow, self._feed.flow() if self._feed else self._own_flow()
+        self._flow = flow
+        if flow.answered == flow.sent or flow.answered != before.answered:
+            self._moved_ns = now
+        elif flow.payload_bytes >= LONG_BYTES and flow.arrived > before.arrived:
+            self._moved_ns = now
+            self._replicas.note_arrival(self._to, now)
+        elif now - self._moved_ns > BATCH_TIMEOUT_NS:
+            self.close()
+
+    def _own_flow(self) -> Flow:
+        size, arrived = sum(size for _, size in self._posted), 0
+        with suppress(OSError):  # the connection's own events tell
+            queued, arrived = self._driver.sent_to(self._to) if size else (0, 0)
+            size *= arrived < queued  # else the bytes that move are those of other requests
+        return Flow(self._answered + len(self._posted), self._answered, size, arrived)
