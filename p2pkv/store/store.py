@@ -186,7 +186,7 @@ class Store:
     def stats(self) -> StoreStats:
         figures, derived, readers, counts, *lost = self._call("stats")
         counts += [*lost[:3], lost[3:]]
-        fields = [*figures, *derived, Counters(*counts), ReaderCounts(*readers)]
+        fields: list[Any] = [*figures, *derived, Counters(*counts), ReaderCounts(*readers)]
         return StoreStats(*fields)
 
     def validate(self) -> None:
@@ -287,8 +287,8 @@ class Store:
         if within is None and self._backed < self._size:
             self.take_pages(sum(sizes) + len(sizes) * (HEADER_BYTES + GRANULE))
         how = int(hold), int(within is not None), flags, ttl_ms, within or (0, 0, 0)
-        made: list[Object | Status]
-        made, left = self._call("allocate", now, *how, rows)
+        done: tuple[list[Object | Status], list[int]] = self._call("allocate", now, *how, rows)
+        made, left = done
         if within is not None:
             within.ref, within.start, within.size = left
         return made
