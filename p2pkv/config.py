@@ -42,7 +42,7 @@ Port = Annotated[int, Limit(ge=0, le=65535)]
 DEFAULT_CLUSTER = "default"
 FILE_VARIABLE = "P2PKV_CONFIG"
 ETCD_SCHEMES = ("http", "https")
-PORTS = ("control_port", "data_port", "read_port", "gossip_port", "replication_port")
+PORTS = ("control_port", "data_port", "gossip_port", "replication_port")
 TRIAL_MEMORY = "256MiB"
 """Of a node that is for trying things."""
 BY_DEFAULT = "the default"
@@ -208,8 +208,6 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """For sessions and seeds; 0, here and below: any free port."""
     data_port: Port = 0
     """For values from and to clients and other nodes."""
-    read_port: Port = 0
-    """Not used: reads come by ``data_port``."""
     gossip_port: Port = 0
     """Between nodes: who is alive."""
     replication_port: Port = 0

@@ -40,9 +40,6 @@ STREAMING_MIN: Final = 4 << 20
 are then more than a core's own cache holds, so that memory is what a plain copy waits for."""
 
 _ANYWHERE: Final = ctypes.c_size_t(-1).value
-available: Final = True
-core: Final[tuple[Any, Any]] = (_ffi, _lib)
-"""For the modules of this package."""
 
 
 _of_buffers = builtin("p2pkv_pieces_of_buffers")

@@ -8,6 +8,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
 from p2pkv import _native
+from p2pkv._native.library import ffi, lib
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -16,7 +17,6 @@ STREAMING_MIN: Final = 16 << 20
 """From here on copies go around the caches. Smaller batches are faster through them: their targets
 are there still from the call before, and from 2 to 8 MiB that is worth up to a tenth."""
 
-_ffi, _lib = _native.core
 _MAP = Struct("@NNQ")
 _object = ctypes.py_object
 _exists = _native.function("p2pkv_py_exists", _object, _object)
@@ -42,18 +42,18 @@ class Map:
 
     def __init__(self, index: Buffer, arena: Buffer) -> None:
         """Raises ValueError if no index of our layout is there."""
-        self._index, self._arena = _ffi.from_buffer(index), _ffi.from_buffer(arena)
-        at = int(_ffi.cast("uintptr_t", self._index))
-        if not _lib.p2pkv_index_attach(at, len(self._index)):
+        self._index, self._arena = ffi.from_buffer(index), ffi.from_buffer(arena)
+        at = int(ffi.cast("uintptr_t", self._index))
+        if not lib.p2pkv_index_attach(at, len(self._index)):
             raise ValueError("not an index, or one of another layout")
-        base = int(_ffi.cast("uintptr_t", self._arena))
+        base = int(ffi.cast("uintptr_t", self._arena))
         self.arena_bytes = len(self._arena)
         self.packed = _MAP.pack(at, base, self.arena_bytes)
 
     @property
     def alive(self) -> bool:
         """Whether its node lives and serves by it."""
-        return bool(_lib.p2pkv_index_alive(int(_ffi.cast("uintptr_t", self._index))))
+        return bool(lib.p2pkv_index_alive(int(ffi.cast("uintptr_t", self._index))))
 
 
 class Reader:

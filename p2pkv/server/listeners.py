@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 
 from p2pkv import clock, config_sources
@@ -18,8 +17,6 @@ from p2pkv.transport.guard import Guard
 from p2pkv.transport.zeromq import endpoint_of, new_context
 from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import BootId, Member
-
-log = logging.getLogger("p2pkv.node")
 
 Heard = tuple[Mapping[bytes, Callable[[bytes], None]], Callable[[Member], object]]
 """Who is given each kind of message, and who is told of peers whose connection broke."""
@@ -57,9 +54,6 @@ class Listeners:
             raise
 
     def _bind(self) -> None:
-        if self._config.read_port:
-            unused = config_sources.told(self._config, "read_port")
-            log.warning("%s is not used: reads come by data_port", unused)
         self.control_endpoint = self._listen(self.server.bind, "control_port")
         self.gossip_endpoint = self._listen(self.gossip.bind, "gossip_port")
         self.talks_endpoint = self._listen(self.talks.bind, "replication_port")

@@ -34,7 +34,7 @@ import msgspec
 from p2pkv.errors import P2PKVError
 from p2pkv.transport.paths import Ability
 
-ABI: Final = 2
+ABI: Final = 3
 SONAME: Final = "libucp.so.0"
 INFINIBAND: Final = Path("/sys/class/infiniband")
 ONE_SIDED: Final = ("rc", "dc", "srd", "ugni_rdma")

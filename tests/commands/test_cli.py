@@ -163,7 +163,7 @@ def test_help_does_not_import_what_is_slow() -> None:
         (["up", "--replicas", "4"], ["replication_factor = 4", "at most --nodes"]),
         (["replicas", "0"], ["N", "'0'", "from 1 to 8"]),
         (["get", "k", "--seeds", "a:1"], ["seeds", "'a:1'", "tcp://host:port"]),
-        (["node", "--data-port=7", "--read-port=7"], ["read_port = 7", "than data_port"]),
+        (["node", "--data-port=7", "--gossip-port=7"], ["gossip_port = 7", "than data_port"]),
         (["node", "--bucket-count", "1000"], ["bucket_count", "1000", "a power of two"]),
         (["node", "--memory-limit-bytes", "1k"], ["memory_limit_bytes", "1024", ">= 1048576"]),
         (["node", "--bind", "0.0.0.0"], ["advertise", "an address"]),
@@ -511,21 +511,21 @@ def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None
     """On an address of their own, where the ports are free."""
     address = f"127.7.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
     ports = "".join(f"{name} = {17400 + n}\n" for n, name in enumerate(PORTS))
-    ports += f'http_address = "{address}:17405"'
+    ports += f'http_address = "{address}:17404"'
     file = tmp_path / "p2pkv.toml"
     file.write_text(f'cluster = "filed"\nbucket_count = 8\nbind = "{address}"\n{ports}')
     environ = {"P2PKV_CONFIG": str(file), "P2PKV_MEMORY_LIMIT_BYTES": "24Mi", "P2PKV_NODE_ID": "x"}
     command = Command("up", "--json", "--nodes=2", environ=environ)
     ready = command.line()
-    assert ready["http"] == [f"http://{address}:17405", f"http://{address}:17411"]
+    assert ready["http"] == [f"http://{address}:17404", f"http://{address}:17409"]
     pids = pids_of(ready)
     said = json.loads(invoke("status", "--json", "--config", str(file)).stdout)
     assert said["buckets"]["total"] == 8
     assert [n["memory_limit_bytes"] for n in said["nodes"]] == [24 << 20] * 2
-    for name, first in (("n1", 17400), ("n2", 17406)):
+    for name, first in (("n1", 17400), ("n2", 17405)):
         sockets = psutil.Process(pids[name]).net_connections()
         listening = {s.laddr.port for s in sockets if s.status == psutil.CONN_LISTEN}
-        assert listening == {first, first + 1, first + 3, first + 4, first + 5}, "no read_port"
+        assert listening == {*range(first, first + 5)}
     assert command.said("node_id = 'x' (from P2PKV_NODE_ID) is not taken")
     third = Command("node", "--http-address=off", environ=environ)
     assert third.end() == 2

@@ -10,13 +10,11 @@ from typing import Any
 
 import pytest
 
-from p2pkv import Client, _native
+from p2pkv import Client
 from p2pkv.clock import monotonic
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.linearizability import Kind, Operation, check
-
-pytestmark = pytest.mark.skipif(not _native.available, reason="the native extension is not built")
 
 KEYS = [f"k{i}" for i in range(6)]
 VALUE = "there"

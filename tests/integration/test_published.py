@@ -16,13 +16,11 @@ from typing import Any
 import pytest
 from support import figure
 
-from p2pkv import AsyncClient, Client, InvalidArgument, QuotaExceeded, _native
+from p2pkv import AsyncClient, Client, InvalidArgument, QuotaExceeded
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.routing import ABSENT, ASK
 from p2pkv.testing.cluster import FAST, Cluster, wait_for
-
-pytestmark = pytest.mark.skipif(not _native.available, reason="the native extension is not built")
 
 KIB, MIB = 1 << 10, 1 << 20
 
