@@ -25,6 +25,7 @@ from p2pkv.operations.arguments import pairs_of, put_options
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_key, encode_prefix
 from p2pkv.operations.near_cache import NearCache, near_batch_get
+from p2pkv.operations.removals import RemovalCursor, Removals, follow
 from p2pkv.operations.routing import Location, Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
@@ -482,6 +483,10 @@ class Client(BaseClient, TensorCalls):
     def report_usage(self, usage: wire.Usage, *, timeout: float | None = None) -> bool:
         """For adapters: add to the cluster's metrics of engines. False: no node has taken it."""
         return self._driver.run(self._ops.report_usage(usage, timeout))
+
+    def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> Removals:
+        """For adapters: which keys may have gone since the last call with this cursor."""
+        return self._driver.run(follow(self._ops.context(timeout), cursor))
 
     def drain(self, node: str, *, draining: bool = True, timeout: float | None = None) -> None:
         """Let a node (by id) give all its buckets and copies to the others, in the background.

@@ -139,6 +139,7 @@ class Kind(IntEnum):
     INSPECT = 43
     TRACE = 44
     USAGE = 45
+    REMOVALS = 46
     VALUES = 50
     STATUSES = 51
     MATCHED = 52
@@ -152,6 +153,7 @@ class Kind(IntEnum):
     SCRUBBED = 60
     ATTACHED = 61
     DOCUMENT = 62
+    REMOVED = 63
     SNAPSHOT = 70
     SNAPSHOT_ACK = 71
     REPLICATE = 72
@@ -622,6 +624,20 @@ class Document(Body, frozen=True):
     content: bytes
 
 
+class Removals(Body, frozen=True):
+    """Asks which keys have left a node. Sent to an endpoint: see ``Unreached``."""
+
+    since: Size | None
+    """The position of the last answer."""
+    most: Size
+
+
+class Removed(Body, frozen=True):
+    position: Size
+    hashes: Annotated[list[Stamp], Limit(max_length=BATCH_KEYS_MAX)] | None
+    """None: not all are known, or they are too many."""
+
+
 class NodeStats(Body, frozen=True):
     """What one node says of itself. Names of figures end in their unit."""
 
@@ -789,6 +805,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.INSPECT: Inspect,
     Kind.TRACE: Trace,
     Kind.USAGE: Usage,
+    Kind.REMOVALS: Removals,
     Kind.VALUES: Values,
     Kind.STATUSES: Statuses,
     Kind.MATCHED: Matched,
@@ -802,6 +819,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.SCRUBBED: Scrubbed,
     Kind.ATTACHED: Attached,
     Kind.DOCUMENT: Document,
+    Kind.REMOVED: Removed,
     Kind.SNAPSHOT: Snapshot,
     Kind.SNAPSHOT_ACK: SnapshotAck,
     Kind.REPLICATE: Replicate,

@@ -48,6 +48,7 @@ class Reading:
             Kind.READ: self._read,
             Kind.RELEASE: self._release,
             Kind.CHECK: self._check,
+            Kind.REMOVALS: self._removals,
         }
 
     # -- values
@@ -102,6 +103,11 @@ class Reading:
 
     def _match(self, session: Session, body: wire.Match, frames: Frames, now: int) -> Response:
         return *self._ask_core(Kind.MATCH, body, now)[:2], ()
+
+    def _removals(
+        self, session: Session, body: wire.Removals, frames: Frames, now: int
+    ) -> Response:
+        return Kind.REMOVED, self._store.removals(body.since, body.most), ()
 
     def _open(self, session: Session, body: wire.Open, frames: Frames, now: int) -> Response:
         if body.view:

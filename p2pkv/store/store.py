@@ -21,7 +21,7 @@ from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, State
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
-from p2pkv.protocol.wire import Buffer, Status
+from p2pkv.protocol.wire import Buffer, Removed, Status
 from p2pkv.store.arena import WAY_OUT, Arena
 from p2pkv.store.objects import (
     METADATA_BYTES,
@@ -50,6 +50,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "hold": list[Object | None],
     "keeps_old": Status | None,
     "objects": list[Object],
+    "removals": Removed,
     "reserve": Reservation,
     "summary": Summary | None,
     "take_losses": list[Loss] | None,
@@ -235,6 +236,11 @@ class Store:
     def take_losses(self) -> list[Loss]:
         """What was evicted for room, or corrupt, in buckets that are not alone."""
         return self._call("take_losses") or []
+
+    def removals(self, since: int | None, most: int) -> Removed:
+        """What left from a position on, but with its bucket. Kept from the first call on."""
+        removed: Removed = self._call("removals", ALL if since is None else since, most)
+        return removed
 
     def sort(self, bucket: int, steps: int) -> bool:
         """Sort so many new keys ahead of ``objects``, which sorts all; whether none is left."""

@@ -321,6 +321,27 @@ def test_blocks_are_held_until_all_workers_have_saved_them() -> None:
     assert bench.pool.held[10] == 0
 
 
+def test_routers_hear_of_what_is_found_and_of_what_all_ranks_have_saved() -> None:
+    bench = Bench(stored=1, ranks=2, options=Options(blocks_per_group=2, events_medium="CPU"))
+    r = request(14)
+    keys = list(zip(*(BlockKeys(FINGERPRINT, n, 2).of(chain(3)) for n in (0, 1)), strict=True))
+    bench.admit(r)
+    (good,), (bad,) = bench.compute(r, 4), bench.compute(r, 4)
+    bench.scheduling.arrived((), {good.job: 1, bad.job: 1}, [bad.job])
+    assert bench.scheduling.take_stored() == [(r, 0, keys[:1])]
+    bench.scheduling.arrived((), {good.job: 1, bad.job: 1})
+    assert bench.scheduling.take_stored() == [(r, 1, keys[1:2])]
+
+
+def test_events_are_off_unless_asked_for_and_need_those_of_vllm() -> None:
+    bench = Bench(stored=2)
+    bench.admit(request(14))
+    assert bench.scheduling.take_stored() == []
+    OPTIONS.check_events(None)
+    with pytest.raises(ConfigError, match="--kv-events-config"):
+        Options(events_medium="CPU").check_events(None)
+
+
 def test_a_block_that_is_being_saved_is_not_saved_for_another_request() -> None:
     bench = Bench()
     first, second = request(10, request_id="a"), request(14, request_id="b")
@@ -585,7 +606,7 @@ def test_a_store_that_is_down_fails_loads_and_ends_saves(caplog: pytest.LogCaptu
     worker = Worker(store, VALUES)
     assert worker.load() == set(PLANNED.blocks)
     worker.save()
-    assert worker.half.take_saved() is not None
+    assert SavesDone({}).aggregate(worker.half.take_saved()).failed == {7}
     assert worker.tally.take()["save_failed_blocks"] == 5
     assert [line.split(": ")[1] for line in caplog.messages] == ["found and not loaded", "save"]
 

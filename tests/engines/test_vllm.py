@@ -18,7 +18,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+import zmq
 from vllm_process import Engine, engines
 
 from p2pkv.etcd_server import EtcdCluster
@@ -91,10 +93,17 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def pair(cluster: Cluster, model: Path) -> Iterator[list[Engine]]:
-    """A producer and a consumer."""
+def events(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    folder = tmp_path_factory.mktemp("ev")
+    return {"endpoint": f"ipc://{folder}/e", "replay_endpoint": f"ipc://{folder}/r", "topic": "kv"}
+
+
+@pytest.fixture(scope="module")
+def pair(cluster: Cluster, model: Path, events: dict[str, str]) -> Iterator[list[Engine]]:
+    """A producer, which publishes events, and a consumer."""
     each = [{"model": str(model), "transfer": transfer(cluster, f"kv_{role}")}
             for role in ("producer", "consumer")]  # fmt: skip
+    each[0] |= {"events": events, "transfer": transfer(cluster, "kv_producer", events_medium="CPU")}
     with engines(*each) as pair:
         yield pair
 
@@ -139,6 +148,52 @@ def test_a_producer_says_what_it_saves_and_the_consumer_waits_for_it(
     assert refused["cached"] == [0]
     assert refused["tokens"] == prefilled["tokens"]
     assert consumer.said("was prefilled by an engine with fingerprint 0000")
+
+
+def test_routers_hear_of_the_store_as_of_the_engines_own_cache(
+    cluster: Cluster, pair: list[Engine], events: dict[str, str]
+) -> None:
+    from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch
+
+    producer, decode = pair[0], msgspec.msgpack.Decoder(KVEventBatch).decode
+    salted: Any = {"prompt": prompt(30), "cache_salt": "pepper"}
+    messages: list[list[bytes]] = []
+
+    def heard(kind: type, medium: str = "CPU") -> list[Any]:
+        producer.ask(prompts=["x"], tokens=1)  # events leave with a step
+        while sub.poll(20):
+            messages.append(sub.recv_multipart())
+        told = [event for _, _, batch in messages for event in decode(batch).events]
+        return [event for event in told if isinstance(event, kind) and event.medium == medium]
+
+    with zmq.Context() as context, context.socket(zmq.SUB) as sub:
+        sub.subscribe("kv")
+        sub.connect(events["endpoint"])
+        wait_for(lambda: ask(producer, "x") and sub.poll(20), "nothing is published")
+        heard(BlockStored)
+        for cached in (0, whole()):  # saved; then found, after vLLM has cleared its own cache
+            messages.clear()
+            assert ask(producer, salted)["cached"] == [cached]
+            (ours,) = wait_for(lambda: heard(BlockStored), "no store is told")
+            (own,) = heard(BlockStored, "GPU")
+            for field in ("block_hashes", "parent_block_hash", "token_ids", "extra_keys"):
+                assert getattr(ours, field) == getattr(own, field)
+            assert ours.extra_keys[0] == ("pepper",)
+
+        messages.clear()
+        with cluster.client() as kv:
+            (key,) = (k for k in stored(cluster) if k.endswith(b"%016x" % ours.block_hashes[3]))
+            kv.delete(key)
+        (removed,) = wait_for(lambda: heard(BlockRemoved), "no removal is told")
+        assert removed.block_hashes == [ours.block_hashes[3]]
+
+        with context.socket(zmq.DEALER) as replay:
+            replay.rcvtimeo = 60_000
+            replay.connect(events["replay_endpoint"])
+            replay.send_multipart([b"", bytes(8)])
+            again = list(iter(lambda: replay.recv_multipart()[1:], [b"", b"\xff" * 8, b""]))
+        assert again[-len(messages) :] == messages
+        assert decode(again[0][2]).events[:2] == [AllBlocksCleared()] * 2  # the start's, a reset's
 
 
 def test_a_consumer_saves_nothing(cluster: Cluster, pair: list[Engine]) -> None:

@@ -22,6 +22,7 @@ BLOCK_TOKENS = 32
 
 def engine(options: dict[str, Any]) -> Any:
     from vllm import LLM
+    from vllm.config import KVEventsConfig
 
     arguments: dict[str, Any] = {
         "model": options["model"], "enforce_eager": True, "max_model_len": 1024, "max_num_seqs": 4,
@@ -38,6 +39,8 @@ def engine(options: dict[str, Any]) -> Any:
             "kv_load_failure_policy": "recompute",
             **transfer,
         }
+    if events := options.get("events"):
+        arguments["kv_events_config"] = KVEventsConfig(enable_kv_cache_events=True, **events)
     return LLM(**arguments)
 
 

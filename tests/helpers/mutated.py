@@ -22,7 +22,7 @@ SIZE_MAX = 1 << 16
 PUTS_MAX = 1 << 20
 
 REQUESTS = [
-    Kind.INSPECT, Kind.TRACE, Kind.USAGE,
+    Kind.INSPECT, Kind.TRACE, Kind.USAGE, Kind.REMOVALS,
     Kind.GET, Kind.PUT, Kind.EXISTS, Kind.MATCH, Kind.DELETE, Kind.ALLOC, Kind.WRITE, Kind.COMMIT,
     Kind.ABORT, Kind.OPEN, Kind.READ, Kind.RELEASE, Kind.PUSH, Kind.LEASE, Kind.FILLED, Kind.SCAN,
     Kind.DELETE_RANGE, Kind.PIN, Kind.UNPIN, Kind.EXPIRE, Kind.STATS, Kind.ROUTES, Kind.CHECK,

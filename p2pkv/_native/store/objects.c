@@ -101,6 +101,27 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
                                                        written / SECOND, store->now / SECOND};
 }
 
+static void note_removal(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason) {
+    if (store->removals != NULL && reason != P2PKV_OVERWRITTEN && reason != P2PKV_DROPPED)
+        store->removals[store->removed++ % REMOVALS] = key->hash;
+}
+
+void p2pkv_add_removals(Store *store, uint64_t since, uint64_t most, struct p2pkv_packer *out) {
+    bool kept = store->removals != NULL && since <= store->removed &&
+                store->removed - since <= min(most, REMOVALS);
+    if (store->removals == NULL)
+        store->removals = malloc(REMOVALS * sizeof *store->removals);
+    p2pkv_add_array(out, 2);
+    p2pkv_add_uint(out, store->removed);
+    if (!kept) {
+        p2pkv_add_nil(out);
+        return;
+    }
+    p2pkv_add_array(out, store->removed - since);
+    for (; since < store->removed; since++)
+        p2pkv_add_uint(out, store->removals[since % REMOVALS]);
+}
+
 /* Of a committed object that is out of the table. */
 static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
                       enum p2pkv_reason reason) {
@@ -109,6 +130,7 @@ static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
     count_life(store, id, key, -1);
     count_value(store, id, -1);
     note_departure(store, id, key, reason);
+    note_removal(store, key, reason);
     return retire(store, id);
 }
 

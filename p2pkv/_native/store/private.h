@@ -62,7 +62,7 @@ struct counters {
     uint64_t refused_memory, refused_quota, refused_size;
 };
 
-enum { AGES = 22, DEPARTURES = 1 << 16 };
+enum { AGES = 22, DEPARTURES = 1 << 16, REMOVALS = 1 << 16 };
 
 /* What has left, by reason. `ages[i]` counts those younger than 2^i seconds, and no younger. */
 struct lost {
@@ -102,6 +102,7 @@ struct p2pkv_store {
     struct counters counters;
     struct lost lost;
     struct departure *departures;
+    uint64_t *removals, removed; /* a ring of key hashes, once it was asked for, and its position */
     uint64_t now; /* of the last commit or `p2pkv_tidy`: good enough for ages */
 };
 

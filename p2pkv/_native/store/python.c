@@ -119,6 +119,11 @@ METHOD(take_changes) {
     }
 }
 
+METHOD(removals) {
+    uint64_t since = number(c);
+    p2pkv_add_removals(store, since, number(c), &c->out);
+}
+
 METHOD(take_losses) {
     p2pkv_take_losses(store, &c->out);
 }

@@ -42,6 +42,7 @@ void p2pkv_store_close(Store *store) {
     for (uint64_t i = 0; i < store->options.buckets; i++)
         free(store->buckets[i].changes.packed.bytes);
     free(store->losses.packed.bytes);
+    free(store->removals);
     if (store->records != MAP_FAILED)
         munmap(store->records, private_bytes(store));
     pthread_mutex_destroy(&store->lock);

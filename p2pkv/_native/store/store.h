@@ -210,6 +210,11 @@ enum p2pkv_status p2pkv_repin(struct p2pkv_store *store, p2pkv_ref ref, uint32_t
  * buckets that are not alone, since this was called last. */
 void p2pkv_take_losses(struct p2pkv_store *store, struct p2pkv_packer *out);
 
+/* Adds a wire.Removed: the hashes of keys that were evicted, deleted, corrupt or expired from
+ * position `since` on, if all are kept and no more than `most`. None is before the first call. */
+void p2pkv_add_removals(struct p2pkv_store *store, uint64_t since, uint64_t most,
+                        struct p2pkv_packer *out);
+
 /* Adds an objects.Summary. */
 void p2pkv_add_summary(const struct p2pkv_store *store, uint32_t bucket, struct p2pkv_packer *out);
 /* Adds (key hash, stamp) of each object that does not expire and is in this digests.Slice. */

@@ -25,6 +25,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.vllm.events import Events
 from p2pkv.adapters.vllm.identity import fingerprint
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
@@ -35,6 +36,7 @@ from p2pkv.adapters.vllm.plans import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.scheduling import Scheduling
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.working import Working
+from p2pkv.adapters.watching import Watcher
 from p2pkv.errors import ConfigError, P2PKVError
 
 log = logs.logger(LOG)
@@ -71,6 +73,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         transfer = vllm_config.kv_transfer_config
         self._options: Options = read(transfer.kv_connector_extra_config)
         check_cacheable(kv_cache_config)
+        self._options.check_events(vllm_config.kv_events_config)
+        self._events: Events | None = None
         self._tally = Tally()
         self._notices = Notices(log)
         self._working: Working | None = None
@@ -104,6 +108,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
         self._pool = gpu_block_pool
+        if medium := self._options.events_medium:
+            watcher = Watcher(self._cache.client, self._options.events_blocks_max)
+            self._events = Events(watcher, gpu_block_pool, self._block_tokens, medium)
 
     def set_xfer_handshake_metadata_pp_aware(self, metadata: Mapping[Any, Handshake]) -> None:
         facts = [handshake.facts for handshake in metadata.values()]
@@ -124,6 +131,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduling.allocated(request, blocks.get_block_ids()[0], num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> Plan:
+        if self._events is not None:
+            self._events.begin_step()
         state = scheduler_output.kv_connector_block_state
 
         def blocks_of(request: str) -> list[int] | None:
@@ -134,8 +143,11 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def update_connector_output(self, connector_output: Any) -> None:
         saved = connector_output.kv_connector_worker_meta
-        counts = saved.counts if isinstance(saved, SavesDone) else {}
-        self._scheduling.arrived(connector_output.invalid_block_ids or (), counts)
+        done = saved if isinstance(saved, SavesDone) else SavesDone({})
+        self._scheduling.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
+
+    def take_events(self) -> list[Any]:
+        return self._events.take(self._scheduling.take_stored()) if self._events else []
 
     def request_finished(
         self, request: Any, block_ids: list[int]
@@ -258,6 +270,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def shutdown(self) -> None:
         """Let saves end, for a while; disconnect."""
+        if self._events is not None:
+            self._events.close()
         if self._working is not None:
             self._working.close(self._options.shutdown_timeout_s)
         try:

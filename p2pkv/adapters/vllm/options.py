@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta as Limit
 
 from p2pkv.adapters.options import ClusterOptions
+from p2pkv.adapters.watching import BLOCKS_MAX
 from p2pkv.config import Duration, Positive
+from p2pkv.errors import ConfigError
 
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]
 
@@ -42,6 +44,19 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     GPU."""
     shutdown_timeout_s: Duration = 5.0
     """For saves that are under way when the engine ends."""
+    events_medium: Literal["CPU", "STORAGE"] | None = None
+    """As what the store's blocks appear among vLLM's KV events; None: they do not."""
+    events_blocks_max: Annotated[int, Limit(ge=1)] = BLOCKS_MAX
+    """So many of them routers credit to this engine at most."""
+
+    def check_events(self, config: Any) -> None:
+        """Against vLLM's ``kv_events_config``. Raises ConfigError."""
+        if self.events_medium and not (config and config.enable_kv_cache_events):
+            raise ConfigError(
+                f"events_medium = {self.events_medium!r}, but vLLM publishes no events: start it "
+                """with --kv-events-config '{"enable_kv_cache_events": true}'""",
+                "events_medium",
+            )
 
 
 def read(extra: Mapping[str, Any]) -> Options:

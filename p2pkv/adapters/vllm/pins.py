@@ -46,16 +46,17 @@ class Pins:
         self._blocks.update(blocks)
         self._room -= len(blocks)
 
-    def done(self, job: int, workers: int = 1) -> None:
-        """So many more workers are done with a job."""
+    def done(self, job: int, workers: int = 1) -> bool:
+        """So many more workers are done with a job; whether they were the last."""
         if job not in self._held:
-            return
+            return False
         blocks, left = self._held[job]
         if left > workers:
             self._held[job] = (blocks, left - workers)
-            return
+            return False
         del self._held[job]
         self._blocks.difference_update(blocks)
         self._room += len(blocks)
         # The end of a sequence first: what is freed first is evicted first.
         self._pool.free_blocks([self._pool.blocks[block] for block in reversed(blocks)])
+        return True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from p2pkv.adapters.keys import Fingerprint
@@ -57,11 +57,13 @@ class WorkerFacts(NamedTuple):
 class SavesDone:
     """How many workers are done with each save; those of several workers add up."""
 
-    def __init__(self, counts: Mapping[int, int]) -> None:
+    def __init__(self, counts: Mapping[int, int], failed: Iterable[int] = ()) -> None:
         self.counts = Counter(counts)
+        self.failed = set(failed)
+        """Those of which some block was not stored."""
 
     def aggregate(self, other: SavesDone) -> SavesDone:
-        return SavesDone(self.counts + other.counts)
+        return SavesDone(self.counts + other.counts, self.failed | other.failed)
 
 
 def runs_of(

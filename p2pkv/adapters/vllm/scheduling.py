@@ -11,7 +11,7 @@ and it becomes part of the fingerprint.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.vllm.lookups import Found, Lookups
@@ -39,6 +39,15 @@ class Request(Protocol):
     block_hashes: Sequence[bytes]
     """Of its full blocks, chained."""
     kv_transfer_params: dict[str, Any] | None
+
+
+class Stored(NamedTuple):
+    """Blocks of a request, from ``start`` on, that were found or saved."""
+
+    request: Request
+    start: int
+    keys: list[tuple[bytes, ...]]
+    """For each block those of all ranks."""
 
 
 class Tracked:
@@ -104,6 +113,9 @@ class Scheduling:
         self._handovers: dict[str, Handover] = {}
         self._loads: list[Transfer] = []
         self._jobs = 0
+        self._saving: dict[int, tuple[Request, int, int]] = {}
+        """By job, its request and from which block to which."""
+        self._in_store: list[tuple[Request, int, int]] = []
         self.saves_dropped_blocks = 0
         """Not saved for want of room, since ``take_dropped``."""
         self._refused = refused
@@ -202,6 +214,8 @@ class Scheduling:
             self._load(tracked, blocks, own, own + external_tokens // self._block)
         elif own is not None:
             tracked.saved = self._stored(name, own)
+        if found := self._lookups.known(name):
+            self._note_stored(request, 0, found.blocks)
         self._lookups.forget(name)
 
     def _stored(self, name: str, own: int) -> int:
@@ -273,6 +287,7 @@ class Scheduling:
         runs = runs_of(request.block_hashes, blocks, start, stop, group)
         save = Transfer(job, request.request_id, runs)
         self._pins.take(job, save.blocks)
+        self._saving[job] = request, start, stop
         return save
 
     def take_dropped(self) -> int:
@@ -281,11 +296,15 @@ class Scheduling:
 
     # -- what became of it
 
-    def arrived(self, failed: Iterable[int], saves: Mapping[int, int]) -> None:
-        """Blocks that could not be loaded, and how many workers are done with which saves."""
+    def arrived(
+        self, failed: Iterable[int], saves: Mapping[int, int], unsaved: Iterable[int] = ()
+    ) -> None:
+        """Blocks that could not be loaded; how many workers ended each save; saves that failed."""
+        for job in unsaved:
+            self._saving.pop(job, None)
         for job, workers in saves.items():
-            if self._pins is not None:
-                self._pins.done(job, workers)
+            if self._pins is not None and self._pins.done(job, workers) and job in self._saving:
+                self._note_stored(*self._saving.pop(job))
         failed = set(failed)
         if failed:
             for tracked in self._tracked.values():
@@ -298,6 +317,20 @@ class Scheduling:
             if block in failed:
                 tracked.saved = min(tracked.saved, tracked.load_start + i)
                 return
+
+    def _note_stored(self, request: Request, start: int, stop: int) -> None:
+        if self._options.events_medium:
+            self._in_store.append((request, start, stop))
+
+    def take_stored(self) -> list[Stored]:
+        """For routers: what was found, or saved by all ranks, since the last call."""
+        noted, self._in_store = self._in_store, []
+        stored = []
+        for request, start, stop in noted:
+            if start < stop <= len(request.block_hashes):
+                ranks = [keys.of(request.block_hashes, start, stop) for keys in self._keys]
+                stored.append(Stored(request, start, list(zip(*ranks, strict=True))))
+        return stored
 
     def finished(self, request: Request) -> dict[str, Any] | None:
         """The request has ended: what its consumer is to be told, if it has one."""

@@ -31,6 +31,7 @@ log = logs.logger(LOG)
 OF_THE_CONNECTOR = (
     "blocks_per_group", "load_blocks_min", "save_generated", "lookup_wait_s", "handover_timeout_s",
     "saving_share_max", "staging_bytes", "shutdown_timeout_s",
+    "events_medium", "events_blocks_max",
 )  # fmt: skip
 
 

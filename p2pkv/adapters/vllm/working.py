@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -73,7 +72,7 @@ class Working:
         self._lock = threading.Lock()
         self._finished: set[str] = set()
         self._failed: set[int] = set()
-        self._saved: Counter[int] = Counter()
+        self._saved = SavesDone({})
         threads = cache.config.threads
         # Engine memory bounds what waits, so jobs are given no size.
         limits = backlog_limits(cache.config)
@@ -202,7 +201,9 @@ class Working:
     def _save_ended(self, job: int, failed: int) -> None:
         self._tally.add(save_failed_blocks=failed)
         with self._lock:
-            self._saved[job] += 1
+            self._saved.counts[job] += 1
+            if failed:
+                self._saved.failed.add(job)
 
     # -- what became of it
 
@@ -221,8 +222,8 @@ class Working:
     def take_saved(self) -> SavesDone | None:
         """Saves that are done with."""
         with self._lock:
-            saved, self._saved = self._saved, Counter()
-        return SavesDone(saved) if saved else None
+            saved, self._saved = self._saved, SavesDone({})
+        return saved if saved.counts else None
 
     # -- life
 

@@ -1,0 +1,71 @@
+"""The store's blocks among vLLM's KV events. Needs vLLM.
+
+Routers follow one stream for each engine, so these go out by vLLM's own publisher, with its
+sequence numbers and replay. They name no ``locality``: Dynamo drops what is remote.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored
+from vllm.v1.core import kv_cache_utils as hashing
+
+from p2pkv.adapters.vllm.scheduling import Stored
+from p2pkv.adapters.watching import Watcher
+
+
+class Events:
+    """In the scheduler's thread. ``pool`` is vLLM's, which queues the events of its own cache."""
+
+    def __init__(self, watcher: Watcher, pool: Any, block_tokens: int, medium: str) -> None:
+        self._watcher = watcher
+        self._pool = pool
+        self._block = block_tokens
+        self._medium = medium
+        # Nobody else would take back what an engine told under this name before a restart.
+        pool.kv_event_queue.append(AllBlocksCleared())
+        watcher.start()
+
+    def begin_step(self) -> None:
+        """When vLLM clears its own cache, routers forget the engine's blocks of every medium."""
+        if any(isinstance(event, AllBlocksCleared) for event in self._pool.kv_event_queue):
+            self._watcher.remove_all()
+
+    def take(self, stored: Iterable[Stored]) -> list[Any]:
+        """Removals come first: a block that is found after a clearing must be told anew."""
+        events = []
+        if removed := self._watcher.take_removed():
+            hashes = list(map(hashing.maybe_convert_block_hash, removed))
+            events.append(BlockRemoved(hashes, self._medium))
+        for request, start, keys in stored:
+            blocks = request.block_hashes[start : start + len(keys)]
+            events += [self._stored(request, r) for r in self._watcher.stored(blocks, keys, start)]
+        return events
+
+    def _stored(self, request: Any, run: range) -> Any:
+        chain, lora = request.block_hashes, request.lora_request
+        convert = hashing.maybe_convert_block_hash
+        return BlockStored(
+            block_hashes=[convert(chain[i]) for i in run],
+            parent_block_hash=convert(chain[run.start - 1]) if run.start else None,
+            token_ids=request.all_token_ids[run.start * self._block : run.stop * self._block],
+            block_size=self._block,
+            lora_id=lora and lora.adapter_id,
+            medium=self._medium,
+            lora_name=lora and lora.name,
+            extra_keys=self._extra_keys(request, run),
+        )
+
+    def _extra_keys(self, request: Any, run: range) -> Any:
+        """What is in each block's hash beside its tokens: images, salt, adapter."""
+        extras, image = [], 0
+        for i in run:
+            tokens = i * self._block, (i + 1) * self._block
+            extra, image = hashing.generate_block_hash_extra_keys(request, *tokens, image)
+            extras.append(extra)
+        return hashing.to_event_extra_keys(extras)
+
+    def close(self) -> None:
+        self._watcher.close()

@@ -1,0 +1,70 @@
+"""Following what leaves the nodes. Pure.
+
+Each node keeps the hashes of the last keys that left it, from when it is first asked, and nothing
+about who asks. A hash is only a reason to look: the key may have left one copy, or be back.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest as key_hash
+
+from p2pkv.operations.routing import Context
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
+from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.types import Member
+
+
+class Removals(NamedTuple):
+    hashes: list[int]
+    """The ``key_hash`` of keys that left some node."""
+    gap: bool
+    """Others may be gone too: the ring has changed, a node fell silent, or too many left."""
+
+
+@dataclass
+class RemovalCursor:
+    """How far somebody has followed each node."""
+
+    ring: tuple[str, int] | None = None
+    positions: dict[Member, int] = field(default_factory=dict)
+    older: set[Member] = field(default_factory=set)
+    """Nodes of versions that do not know the question, and count it as garbage."""
+
+    def advance(self, member: Member, answer: Answer) -> list[int] | None:
+        """What left this node; None: a gap begins or ends here."""
+        if isinstance(answer, Reply) and isinstance(answer.body, wire.Removed):
+            self.positions[member] = answer.body.position
+            return answer.body.hashes
+        if isinstance(answer, Reply) and getattr(answer.body, "fault", 0) == Fault.BAD_REQUEST:
+            self.older.add(member)
+        return [] if self.positions.pop(member, None) is None else None
+
+
+def follow(ctx: Context, cursor: RemovalCursor) -> Operation[Removals]:
+    """What has left since the last call with this cursor."""
+    table = yield from ctx.table()
+    members = [m for m in table.reachable() if m not in cursor.older]
+    most = ctx.limits.head_bytes_max // 16  # a hash takes 9 bytes
+    requests = [
+        Request(table.endpoints[m][0], Kind.REMOVALS, wire.Removals(cursor.positions.get(m), most))
+        for m in members
+    ]
+    answers: list[Answer] = yield Exchange(requests, (ctx.clock() + ctx.deadline) // 2)
+    revisions = [answer.revision for answer in answers if isinstance(answer, Reply)]
+    if not revisions or max(revisions) > table.revision:
+        yield from ctx.refresh(
+            {m: isinstance(answer, Reply) for m, answer in zip(members, answers, strict=True)}
+        )
+    told = list(map(cursor.advance, members, answers))
+    before, cursor.ring = cursor.ring, (table.fingerprint, table.revision)
+    cursor.positions = {m: at for m, at in cursor.positions.items() if m in table.endpoints}
+    cursor.older.intersection_update(table.members)
+    hashes = [one for some in told for one in some or ()]
+    return Removals(hashes, before != cursor.ring or None in told)
+
+
+__all__ = ["RemovalCursor", "Removals", "follow", "key_hash"]

@@ -1,0 +1,85 @@
+"""What routers are told of blocks, whatever the order of reports and answers."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from p2pkv.adapters.ledger import SILENCE_NS, SWEEP_EVERY_NS, Ledger
+from p2pkv.operations.removals import RemovalCursor, Removals, key_hash
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Lost, Reply
+from p2pkv.types import Member
+
+
+def add(ledger, *blocks):
+    return ledger.add(blocks, [(block + b"0", block + b"1") for block in blocks])
+
+
+def check(ledger, outcome, now=0):
+    ledger.sweep(100, now)
+    ledger.answered({key: outcome for keys in ledger.ask(100).values() for key in keys}, now)
+    return ledger.take_gone()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_routers_hear_each_change_once_and_end_up_right(seed):
+    random, ledger = Random(seed), Ledger(100)
+    there, believed, reports, answer = set(), Counter(), [], {}
+    for step in [*random.choices(range(5), k=300), 2, 3, 3, 3, 4]:
+        block = b"%d" % random.randrange(6)
+        if step == 0:
+            there.add(block)
+            believed[block] += add(ledger, block)[0]
+        elif step == 1:  # one rank's key leaves a backup, or the primary
+            reports.append(key_hash(block + b"1"))
+            there -= {block} if random.random() < 0.5 else set()
+        elif step == 2:
+            ledger.doubt(random.choice([Removals(reports, False), Removals([], True)]))
+            reports = []
+        elif step == 3:
+            ledger.answered(answer, 0)
+            ledger.sweep(100, 0)
+            keys = [key for keys in ledger.ask(100).values() for key in keys]
+            answer = {key: key.endswith(b"0") or key[:-1] in there for key in keys}
+        else:
+            believed.subtract(ledger.take_gone())
+        assert set(believed.values()) <= {0, 1}
+        assert there <= set(+believed)
+    assert set(+believed) == there
+
+
+def test_silence_removes_a_block_only_if_it_lasts():
+    ledger = Ledger(9)
+    add(ledger, b"a")
+    assert check(ledger, None) == check(ledger, True, 1) == set()
+    ledger.doubt(Removals([], gap=True))
+    assert check(ledger, None, SILENCE_NS) == set()
+    assert check(ledger, None, 2 * SILENCE_NS) == {b"a"}
+
+
+def test_what_no_node_reports_is_found_by_the_next_sweep():
+    ledger = Ledger(9)
+    add(ledger, b"a")
+    assert check(ledger, True) == check(ledger, False, SWEEP_EVERY_NS - 1) == set()
+    assert check(ledger, False, SWEEP_EVERY_NS) == {b"a"}
+
+
+def test_a_full_ledger_takes_back_the_tail_of_the_least_recent_chain():
+    ledger = Ledger(4)
+    for chain in ((b"a", b"b"), (b"c", b"d"), (b"a", b"b", b"e")):
+        add(ledger, *chain)
+    assert ledger.take_gone() == {b"d"}
+    ledger.remove_all()
+    assert ledger.take_gone() == {b"a", b"b", b"c", b"e"}
+    assert add(ledger, b"a") == [True]
+
+
+def test_a_silent_node_is_one_gap_and_an_older_one_none():
+    cursor, node = RemovalCursor(), Member("n", 1)
+    assert cursor.advance(node, Reply(wire.Kind.REMOVED, wire.Removed(0, [7]), ())) == [7]
+    assert [cursor.advance(node, Lost("silent")) for _ in range(2)] == [None, []]
+    assert not cursor.older
+    refusal = Reply(wire.Kind.ERROR, wire.Error(wire.Fault.BAD_REQUEST, "unknown kind"), ())
+    assert cursor.advance(node, refusal) == []
+    assert cursor.older == {node}
