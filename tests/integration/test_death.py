@@ -141,8 +141,7 @@ def test_the_target_of_a_move_is_killed_and_nothing_is_lost(etcd: EtcdCluster) -
 
 
 LATE = (DeadlineExceeded, Unreachable)
-ASKED = "asked-" * 22
-"""Begins keys that are too long for the index, of which a node is asked though it is paused."""
+# By TCP: the index of a paused node would answer for a while.
 """The second when the last attempt, on a new connection, did not get as far as to be answered."""
 
 
@@ -150,10 +149,12 @@ ASKED = "asked-" * 22
 def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
     cluster: Cluster, kind: str
 ) -> None:
-    theirs, other = cluster.key_of("n1", prefix=ASKED), cluster.key_of("n0")
+    theirs, other = cluster.key_of("n1"), cluster.key_of("n0")
     with ExitStack() as stack:
-        kv, second, third, new = [stack.enter_context(client_of(kind, cluster)) for _ in range(4)]
-        for connected in kv, second, third:
+        kv, second, third, new = [
+            stack.enter_context(client_of(kind, cluster, path="tcp")) for _ in range(4)
+        ]
+        for connected in [kv, second, third] * 2:  # the second call has a data connection
             connected.batch_put({theirs: b"1", other: b"1"})
         new.get(other)
         cluster["n1"].pause()
@@ -181,8 +182,8 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_short_pause_is_waited_through(cluster: Cluster, kind: str) -> None:
-    key = cluster.key_of("n1", prefix=ASKED)
-    with client_of(kind, cluster) as kv:
+    key = cluster.key_of("n1")
+    with client_of(kind, cluster, path="tcp") as kv:
         kv.put(key, b"1")
         cluster["n1"].pause()
         with pytest.raises(LATE):
@@ -194,8 +195,11 @@ def test_a_short_pause_is_waited_through(cluster: Cluster, kind: str) -> None:
 
 def test_callers_of_a_paused_node_find_the_next_owner_of_its_buckets(cluster: Cluster) -> None:
     """One whose calls are short, and one that waits in a single call."""
-    key = cluster.key_of("n1", prefix=ASKED)
-    with client_of("Client", cluster) as kv, client_of("AsyncClient", cluster) as too:
+    key = cluster.key_of("n1")
+    with (
+        client_of("Client", cluster, path="tcp") as kv,
+        client_of("AsyncClient", cluster, path="tcp") as too,
+    ):
         kv.put(key, b"1")
         too.put(key, b"2")
         cluster["n1"].pause()

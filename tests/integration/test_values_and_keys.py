@@ -24,9 +24,9 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.fixture(scope="module", params=KINDS)
-def kv(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Any]:
-    with client_of(request.param, cluster) as kv:
+@pytest.fixture(scope="module")
+def kv(kind: str, cluster: Cluster) -> Iterator[Any]:
+    with client_of(kind, cluster) as kv:
         yield kv
 
 
@@ -253,12 +253,21 @@ def test_a_key_out_of_limits_is_refused_and_nothing_is_sent(kv: Any, key: Any, e
     assert figure(kv, "requests_put_total") == before
 
 
-ASKED = "asked-" * 22
-"""Makes keys too long for the index: their owners are asked for them."""
+@pytest.fixture(scope="module", params=KINDS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return request.param
 
 
-def test_keys_with_one_tag_lie_on_one_node(kv: Any, cluster: Cluster) -> None:
-    keys = [f"{i}{{same}}{i}{ASKED}" for i in range(200)]
+@pytest.fixture(scope="module")
+def remote(kind: str, cluster: Cluster) -> Iterator[Any]:
+    """A client that asks the nodes, and not their indexes."""
+    with client_of(kind, cluster, path="tcp") as kv:
+        yield kv
+
+
+def test_keys_with_one_tag_lie_on_one_node(remote: Any) -> None:
+    kv = remote
+    keys = [f"{i}{{same}}{i}" for i in range(200)]
     kv.batch_put(dict.fromkeys(keys, b"x"))
     before = {m: s.figures.get("requests_get_total", 0) for m, s in kv.stats().items()}
     kv.batch_get(keys)
@@ -279,9 +288,10 @@ def test_a_scan_of_a_tag_asks_one_node_once(kv: Any) -> None:
      ("match_prefix", "match"), ("batch_delete", "delete"), ("pin", "pin"), ("unpin", "unpin")],
 )  # fmt: skip
 def test_a_batch_of_a_thousand_keys_is_one_message_for_each_owner(
-    kv: Any, call: str, kinds: str
+    kv: Any, remote: Any, call: str, kinds: str
 ) -> None:
-    keys = [f"one message/{i}/{ASKED}" for i in range(1000)]
+    kv = remote if kinds in ("get", "exists", "match") else kv
+    keys = [f"one message/{i}" for i in range(1000)]
     for _ in range(2):  # the second time it asks for room, with one more message
         kv.batch_put(dict.fromkeys(keys, b"x" * 100))
     names = [f"requests_{kind}_total" for kind in kinds.split()]
