@@ -34,6 +34,7 @@ from p2pkv.store.objects import (
     Reservation,
     StoreStats,
     Summary,
+    extent_bytes,
 )
 
 ALL: Final = 1 << 62
@@ -290,13 +291,29 @@ class Store:
         ``within``: the values lie there one after the other, and it shrinks by them.
         """
         rows = list(zip(buckets, keys, sizes, strict=True))
+        how = now, int(hold), int(within is not None), flags, ttl_ms, within or (0, 0, 0)
         if within is None and self._backed < self._size:
-            self.take_pages(sum(sizes) + len(sizes) * (HEADER_BYTES + GRANULE))
-        how = int(hold), int(within is not None), flags, ttl_ms, within or (0, 0, 0)
-        done: tuple[list[Object | Status], list[int]] = self._call("allocate", now, *how, rows)
+            return self._allocate_growing(how, rows)
+        done: tuple[list[Object | Status], list[int]] = self._call("allocate", *how, rows)
         made, left = done
         if within is not None:
             within.ref, within.start, within.size = left
+        return made
+
+    def _allocate_growing(
+        self, how: Sequence[object], rows: Sequence[tuple[int, bytes, int]]
+    ) -> list[Object | Status]:
+        """Threads may use up the pages that were taken for these: then more are taken."""
+        made: list[Object | Status] = [Status.STALLED] * len(rows)
+        tried = None
+        while left := [i for i, item in enumerate(made) if item is Status.STALLED]:
+            self.take_pages(sum(extent_bytes(rows[i][2]) for i in left))
+            if tried == self._backed:
+                break
+            tried = self._backed
+            results, _ = self._call("allocate", *how, [rows[i] for i in left])
+            for i, result in zip(left, results, strict=True):
+                made[i] = result
         return made
 
     def write(self, offset: int, value: Buffer | Parts) -> None:

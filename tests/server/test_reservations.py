@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from dataside import DataNode, until
+from dataside import DataNode, until, wait_until
 from nodeside import KIB, LIMITS, MIB, PLAIN, Host, answered
 from rawclient import Greeted
 
@@ -298,6 +298,20 @@ def test_the_room_outlives_the_session_as_its_client_may_be_writing(
     assert host.store.stats().reserved_bytes == ROOM
     client.close()
     assert used(host) == 0
+
+
+def test_a_put_that_its_sessions_return_overtakes_may_be_sent_again(
+    client: Client, host: Host
+) -> None:
+    client.lease()
+    put, server = client.filled({b"a": b"1"}), client.served.node.server
+    host.session.suspend()
+    client.raw.sock.sendall(message(Kind.FILLED, 99, 0, put, 0))
+    wait_until(lambda: any(tally.passed for tally in server.tallies()), "it waits for Python")
+    host.session.suspend(False)
+    assert client.served.run(client.raw.receive())[0].body.fault == wire.Fault.NO_SESSION
+    client.take(client.ask(Kind.FILLED, put, 99))
+    assert host.get(b"a") == [b"1"]
 
 
 def test_room_is_made_by_evicting(client: Client, host: Host) -> None:

@@ -21,6 +21,7 @@ from p2pkv.protocol.wire import Status
 from p2pkv.store import pages as reserve
 from p2pkv.store.arena import Arena
 from p2pkv.store.pages import STEP_BYTES
+from p2pkv.store.store import Store
 
 MIB = 1 << 20
 AHEAD = 4 * STEP_BYTES
@@ -189,6 +190,21 @@ def test_a_store_goes_on_with_what_there_is_and_takes_what_comes_back(short, hos
 def test_what_a_batch_finds_no_promised_memory_for_is_to_be_sent_again(short) -> None:
     statuses = short.put(*named(range(HAVE + 2)), size=VALUE_BYTES)
     assert statuses == [Status.OK] * HAVE + [Status.STALLED] * 2
+
+
+def test_pages_that_a_thread_uses_up_are_taken_again(arena, make, monkeypatch) -> None:
+    """Else a learner would go without objects that it has room for."""
+    kv, take_pages = make(arena), Store.take_pages
+
+    def outrun(store: Store, more_bytes: int) -> None:
+        take_pages(store, more_bytes)
+        monkeypatch.setattr(Store, "take_pages", lambda *_: None)
+        kv.put(b"other", size=kv.stats.hole_bytes - MIB - 64)
+        monkeypatch.setattr(Store, "take_pages", take_pages)
+
+    monkeypatch.setattr(Store, "take_pages", outrun)
+    assert kv.put(*named(range(3)), size=VALUE_BYTES) == [Status.OK] * 3
+    assert not kv.missing(named(range(3)))
 
 
 OWN_MEMORY = ("unshare", "--mount", "sh", "-c",

@@ -107,6 +107,12 @@ class TestMetadata:
         kv.put(b"k4", b"k5")
         assert kv.missing(KEYS[:6]) == [b"k0", b"k3"]
 
+    def test_a_key_without_room_evicts_nothing_for_its_value(self, kv):
+        kv.put(*KEYS[:3], flags=HARD_PIN)
+        kv.put(b"k3", size=50 * KIB)
+        assert kv.put(b"longer") == [FULL]
+        assert evicted(kv) == 0
+
     def test_that_of_allocated_and_retiring_objects_counts(self, kv):
         kv.store.abort_batch(kv.allocate(b"k9", hold=True))
         assert kv.put(*KEYS[:4]) == [OK, OK, OK, FULL]

@@ -80,7 +80,8 @@ static struct p2pkv_packer *pause_for(Connection *c, enum p2pkv_event event, siz
 
 static void pass_request(Connection *c, const uint8_t *message) {
     struct p2pkv_packer *out = pause_for(c, P2PKV_EVENT_REQUEST, 3);
-    p2pkv_add_bytes(out, c->session, sizeof c->session);
+    p2pkv_add_bytes(out, c->session, c->no_session ? 0 : sizeof c->session);
+    c->no_session = false;
     p2pkv_add_bytes(out, message + SIZES, c->frame.head_bytes);
     p2pkv_add_uint(out, c->frame.payload_bytes);
     c->state = c->frame.payload_bytes ? P2PKV_AT_PAYLOAD : P2PKV_AT_HEAD;
@@ -202,6 +203,7 @@ static enum p2pkv_step begin_filled(Connection *c, uint64_t now) {
 static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
     struct p2pkv_session *session = heard(c, now);
     uint8_t kind = c->request.kind;
+    c->no_session = session == NULL;
     if (!session || c->frame.payload_bytes != (kind == P2PKV_KIND_PUT ? c->request.bytes : 0))
         return P2PKV_STEP_PASSED;
     switch (kind) {

@@ -54,6 +54,9 @@ struct p2pkv_connection { /* zeroed at first, but for the first three */
     bool paused, asked_for_pages;
     uint8_t session[P2PKV_SESSION_ID];
     size_t session_hint;
+    /* The request in work found none. Python must not either, though it may be back by then: it
+     * could not run what needs the reservation. */
+    bool no_session;
     /* Its client may be writing there, however long it is paused: this goes back only when the
      * client asks for another, or the connection ends. */
     struct p2pkv_reservation reservation;

@@ -174,15 +174,25 @@ static bool metadata_may_go(const Store *store, uint64_t bytes) {
     return found >= bytes;
 }
 
-bool make_room_for_key(Store *store, size_t length, uint64_t now) {
+/* Bytes of metadata that have to go before there is room for such a key. */
+static uint64_t metadata_lacking(Store *store, size_t length) {
     uint64_t most = store->options.metadata_bytes - P2PKV_METADATA - length;
-    const uint64_t *used = &store->figures.metadata_bytes;
-    while (*used > most || !table_has_room(store, length)) {
-        if (expire_one(store, now))
-            continue;
-        if (!metadata_may_go(store, *used > most ? *used - most : 1))
-            return false;
+    uint64_t used = store->figures.metadata_bytes;
+    return used > most ? used - most : !table_has_room(store, length);
+}
+
+bool key_may_fit(Store *store, size_t length, uint64_t now) {
+    uint64_t lacking = metadata_lacking(store, length);
+    while (lacking && expire_one(store, now))
+        lacking = metadata_lacking(store, length);
+    return !lacking || metadata_may_go(store, lacking);
+}
+
+bool make_room_for_key(Store *store, size_t length, uint64_t now) {
+    while (key_may_fit(store, length, now)) {
+        if (!metadata_lacking(store, length))
+            return true;
         object_lose(store, next_victim(store, true, now), P2PKV_EVICTED);
     }
-    return true;
+    return false;
 }

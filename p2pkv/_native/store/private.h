@@ -44,7 +44,7 @@ struct pool {
 };
 
 struct bucket {
-    bool open, alone, watched;
+    bool open, alone, deleting, watched;
     struct list allocated, unsorted;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
@@ -252,6 +252,8 @@ uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins);
 uint32_t make_room(Store *store, uint64_t length, uint64_t now);
 /* Tries the same for values that may never come: only what is old and not pinned goes. */
 uint32_t make_room_ahead(Store *store, uint64_t length, uint64_t now);
+/* Whether eviction can make room in the index. Only what has expired goes. */
+bool key_may_fit(Store *store, size_t length, uint64_t now);
 bool make_room_for_key(Store *store, size_t length, uint64_t now);
 bool has_room_soon(const Store *store, uint64_t length);
 

@@ -38,7 +38,8 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, enum p2pkv_sta
         *told = P2PKV_INVALID;
     else if (put->size > store->options.value_bytes_max)
         *told = P2PKV_TOO_LARGE, store->counters.refused_size++;
-    else if (old_stays(store, table_find(store, &put->key), put->flags, told, now))
+    else if (!store->buckets[put->key.bucket].deleting &&
+             old_stays(store, table_find(store, &put->key), put->flags, told, now))
         return true;
     else if (put->flags & HARD && !quota_allows(store, p2pkv_extent_bytes(put->size)))
         *told = P2PKV_QUOTA;
@@ -126,7 +127,7 @@ static uint32_t allocate_reserved(Store *store, const struct p2pkv_put *put,
 
 static uint32_t allocate_anywhere(Store *store, const struct p2pkv_put *put,
                                   enum p2pkv_status *told, uint64_t now) {
-    if (is_refused(store, put, told, now))
+    if (is_refused(store, put, told, now) || !key_may_fit(store, put->key.length, now))
         return 0;
     uint64_t length = p2pkv_extent_bytes(put->size);
     uint32_t hole = make_room(store, length, now);

@@ -127,3 +127,8 @@ void p2pkv_set_alone(Store *store, uint32_t bucket, bool alone) {
 bool p2pkv_is_alone(const Store *store, uint32_t bucket) {
     return is_open(store, bucket) && store->buckets[bucket].alone;
 }
+
+void p2pkv_set_deleting(Store *store, uint32_t bucket, bool deleting) {
+    if (is_open(store, bucket))
+        store->buckets[bucket].deleting = deleting;
+}

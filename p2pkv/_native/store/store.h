@@ -119,6 +119,8 @@ bool p2pkv_may_serve(const struct p2pkv_store *store, uint32_t bucket, uint64_t 
 /* Whether this is the only copy: then a write needs no log, and nobody hears what is evicted. */
 void p2pkv_set_alone(struct p2pkv_store *store, uint32_t bucket, bool alone);
 bool p2pkv_is_alone(const struct p2pkv_store *store, uint32_t bucket);
+/* Whether its log has deletes under way. Then what is committed refuses no put: the log decides. */
+void p2pkv_set_deleting(struct p2pkv_store *store, uint32_t bucket, bool deleting);
 
 /* -- putting */
 
