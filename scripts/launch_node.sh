@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs one p2pkv node in the foreground, for a service manager: finds p2pkv, names the host, and
 # becomes `p2pkv node "$@"`. Everything else is said by options, by P2PKV_* variables or by a file
-# (see docs/configuration.md). docs/operations.md has a unit file for systemd.
+# (see docs/configuration.md). deploy/slurm/p2pkv.sbatch uses it.
 #
 #   P2PKV_HOME    a virtual environment that has p2pkv; default: the one that is active, else
 #                 .venv beside this checkout, else `p2pkv` on PATH, else `python3 -m p2pkv.cli`
@@ -11,12 +11,6 @@
 #   P2PKV_NODE_ID the node's name, kept across restarts; default: the host's name, under Slurm with
 #                 several tasks on a host with the task's number on it
 #   P2PKV_ADVERTISE "auto" stands for this host's first address
-#
-# Slurm, one node on each host of the job, given 150 s to drain before the job's end:
-#
-#   #SBATCH --signal=TERM@150
-#   P2PKV_ADVERTISE=auto srun --ntasks-per-node=1 scripts/launch_node.sh \
-#        --etcd-endpoints=http://head:2379 --bind=0.0.0.0 --key-file=KEY --memory-limit-bytes=64GiB &
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)

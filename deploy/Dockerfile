@@ -1,0 +1,28 @@
+# A node and the commands, without etcd and UCX. From the top of the checkout:
+#
+#   docker build -f deploy/Dockerfile -t p2pkv:0.1.0 .
+FROM debian:trixie-slim AS base
+RUN apt-get update \
+ && apt-get install -y --no-install-recommends python3 \
+ && rm -rf /var/lib/apt/lists/*
+
+FROM base AS build
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev python3-pip
+COPY LICENSE README.md pyproject.toml setup.cfg setup.py /src/
+COPY p2pkv /src/p2pkv/
+RUN python3 -m venv --without-pip /opt/p2pkv \
+ && pip --python /opt/p2pkv/bin/python install --no-cache-dir /src
+
+FROM base
+# A new volume on /etc/p2pkv takes over its owner, so that `p2pkv keys new` can write there.
+RUN groupadd --gid 10001 p2pkv \
+ && useradd --uid 10001 --gid 10001 --create-home --shell /usr/sbin/nologin p2pkv \
+ && install -d -o p2pkv -g p2pkv /etc/p2pkv
+COPY --from=build /opt/p2pkv /opt/p2pkv/
+ENV PATH=/opt/p2pkv/bin:$PATH
+ENV P2PKV_CONTROL_PORT=7400 P2PKV_DATA_PORT=7401 P2PKV_GOSSIP_PORT=7403 P2PKV_REPLICATION_PORT=7404 \
+    P2PKV_HTTP_ADDRESS=0.0.0.0:7405 P2PKV_KEY_FILE=/etc/p2pkv/key
+USER 10001:10001
+EXPOSE 7400 7401 7403 7404 7405
+ENTRYPOINT ["p2pkv"]
+CMD ["node"]

@@ -1,0 +1,86 @@
+# Three nodes, etcd, Prometheus and Grafana on one machine, to try things. In this folder:
+#
+#   docker compose up --build --detach
+#   docker compose exec node-1 p2pkv bench        load, to watch at http://localhost:3000
+#   docker compose exec node-1 p2pkv keys token   the password of http://localhost:7405
+name: p2pkv
+
+x-node: &node
+  image: p2pkv:0.1.0
+  pull_policy: never
+  # Others need the node's address, which is known only once the container runs.
+  entrypoint: [sh, -c, 'exec p2pkv node --bind "$$(hostname -i)"']
+  environment:
+    P2PKV_CLUSTER: trial
+    P2PKV_ETCD__ENDPOINTS: http://etcd:2379
+    P2PKV_REPLICATION_FACTOR: "2"
+    P2PKV_MEMORY_LIMIT_BYTES: 512MiB
+  shm_size: 576m  # values and index
+  mem_limit: 1g   # includes /dev/shm
+  stop_grace_period: 150s  # longer than drain_timeout_s
+  restart: unless-stopped
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  volumes: ["key:/etc/p2pkv:ro"]
+  healthcheck:
+    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7405/ready')"]
+    interval: 10s
+    start_period: 30s
+  depends_on:
+    key: {condition: service_completed_successfully}
+    etcd: {condition: service_healthy}
+
+services:
+  # Makes the cluster's key, once. Prometheus is another user, and can read only the token.
+  key:
+    image: p2pkv:0.1.0
+    pull_policy: build
+    build: {context: ../.., dockerfile: deploy/Dockerfile}
+    entrypoint: [sh, -ec, "cd /etc/p2pkv; test -e key || p2pkv keys new; p2pkv keys token >token"]
+    network_mode: none
+    volumes: ["key:/etc/p2pkv"]
+
+  node-1: {<<: *node, hostname: node-1, ports: ["127.0.0.1:7405:7405"]}
+  node-2: {<<: *node, hostname: node-2}
+  node-3: {<<: *node, hostname: node-3}
+
+  etcd:
+    build: {context: ., dockerfile: etcd.Dockerfile}
+    command:
+      - --data-dir=/var/lib/etcd/p2pkv
+      - --listen-client-urls=http://0.0.0.0:2379
+      - --advertise-client-urls=http://etcd:2379
+      - --auto-compaction-retention=1h
+    restart: unless-stopped
+    volumes: ["etcd:/var/lib/etcd"]
+    healthcheck:
+      test: [CMD, etcdctl, endpoint, health]
+      interval: 5s
+
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    restart: unless-stopped
+    ports: ["127.0.0.1:9090:9090"]
+    volumes:
+      - ../monitoring/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ../helm/p2pkv/files/alerts.yml:/etc/prometheus/alerts.yml:ro
+      - key:/etc/p2pkv:ro
+    depends_on:
+      key: {condition: service_completed_successfully}
+
+  grafana:
+    image: grafana/grafana:12.1.0
+    restart: unless-stopped
+    ports: ["127.0.0.1:3000:3000"]
+    environment:
+      GF_AUTH_ANONYMOUS_ENABLED: "true"  # as a viewer
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/dashboards/p2pkv.json
+    volumes:
+      - ./grafana-datasource.yml:/etc/grafana/provisioning/datasources/p2pkv.yml:ro
+      - ./grafana-dashboards.yml:/etc/grafana/provisioning/dashboards/p2pkv.yml:ro
+      - ../helm/p2pkv/files/dashboard.json:/etc/grafana/dashboards/p2pkv.json:ro
+
+volumes:
+  key:
+  etcd:

@@ -1,0 +1,129 @@
+# A job is a cluster. A full cache that evicts is healthy, and raises no alert.
+groups:
+  - name: p2pkv
+    rules:
+      - alert: P2pkvNoNodes
+        expr: max by (job) (up{job=~"p2pkv.*"}) == 0 or absent(up{job=~"p2pkv.*"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus reaches no node of a cluster"
+          description: >-
+            Run `p2pkv status`; if all is well, check Prometheus' targets and its token, which
+            changes with the key.
+
+      - alert: P2pkvNodeDown
+        expr: up{job=~"p2pkv.*"} == 0 and on (job) up == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+          description: >-
+            Read its log and start it again; if the host is gone for good, run `p2pkv forget NODE`.
+
+      - alert: P2pkvNodeRestarting
+        expr: changes(p2pkv_start_time_seconds[30m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps restarting"
+          description: >-
+            Look for kills for lack of memory, and for a second node with its `node_id`.
+
+      - alert: P2pkvNodeNotReady
+        expr: p2pkv_ready == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is not ready"
+          description: >-
+            Its `/ready` says why; end a forgotten drain by `p2pkv drain NODE --undo`.
+
+      - alert: P2pkvEtcdUnreachable
+        expr: p2pkv_etcd_contact_age_seconds > 5
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has lost etcd, without which nothing fails over"
+          description: >-
+            Mend etcd, or the link or credentials that the node's log names, and restart no node
+            until then.
+
+      - alert: P2pkvHiddenFromClients
+        # Over time, since such a node tries again every 5 minutes.
+        expr: max_over_time(p2pkv_hidden_from_clients[10m]) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients cannot connect to {{ $labels.instance }}"
+          description: >-
+            Open `control_port` and `data_port` to clients, and check `advertise`.
+
+      - alert: P2pkvUnderReplicated
+        expr: sum by (job) (p2pkv_buckets_lacking_copies) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} buckets of {{ $labels.job }} have too few copies"
+          description: >-
+            Start the nodes or mend the links that `p2pkv status` names, and stop no other node.
+
+      - alert: P2pkvBucketsLost
+        # Every node counts those of the whole cluster.
+        expr: max by (job) (increase(p2pkv_buckets_reset_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Buckets of {{ $labels.job }} have started again empty"
+          description: >-
+            The cache refills by itself; if hosts failed together, set `zone` or raise `p2pkv
+            replicas`.
+
+      - alert: P2pkvMemoryMissing
+        expr: p2pkv_memory_missing_bytes > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks {{ $value | humanize1024 }}B of its memory"
+          description: >-
+            Enlarge `/dev/shm` or the cgroup's limit, or lower `memory_limit_bytes`.
+
+      - alert: P2pkvTooManyKeys
+        expr: p2pkv_metadata_bytes / p2pkv_metadata_limit_bytes >= 0.9
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} evicts for the number of its keys"
+          description: >-
+            Store larger blocks, or raise `metadata_limit_bytes`.
+
+      - alert: P2pkvPutsRefused
+        expr: rate(p2pkv_refusals_total{reason=~"memory|quota"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses puts for lack of {{ $labels.reason }}"
+          description: >-
+            Pin less, or raise `memory_limit_bytes` or `hard_pin_quota`.
+
+      - alert: P2pkvPeersRefused
+        expr: rate(p2pkv_refusals_total{reason=~"no_key|wrong_key"}[5m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses peers that lack the key"
+          description: >-
+            Find the address in the node's log, and give that peer the current key or shut it out.
+
+      - alert: P2pkvCorruptValues
+        expr: increase(p2pkv_objects_removed_total{reason="corrupt"}[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped corrupt values"
+          description: >-
+            Run `p2pkv scrub`, drain the node and test the host's memory.
+
+      - alert: P2pkvCopiesDiffered
+        expr: increase(p2pkv_copies_stale_total[1h]) + increase(p2pkv_copies_extra_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found copies that differed"
+          description: >-
+            This is a bug: report it with the nodes' logs.

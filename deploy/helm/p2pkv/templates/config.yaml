@@ -1,0 +1,30 @@
+{{- $client := dict "cluster" .Values.cluster "key_file" "/etc/p2pkv/key" "etcd.endpoints" (join "," .Values.etcd.endpoints) }}
+{{- if .Values.etcd.tlsSecret }}
+{{- range $field, $file := dict "ca" "ca.crt" "cert" "tls.crt" "key" "tls.key" }}
+{{- $_ := set $client (printf "etcd.%s_file" $field) (print "/etc/p2pkv-etcd/" $file) }}
+{{- end }}
+{{- end }}
+{{- $node := dict "memory_limit_bytes" (print .Values.memoryGiB "GiB") "drain_timeout_s" (include "p2pkv.drainSeconds" .) }}
+{{- range $name, $port := omit .Values.ports "http" }}
+{{- $_ := set $node (print $name "_port") $port }}
+{{- end }}
+{{- range concat (keys $client $node) (list "node_id" "host" "bind") }}
+{{- if hasKey $.Values.config . }}
+{{- fail (printf "config.%s: the chart sets it, and what depends on it; see values.yaml" .) }}
+{{- end }}
+{{- end }}
+{{- $_ := set $node "http_address" (print "0.0.0.0:" .Values.ports.http) }}
+# For nodes and engines.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "p2pkv.name" . }}-client
+  labels: {{- include "p2pkv.labels" . | nindent 4 }}
+data: {{- include "p2pkv.variables" $client }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "p2pkv.name" . }}-node
+  labels: {{- include "p2pkv.labels" . | nindent 4 }}
+data: {{- include "p2pkv.variables" (mergeOverwrite $node .Values.config) }}

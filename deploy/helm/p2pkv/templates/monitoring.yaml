@@ -1,0 +1,40 @@
+{{- $labels := merge (include "p2pkv.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
+{{- if .Values.monitoring.podMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ include "p2pkv.name" . }}
+  labels: {{- $labels }}
+spec:
+  selector:
+    matchLabels: {{- include "p2pkv.labels" . | nindent 6 }}
+  podMetricsEndpoints:
+    - port: http
+      interval: 15s
+      authorization:
+        credentials: {name: {{ .Values.keySecret }}, key: token}
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: p2pkv-{{ .Values.cluster }}}
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_node_name]}
+{{- end }}
+{{- if .Values.monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ include "p2pkv.name" . }}
+  labels: {{- $labels }}
+spec: {{- .Files.Get "files/alerts.yml" | nindent 2 }}
+{{- end }}
+{{- if .Values.monitoring.dashboard }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "p2pkv.name" . }}-dashboard
+  labels: {{- $labels }}
+    grafana_dashboard: "1"
+data:
+  p2pkv.json: {{ .Files.Get "files/dashboard.json" | quote }}
+{{- end }}

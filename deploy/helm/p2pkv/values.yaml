@@ -1,0 +1,48 @@
+image:
+  repository: p2pkv  # built from deploy/Dockerfile; put your registry before it
+  tag: ""            # default: the chart's appVersion
+  pullSecrets: []    # [{name: ...}]
+
+cluster: prod
+keySecret: p2pkv-key  # has `key`; for Prometheus also `token`
+etcd:
+  endpoints: []       # required. Not the etcd of Kubernetes itself
+  tlsSecret: ""       # has ca.crt, tls.crt and tls.key, as cert-manager makes it
+  userSecret: ""      # has username and password
+
+# For values, on each host. The pod's memory, /dev/shm and the time to drain follow from it.
+memoryGiB: 64
+# Requested. There is no limit: a throttled node misses heartbeats and loses its buckets.
+cpu: 2
+# 0: a minute, and twice what a full node needs at the default move_bytes_per_s.
+drainSeconds: 0
+
+# host: the host's /dev/shm, in which engines that run as `user` read values without a request.
+# pod:  one of its own; engines use TCP. Passes the Pod Security Standard "restricted".
+sharedMemory: host
+user: 10001
+hostNetwork: false
+ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
+
+# Other fields of docs/configuration.md, by their names there, such as `etcd.session_ttl_s: 8`.
+# With IPv6, `http_address: "[::]:7405"`.
+config:
+  replication_factor: 2
+
+# Of the disruption budget: your hosts less one; 0: none. A DaemonSet's cannot say maxUnavailable.
+minAvailable: 2
+# In an upgrade, from one node being ready until the next is stopped.
+minReadySeconds: 30
+
+nodeSelector:
+  nvidia.com/gpu.present: "true"  # Helm merges maps: null removes this
+tolerations:
+  - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+priorityClassName: ""  # at least that of the engines, or they may preempt their cache
+podAnnotations: {}
+
+monitoring:
+  podMonitor: false  # for the Prometheus Operator
+  alerts: false      # likewise; one release's alerts cover all clusters
+  dashboard: false   # a ConfigMap for Grafana's sidecar
+  labels: {}         # by which they are found, such as {release: kube-prometheus-stack}

@@ -1,0 +1,146 @@
+# Made from the chart by deploy/kubernetes/render. Put in your image and your etcd.
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: p2pkv
+  labels:
+    app.kubernetes.io/name: p2pkv
+    app.kubernetes.io/instance: "p2pkv"
+spec:
+  minAvailable: 2  # the hosts less one
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: p2pkv
+      app.kubernetes.io/instance: "p2pkv"
+---
+# For nodes and engines.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: p2pkv-client
+  labels:
+    app.kubernetes.io/name: p2pkv
+    app.kubernetes.io/instance: "p2pkv"
+data:
+  P2PKV_CLUSTER: "prod"
+  P2PKV_ETCD__ENDPOINTS: "http://etcd:2379"
+  P2PKV_KEY_FILE: "/etc/p2pkv/key"
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: p2pkv-node
+  labels:
+    app.kubernetes.io/name: p2pkv
+    app.kubernetes.io/instance: "p2pkv"
+data:
+  P2PKV_CONTROL_PORT: "7400"
+  P2PKV_DATA_PORT: "7401"
+  P2PKV_DRAIN_TIMEOUT_S: "316"
+  P2PKV_GOSSIP_PORT: "7403"
+  P2PKV_HTTP_ADDRESS: "0.0.0.0:7405"
+  P2PKV_MEMORY_LIMIT_BYTES: "64GiB"
+  P2PKV_REPLICATION_FACTOR: "2"
+  P2PKV_REPLICATION_PORT: "7404"
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: p2pkv
+  labels:
+    app.kubernetes.io/name: p2pkv
+    app.kubernetes.io/instance: "p2pkv"
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: p2pkv
+      app.kubernetes.io/instance: "p2pkv"
+  minReadySeconds: 30
+  updateStrategy:
+    type: RollingUpdate
+    # No surge: two nodes cannot have one id.
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: p2pkv
+        app.kubernetes.io/instance: "p2pkv"
+      annotations:
+        checksum/config: 3d7cea7421b0d56b5028f4484001849ebaaa22abbb716f57a7d8090d908be654
+    spec:
+      # Longer than drain_timeout_s: on SIGTERM a node hands its buckets over.
+      terminationGracePeriodSeconds: 346
+      # A Service named p2pkv-data would set P2PKV_DATA_PORT.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      nodeSelector:
+        nvidia.com/gpu.present: "true"
+      tolerations:
+        - effect: NoSchedule
+          key: nvidia.com/gpu
+          operator: Exists
+      # `kubectl drain` leaves a DaemonSet's pods alone; this label on a host ends its node.
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{key: p2pkv/drain, operator: DoesNotExist}]
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: node
+          image: p2pkv:0.1.0
+          args: [node, --log-format=json]
+          envFrom:
+            - configMapRef: {name: p2pkv-client}
+            - configMapRef: {name: p2pkv-node}
+          env:
+            - {name: P2PKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: P2PKV_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: P2PKV_BIND, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          ports:
+            - {name: control, containerPort: 7400}
+            - {name: data, containerPort: 7401}
+            - {name: gossip, containerPort: 7403}
+            - {name: http, containerPort: 7405}
+            - {name: replication, containerPort: 7404}
+          # Values, index and process. All of /dev/shm that the node takes is charged here.
+          resources:
+            requests: {memory: 75776Mi, cpu: "2"}
+            limits: {memory: 75776Mi}
+          startupProbe:
+            httpGet: {path: /live, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 60
+          # Patient, since a restart empties the node. It does not depend on etcd.
+          livenessProbe:
+            httpGet: {path: /live, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /ready, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 3
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          # No subPath, with which a changed key would not arrive.
+          volumeMounts:
+            - {name: shm, mountPath: /dev/shm}
+            - {name: key, mountPath: /etc/p2pkv, readOnly: true}
+      volumes:
+        - name: shm
+          # Must have room for 73728Mi. Its size is the host's to set: usually half the memory.
+          hostPath: {path: /dev/shm, type: Directory}
+        - name: key
+          secret: {secretName: p2pkv-key, defaultMode: 288}  # 0440

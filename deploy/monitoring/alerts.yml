@@ -1,0 +1,1 @@
+../helm/p2pkv/files/alerts.yml

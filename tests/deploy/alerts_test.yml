@@ -1,0 +1,193 @@
+# For `promtool test rules`. Each case lists all alerts that fire.
+rule_files: [../../deploy/monitoring/alerts.yml]
+tests:
+  - name: no target at all
+    interval: 1m
+    promql_expr_test:
+      - expr: &firing count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="P2pkvNoNodes"}', value: 1}
+
+  - name: all nodes down is one alert, whatever other clusters do
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 0x20}
+      - {series: 'up{job="p2pkv",instance="b"}', values: 0x20}
+      - {series: 'up{job="p2pkv-other"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="P2pkvNoNodes"}', value: 1}
+
+  - name: a node stays down; another only restarts
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 0x20}
+      - {series: 'up{job="p2pkv",instance="b"}', values: 1x3 0x2 1x20}
+      - {series: 'up{job="p2pkv",instance="c"}', values: 1x20}
+      - {series: 'up{job="other"}', values: 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="P2pkvNodeDown",instance="a"}', value: 1}
+
+  - name: a crash loop, and an upgrade
+    interval: 1m
+    input_series:
+      - &up {series: 'up{job="p2pkv"}', values: 1x70}
+      - {series: 'p2pkv_start_time_seconds{job="p2pkv",instance="a"}', values: 1 2 3 4x20}
+      - {series: 'p2pkv_start_time_seconds{job="p2pkv",instance="b"}', values: 1 2x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="P2pkvNodeRestarting",instance="a"}', value: 1}
+
+  - name: a forgotten drain, and one that ends
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_ready{job="p2pkv",instance="a"}', values: 0x20}
+      - {series: 'p2pkv_ready{job="p2pkv",instance="b"}', values: 1x8 0x8 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="P2pkvNodeNotReady",instance="a"}', value: 1}
+
+  - name: etcd is lost, or elects a leader
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_etcd_contact_age_seconds{job="p2pkv",instance="a"}', values: 1+60x9}
+      - {series: 'p2pkv_etcd_contact_age_seconds{job="p2pkv",instance="b"}', values: 1x3 8 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="P2pkvEtcdUnreachable",instance="a"}', value: 1}
+
+  - name: a hidden node that tries again
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_hidden_from_clients{job="p2pkv",instance="a"}', values: 1x5 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="P2pkvHiddenFromClients",instance="a"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: copies are not rebuilt
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_buckets_lacking_copies{job="p2pkv",instance="a"}', values: 9x20}
+      - {series: 'p2pkv_buckets_lacking_copies{job="p2pkv",instance="b"}', values: 7x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="P2pkvUnderReplicated"}', value: 1}
+
+  - name: a loss is told once, and passes
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_buckets_reset_total{job="p2pkv",instance="a"}', values: 0 5x30}
+      - {series: 'p2pkv_buckets_reset_total{job="p2pkv",instance="b"}', values: 0 5x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="P2pkvBucketsLost"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: too little memory
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_memory_missing_bytes{job="p2pkv",instance="a"}', values: 4096x20}
+      - {series: 'p2pkv_memory_missing_bytes{job="p2pkv",instance="b"}', values: 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="P2pkvMemoryMissing",instance="a"}', value: 1}
+
+  - name: keys fill their room
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_metadata_bytes{job="p2pkv",instance="a"}', values: 50x30 99x40}
+      - {series: 'p2pkv_metadata_limit_bytes{job="p2pkv",instance="a"}', values: 100x70}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 40m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="P2pkvTooManyKeys",instance="a"}', value: 1}
+
+  - name: refusals that last, by their reason
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_refusals_total{job="p2pkv",instance="a",reason="quota"}', values: 0+1x20}
+      - {series: 'p2pkv_refusals_total{job="p2pkv",instance="b",reason="wrong_key"}', values: 0+1x20}
+      - {series: 'p2pkv_refusals_total{job="p2pkv",instance="c",reason="wrong_key"}', values: 0+1x5 5x20}
+      - {series: 'p2pkv_refusals_total{job="p2pkv",instance="c",reason="request"}', values: 0+1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="P2pkvPutsRefused",instance="a"}', value: 1}
+          - {labels: '{alertname="P2pkvPeersRefused",instance="b"}', value: 1}
+
+  - name: corruption, and evictions
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_objects_removed_total{job="p2pkv",instance="a",reason="corrupt"}', values: 0 1x9}
+      - {series: 'p2pkv_objects_removed_total{job="p2pkv",instance="b",reason="evicted"}', values: 0+9x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="P2pkvCorruptValues",instance="a"}', value: 1}
+
+  - name: copies differ either way
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_copies_stale_total{job="p2pkv",instance="a"}', values: 0x2 1}
+      - {series: 'p2pkv_copies_extra_total{job="p2pkv",instance="a"}', values: 0x3}
+      - {series: 'p2pkv_copies_stale_total{job="p2pkv",instance="b"}', values: 0x3}
+      - {series: 'p2pkv_copies_extra_total{job="p2pkv",instance="b"}', values: 0x2 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="P2pkvCopiesDiffered",instance="a"}', value: 1}
+          - {labels: '{alertname="P2pkvCopiesDiffered",instance="b"}', value: 1}

@@ -1,0 +1,206 @@
+"""The files of deploy/ pass their own tools, and agree with p2pkv and with each other."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+import yaml
+from deployed import (
+    ALERTS,
+    CLIENT,
+    DASHBOARD,
+    DEPLOY,
+    MANIFESTS,
+    SERVICES,
+    documents,
+    environment,
+    node_pod,
+    spec_of,
+    text,
+    variables,
+)
+from onduty import program
+
+from p2pkv import __version__
+from p2pkv.config import NodeConfig, load, parse_size
+from p2pkv.config_sources import fields
+
+KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}
+OTHER_CHOICES = {
+    "image": {"tag": "next", "pullSecrets": [{"name": "pull"}]},
+    "etcd": {"endpoints": ["https://a:1", "https://b:1"], "tlsSecret": "tls", "userSecret": "user"},
+    "memoryGiB": 1024,
+    "sharedMemory": "pod",
+    "user": 1000680000,
+    "hostNetwork": True,
+    "ports": {"data": 8401},
+    "config": {"move_bytes_per_s": 1 << 30, "published_index": False, "etcd.session_ttl_s": 8},
+    "priorityClassName": "high",
+    "podAnnotations": {"a": "b"},
+    "monitoring": {"podMonitor": True, "alerts": True, "dashboard": True, "labels": {"c": "d"}},
+}
+
+
+def run(*command, **options):
+    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def chart(values):
+    command = [program("helm"), "template", "other", DEPLOY / "helm/p2pkv", "--values=-"]
+    return documents(run(*command, input=json.dumps(values), env={}))
+
+
+def node_config(environ, kill_after_s, **flags):
+    """Checks what holds wherever a node is deployed."""
+    assert environ.keys() <= KNOWN
+    config = load(NodeConfig, flags, environ=environ)
+    assert config.needs_key
+    assert config.replication_factor == 2
+    full_drain_s = config.memory_limit_bytes / config.move_bytes_per_s
+    assert 2 * full_drain_s <= config.drain_timeout_s <= kill_after_s - 30
+    return config
+
+
+def shared_bytes(config):
+    return config.memory_limit_bytes + config.metadata_bytes
+
+
+@pytest.fixture(scope="module")
+def other():
+    return chart(OTHER_CHOICES)
+
+
+@pytest.fixture(params=["plain", "other"])
+def manifests(request):
+    return [*MANIFESTS, CLIENT] if request.param == "plain" else request.getfixturevalue("other")
+
+
+def test_the_plain_manifests_are_those_of_the_chart():
+    path = f"{os.path.dirname(program('helm'))}:{os.defpath}"
+    assert run(DEPLOY / "kubernetes/render", env={"PATH": path}) == text("kubernetes/p2pkv.yaml")
+
+
+def test_manifests_fit_the_schema(manifests):
+    validate = pytest.importorskip("kubernetes_validate").validate
+    for manifest in manifests:
+        if not manifest["apiVersion"].startswith("monitoring.coreos.com"):
+            validate(manifest, "1.30", strict=True)
+
+
+def test_a_pod_has_what_its_settings_need(manifests):
+    pod = node_pod(manifests)
+    (container,) = pod["containers"]
+    config = node_config(environment(pod, manifests), pod["terminationGracePeriodSeconds"])
+    assert pod["enableServiceLinks"] is False
+    assert parse_size(container["resources"]["limits"]["memory"]) > shared_bytes(config)
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    assert ports.pop("http") == config.http[1]
+    assert ports == {name: getattr(config, f"{name}_port") for name in ports}
+    files = filter(None, [config.key_file, config.etcd.ca_file, config.etcd.key_file])
+    assert set(map(os.path.dirname, files)) < {m["mountPath"] for m in container["volumeMounts"]}
+    labels = spec_of("DaemonSet", manifests)["template"]["metadata"]["labels"]
+    assert spec_of("PodDisruptionBudget", manifests)["selector"]["matchLabels"] == labels
+
+
+def test_the_charts_choices_arrive(other):
+    pod = node_pod(other)
+    config = load(NodeConfig, {}, environ=environment(pod, other))
+    assert (config.move_bytes_per_s, config.published_index) == (1 << 30, False)
+    assert (len(config.etcd.endpoints), config.etcd.session_ttl_s) == (2, 8)
+    assert (config.etcd.user, config.etcd.password) == ("username", "password")
+    assert parse_size(pod["volumes"][0]["emptyDir"]["sizeLimit"]) == shared_bytes(config)
+    assert spec_of("PrometheusRule", other)["groups"][0]["rules"] == ALERTS
+    assert {"p2pkv.json": text("monitoring/dashboard.json")} in [m.get("data") for m in other]
+
+
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ({"etcd": {}}, "endpoints"),
+        ({"memoryGB": 8}, "memoryGB"),
+        ({"config": {"memory_limit_bytes": "1TiB"}}, "config.memory_limit_bytes"),
+    ],
+)
+def test_the_chart_refuses(values, named):
+    with pytest.raises(AssertionError, match=named):
+        chart(OTHER_CHOICES | values)
+
+
+def test_a_clients_pod_shares_user_and_memory_with_the_node():
+    client, node = CLIENT["spec"], node_pod()
+    assert client["securityContext"].items() <= node["securityContext"].items()
+    assert client["volumes"] == node["volumes"]
+    assert environment(client).items() <= environment(node).items()
+
+
+def test_images_have_this_version():
+    users = (
+        *node_pod()["containers"],
+        *CLIENT["spec"]["containers"],
+        SERVICES["node-1"],
+        SERVICES["key"],
+    )
+    assert {user["image"] for user in users} == {f"p2pkv:{__version__}"}
+
+
+def test_composes_nodes_have_what_their_settings_need_and_are_scraped():
+    (job,) = yaml.safe_load(text("monitoring/prometheus.yml"))["scrape_configs"]
+    for target in job["static_configs"][0]["targets"]:
+        node = SERVICES[target.partition(":")[0]]
+        environ = variables("Dockerfile") | node["environment"]
+        config = node_config(environ, int(node["stop_grace_period"][:-1]), bind="10.0.0.7")
+        assert target == f"{node['hostname']}:{config.http[1]}"
+        assert shared_bytes(config) <= parse_size(node["shm_size"]) < parse_size(node["mem_limit"])
+    for source in re.findall(r"- (\.\S+?):", text("compose/compose.yaml")):
+        assert (DEPLOY / "compose" / source).is_file()
+
+
+def test_the_environment_file_fits_the_unit():
+    kill_after_s = re.search(r"TimeoutStopSec=(\d+)", text("systemd/p2pkv.service"))[1]
+    environ = variables("systemd/p2pkv.env")
+    environ["P2PKV_ETCD__ENDPOINTS"] = environ["P2PKV_ETCD__ENDPOINTS"].replace("http", "https")
+    node_config(environ, int(kill_after_s))
+
+
+def test_systemd_finds_no_fault(tmp_path):
+    node, engine = tmp_path / "p2pkv.service", tmp_path / "engine.service"
+    node.write_text(text("systemd/p2pkv.service").replace("/opt/p2pkv", sys.prefix))
+    engine.write_text(text("systemd/engine.conf") + "ExecStart=/bin/true\n")
+    # Of a line that it does not understand it only warns.
+    assert str(tmp_path) not in run(program("systemd-analyze"), "verify", node, engine)
+
+
+def test_the_slurm_script_parses_and_names_only_fields():
+    run("bash", "-n", DEPLOY / "slurm/p2pkv.sbatch")
+    assert set() < set(re.findall(r"P2PKV_\w+", text("slurm/p2pkv.sbatch"))) <= KNOWN
+
+
+def test_promtool_accepts_the_configuration_and_the_dashboards_queries(tmp_path):
+    run(
+        program("promtool"),
+        "check",
+        "config",
+        "--syntax-only",
+        DEPLOY / "monitoring/prometheus.yml",
+    )
+    rules = [
+        {"record": f"panel{panel['id']}", "expr": target["expr"].replace("$__rate_interval", "1m")}
+        for panel in DASHBOARD["panels"]
+        for target in panel["targets"]
+    ]
+    (tmp_path / "rules").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
+    run(program("promtool"), "check", "rules", tmp_path / "rules")
+
+
+def test_each_alert_fires_when_it_should_and_is_in_the_manual():
+    cases = DEPLOY.parent / "tests/deploy/alerts_test.yml"
+    run(program("promtool"), "test", "rules", cases)
+    for rule in ALERTS:
+        name, remedy = rule["alert"], rule["annotations"]["description"]
+        assert f'alertname="{name}"' in cases.read_text()
+        assert f"| `{name}` | {remedy} |" in text("../docs/operations.md")

@@ -1,0 +1,51 @@
+"""The files of deploy/, read as the programs that they are for would read them."""
+
+import json
+import re
+from pathlib import Path
+
+import yaml
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+
+
+def text(name):
+    return (DEPLOY / name).read_text()
+
+
+def documents(content):
+    return list(filter(None, yaml.safe_load_all(content)))
+
+
+MANIFESTS = documents(text("kubernetes/p2pkv.yaml"))
+CLIENT = yaml.safe_load(text("kubernetes/client.yaml"))
+SERVICES = yaml.safe_load(text("compose/compose.yaml"))["services"]
+ALERTS = yaml.safe_load(text("monitoring/alerts.yml"))["groups"][0]["rules"]
+DASHBOARD = json.loads(text("monitoring/dashboard.json"))
+
+
+def variables(name):
+    """Also those that are commented out."""
+    return dict(re.findall(r"(P2PKV_\w+)=(\S+)", text(name)))
+
+
+def spec_of(kind, manifests):
+    (spec,) = (manifest["spec"] for manifest in manifests if manifest["kind"] == kind)
+    return spec
+
+
+def node_pod(manifests=MANIFESTS):
+    return spec_of("DaemonSet", manifests)["template"]["spec"]
+
+
+def environment(pod, manifests=MANIFESTS, host="gpu-1", address="10.0.0.7"):
+    (container,) = pod["containers"]
+    maps = {m["metadata"]["name"]: m["data"] for m in manifests if m["kind"] == "ConfigMap"}
+    fields = {"spec.nodeName": host, "status.podIP": address}
+    found = variables("Dockerfile")
+    for source in container["envFrom"]:
+        found |= maps[source["configMapRef"]["name"]]
+    for variable in container.get("env", ()):
+        (source,) = variable["valueFrom"].values()
+        found[variable["name"]] = source.get("key") or fields[source["fieldPath"]]
+    return found
