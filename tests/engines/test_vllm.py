@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import random
+import runpy
 import socket
 import statistics
 import subprocess
@@ -18,7 +19,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 import zmq
 from vllm_process import Engine, engines
@@ -153,39 +153,39 @@ def test_a_producer_says_what_it_saves_and_the_consumer_waits_for_it(
 def test_routers_hear_of_the_store_as_of_the_engines_own_cache(
     cluster: Cluster, pair: list[Engine], events: dict[str, str]
 ) -> None:
-    from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch
-
-    producer, decode = pair[0], msgspec.msgpack.Decoder(KVEventBatch).decode
+    producer = pair[0]
     salted: Any = {"prompt": prompt(30), "cache_salt": "pepper"}
     messages: list[list[bytes]] = []
 
-    def heard(kind: type, medium: str = "CPU") -> list[Any]:
+    def decode(some: list[list[bytes]]) -> Any:
+        return producer.ask(decode=[batch.hex() for _, _, batch in some])["events"]
+
+    def heard(kind: str, medium: str = "CPU") -> list[Any]:
         producer.ask(prompts=["x"], tokens=1)  # events leave with a step
         while sub.poll(20):
             messages.append(sub.recv_multipart())
-        told = [event for _, _, batch in messages for event in decode(batch).events]
-        return [event for event in told if isinstance(event, kind) and event.medium == medium]
+        return [e for e in decode(messages) if e["type"] == kind and e["medium"] == medium]
 
     with zmq.Context() as context, context.socket(zmq.SUB) as sub:
         sub.subscribe("kv")
         sub.connect(events["endpoint"])
         wait_for(lambda: ask(producer, "x") and sub.poll(20), "nothing is published")
-        heard(BlockStored)
+        heard("BlockStored")
         for cached in (0, whole()):  # saved; then found, after vLLM has cleared its own cache
             messages.clear()
             assert ask(producer, salted)["cached"] == [cached]
-            (ours,) = wait_for(lambda: heard(BlockStored), "no store is told")
-            (own,) = heard(BlockStored, "GPU")
+            (ours,) = wait_for(lambda: heard("BlockStored"), "no store is told")
+            (own,) = heard("BlockStored", "GPU")
             for field in ("block_hashes", "parent_block_hash", "token_ids", "extra_keys"):
-                assert getattr(ours, field) == getattr(own, field)
-            assert ours.extra_keys[0] == ("pepper",)
+                assert ours[field] == own[field]
+            assert ours["extra_keys"][0] == ["pepper"]
 
         messages.clear()
         with cluster.client() as kv:
-            (key,) = (k for k in stored(cluster) if k.endswith(b"%016x" % ours.block_hashes[3]))
+            (key,) = (k for k in stored(cluster) if k.endswith(b"%016x" % ours["block_hashes"][3]))
             kv.delete(key)
-        (removed,) = wait_for(lambda: heard(BlockRemoved), "no removal is told")
-        assert removed.block_hashes == [ours.block_hashes[3]]
+        (removed,) = wait_for(lambda: heard("BlockRemoved"), "no removal is told")
+        assert removed["block_hashes"] == [ours["block_hashes"][3]]
 
         with context.socket(zmq.DEALER) as replay:
             replay.rcvtimeo = 60_000
@@ -193,7 +193,18 @@ def test_routers_hear_of_the_store_as_of_the_engines_own_cache(
             replay.send_multipart([b"", bytes(8)])
             again = list(iter(lambda: replay.recv_multipart()[1:], [b"", b"\xff" * 8, b""]))
         assert again[-len(messages) :] == messages
-        assert decode(again[0][2]).events[:2] == [AllBlocksCleared()] * 2  # the start's, a reset's
+        assert decode(again[:1])[:2] == [{"type": "AllBlocksCleared"}] * 2  # start, reset
+
+        router = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "router.py"))
+        late = router["Feed"](context, events["endpoint"], events["replay_endpoint"])
+        others = map(prompt, range(31, 99))
+        while not late.expected:
+            producer.ask(prompts=[next(others)], tokens=1)
+            late.read(200)
+        context.destroy(linger=0)
+    chain = router["prefixes"](ours["token_ids"], BLOCK)
+    assert (late.matches(chain, "GPU"), late.matches(chain, "CPU")) == (5, 3)
+    forget(producer)  # its saves end before the next test empties the store
 
 
 def test_a_consumer_saves_nothing(cluster: Cluster, pair: list[Engine]) -> None:

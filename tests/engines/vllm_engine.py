@@ -14,6 +14,7 @@ import sys
 import time
 from typing import Any
 
+import msgspec
 import torch
 
 MARK = "ANSWER "
@@ -113,10 +114,20 @@ def metrics(llm: Any) -> dict[str, float]:
     return {m.name: m.value for m in llm.get_metrics() if m.name.startswith("vllm:p2pkv_")}
 
 
+def decode(batches: list[str]) -> dict[str, Any]:
+    """KV events as vLLM's own classes read them; here, as importing those takes seconds."""
+    from vllm.distributed.kv_events import KVEventBatch
+
+    read = [msgspec.msgpack.decode(bytes.fromhex(batch), type=KVEventBatch) for batch in batches]
+    return {"events": msgspec.to_builtins([event for batch in read for event in batch.events])}
+
+
 def answer(llm: Any, order: dict[str, Any]) -> dict[str, Any]:
     if order.get("delete_before_loading"):
         delete_before_loading()
         return {}
+    if "decode" in order:
+        return decode(order["decode"])
     if order.get("reset"):
         return {"done": bool(llm.reset_prefix_cache())}
     return metrics(llm) if order.get("metrics") else generate(llm, order)

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+import zmq
 
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster
@@ -12,15 +19,71 @@ from p2pkv.testing.cluster import Cluster
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 
 
-def test_image_features_and_text_come_in_one_batch_from_one_node(etcd: EtcdCluster) -> None:
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
     with Cluster(2, etcd=etcd, name="default") as cluster:
-        done = subprocess.run(
-            [
-                sys.executable, str(EXAMPLES / "multimodal.py"), "--etcd-endpoints",
-                ",".join(cluster.etcd.endpoints),
-            ],
-            capture_output=True, text=True, timeout=120,
-        )  # fmt: skip
+        yield cluster
+
+
+def run(cluster: Cluster, name: str, *arguments: str) -> str:
+    where = "--etcd-endpoints", ",".join(cluster.etcd.endpoints)
+    command = [sys.executable, str(EXAMPLES / name), *where, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "in one batch from n" in done.stdout
-    assert done.stdout.splitlines()[-1] == "equal"
+    return done.stdout
+
+
+def test_image_features_and_text_come_in_one_batch_from_one_node(cluster: Cluster) -> None:
+    said = run(cluster, "multimodal.py")
+    assert "in one batch from n" in said
+    assert said.splitlines()[-1] == "equal"
+
+
+def test_routing_by_prefix_and_the_store_both_save_work(cluster: Cluster) -> None:
+    rows = run(cluster, "route_trace.py", "--requests=100").replace("%", "").splitlines()[2:]
+    own, computed = ([float(row.split()[column]) for row in rows] for column in (2, 4))
+    assert computed[3] == computed[4] == computed[5] <= computed[2] < min(computed[:2])
+    assert own[5] > max(own[3:5])
+
+
+@pytest.fixture
+def example(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.syspath_prepend(EXAMPLES)
+    return importlib.import_module("route_trace")
+
+
+def test_the_router_waits_for_a_prefix_only_if_the_store_has_lost_it(
+    cluster: Cluster, example: Any
+) -> None:
+    context, blocks = zmq.Context(), list(range(10))
+    chain = example.prefixes(blocks, 1)
+    with cluster.client() as kv:
+        idle, busy = (example.Engine(context, kv, 100) for _ in range(2))
+        feeds = [idle.feed, busy.feed]
+        busy.use_own(blocks)
+        busy.use_store(blocks, b"r/", b"x")
+        busy.publish()
+        busy.watcher.look()
+        assert [example.choose(chain, feeds, [0, wait]) for wait in (0.5, 5)] == [1, 0]
+        kv.delete("r/2")
+        busy.watcher.look()
+        busy.use_store([99], b"r/", b"x")
+        busy.publish()
+    context.destroy(linger=0)
+    assert busy.feed.matches(chain, "CPU") == 2
+    assert [example.choose(chain, feeds, [0, wait]) for wait in (5, 9)] == [1, 0]
+
+
+def test_the_router_forgets_an_engine_after_a_gap_or_a_restart(example: Any) -> None:
+    context, known = zmq.Context(), []
+    publisher = context.socket(zmq.XPUB)
+    publisher.bind("inproc://events")
+    feed = example.Feed(context, "inproc://events")
+    publisher.recv()
+    for block, number in enumerate([0, 1, 3, 4, 0]):
+        batch = msgspec.msgpack.encode([0.0, [example.stored([block], range(1), "CPU")]])
+        publisher.send_multipart([b"", number.to_bytes(8), batch])
+        feed.read(10_000)
+        known.append(len(feed.has["CPU"]))
+    context.destroy(linger=0)
+    assert known == [1, 2, 1, 2, 1]
