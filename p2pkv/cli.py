@@ -15,6 +15,7 @@ import typer
 
 from p2pkv._version import __version__
 from p2pkv.commands import (
+    advise,
     bench,
     data,
     doctor,
@@ -78,6 +79,7 @@ _COMMANDS: dict[str, Callable[..., None]] = {
     "status": status.status,
     "top": top.top,
     "trace": trace.trace,
+    "advise": advise.advise,
     "get": data.get,
     "put": data.put,
     "exists": data.exists,

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
+import advice  # noqa: E402
 import soak  # noqa: E402
 import targets  # noqa: E402
 from compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
@@ -50,6 +53,24 @@ def test_consecutive_keys_share_a_tag_and_all_keys_differ() -> None:
 
 def test_a_working_set_has_two_batches_however_small_it_is_to_be() -> None:
     assert Work(KIB, 32, 1, "me", bytearray(32 * KIB)).n == 64
+
+
+# -- advice on memory
+
+
+def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> None:
+    chance, lines = Random(1), []
+    chains: dict[int, list[int]] = {}
+    for turn in range(1500):
+        chain = chains.setdefault(turn // 4 - int(chance.expovariate(1 / 30)), [-1])
+        chain.append(turn)
+        line = {"timestamp": 2000 * turn, "input_length": 512 * len(chain), "hash_ids": chain}
+        lines.append(json.dumps(line))
+    (tmp_path / "trace").write_text("\n".join(lines))
+    trace = list(advice.read_trace(tmp_path / "trace", 128, salt=0))
+    runs = {size: advice.replay(trace, 128, int(size), nodes=1) for size in (400.0, 800.0, 1600.0)}
+    assert runs[1600][0] > runs[400][0] + 0.1
+    assert list(advice.errors(runs).values()) == pytest.approx([0] * 9, abs=2)
 
 
 # -- workers

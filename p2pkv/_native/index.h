@@ -39,6 +39,7 @@
 enum {
     P2PKV_INDEX_LAYOUT = 4,
     P2PKV_KEY_MAX = 1024,
+    P2PKV_SAMPLED_READS = 8192,
     P2PKV_VALUE_HEADER = 64,
     P2PKV_VALUE_COMMITTED = 1
 };
@@ -72,6 +73,7 @@ struct p2pkv_index {
     _Atomic uint32_t alive_value; /* what it reads while the node lives; 0: not published */
 
     _Alignas(64) _Atomic uint32_t chains; /* in use */
+    _Atomic uint64_t sampled_from;        /* the least hash of the keys that store/curve.c follows */
 };
 
 struct p2pkv_chain {
@@ -99,6 +101,10 @@ struct p2pkv_counts {
     _Atomic uint64_t hits, misses;    /* of values */
     _Atomic uint64_t present, absent; /* of keys alone */
     _Atomic uint64_t torn;            /* values that changed while they were copied */
+
+    /* A ring of the sampled entries that were read. One that is lost only blurs an estimate. */
+    _Alignas(64) _Atomic uint32_t noted;
+    _Atomic uint32_t sampled[P2PKV_SAMPLED_READS];
 };
 
 #define P2PKV_PART(type, name)                                          \
@@ -172,12 +178,29 @@ static inline uint16_t p2pkv_second(uint64_t now) {
     return (uint16_t)(now / 1000000000 % UINT16_MAX + 1);
 }
 
-/* Notes a read for eviction. */
-static inline void p2pkv_index_mark(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
+/* Notes a use for eviction; whether it is the first in this second. */
+static inline bool p2pkv_index_mark(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
     _Atomic uint16_t *mark = &p2pkv_marks(index)[entry];
     /* Looked at first, so that a hot line of cache is not passed around. */
-    if (atomic_load_explicit(mark, memory_order_relaxed) != p2pkv_second(now))
-        atomic_store_explicit(mark, p2pkv_second(now), memory_order_relaxed);
+    if (atomic_load_explicit(mark, memory_order_relaxed) == p2pkv_second(now))
+        return false;
+    atomic_store_explicit(mark, p2pkv_second(now), memory_order_relaxed);
+    return true;
+}
+
+static inline bool p2pkv_is_sampled(const struct p2pkv_index *index, uint32_t entry) {
+    return p2pkv_entries(index)[entry].hash >=
+           atomic_load_explicit(&index->sampled_from, memory_order_relaxed);
+}
+
+/* Notes a read, also for the miss-ratio curve: once a second, so no hot key floods the ring. */
+static inline void p2pkv_note_read(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
+    if (p2pkv_index_mark(index, entry, now) && p2pkv_is_sampled(index, entry)) {
+        struct p2pkv_counts *counts = p2pkv_counts(index);
+        uint32_t at = atomic_fetch_add_explicit(&counts->noted, 1, memory_order_relaxed);
+        atomic_store_explicit(&counts->sampled[at % P2PKV_SAMPLED_READS], entry,
+                              memory_order_relaxed);
+    }
 }
 
 #endif

@@ -248,7 +248,7 @@ static void reading_run(struct reading *r) {
         if (map == NULL || !r->found[i].there)
             continue;
         if (p2pkv_sight_holds(&r->found[i].sight, map->arena)) {
-            p2pkv_index_mark(map->index, r->found[i].sight.entry, r->found[i].now);
+            p2pkv_note_read(map->index, r->found[i].sight.entry, r->found[i].now);
         } else {
             count(&p2pkv_counts(map->index)->torn, 1);
             r->found[i].map = NULL;
@@ -393,7 +393,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
             if (map == NULL) {
                 Py_INCREF(place);
             } else {
-                p2pkv_index_mark(map->index, sight->entry, found[i].now);
+                p2pkv_note_read(map->index, sight->entry, found[i].now);
                 place = Py_BuildValue("nKKK", (Py_ssize_t)(map - maps.map),
                                       (unsigned long long)sight->offset,
                                       (unsigned long long)sight->size,

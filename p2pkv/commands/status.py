@@ -30,13 +30,15 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "buckets": {"total",
     "without_owner", "moving", "lost_owner", "short_of_copies", "reset"}, "moves", "totals",
-    "rates", "engines", "events"}. A node has "member", "endpoint", "http", "state", "reachable",
-    "reason", "serving", "draining", "host", "zone", "version", "keys", "rates", "buckets_owned",
-    "buckets_backed_up", "buckets_copying", "buckets_lacking_copies", "objects",
-    "memory_used_bytes", "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes",
-    "metadata_limit_bytes", "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", and
-    "seen_as": how many others take it for "alive", "suspect", "dead", "left". "gone" has the same
-    of members that were not asked.
+    "rates", "engines", "events", "sizing": what advise prints}.
+
+    A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
+    "host", "zone", "version", "keys", "rates", "buckets_owned", "buckets_backed_up",
+    "buckets_copying", "buckets_lacking_copies", "objects", "memory_used_bytes",
+    "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes", "metadata_limit_bytes",
+    "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", and "seen_as": how many others
+    take it for "alive", "suspect", "dead", "left". "gone" has the same of members that were not
+    asked.
     """
     from p2pkv.commands import survey
     from p2pkv.monitoring.overview import overview

@@ -202,6 +202,7 @@ class Monitor:
             shm_free_bytes=shm.f_bavail * shm.f_frsize if shm.f_blocks else None,
             shm_device=os.fstat(arena.fd).st_dev,
             engines=self._engines.busiest(now),
+            curve=self._parts.store.curve(now),
             dead=chronicle.dead,
             settled_per_s=chronicle.settled_per_s(now),
             moves_queued=self._planner.queued() if chronicle.is_moving else 0,

@@ -9,6 +9,7 @@ from p2pkv.monitoring.engines import merged
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, Said
+from p2pkv.monitoring.sizing import sizing
 from p2pkv.monitoring.words import duration
 from p2pkv.types import NodeId
 
@@ -41,6 +42,7 @@ def overview(seen: Observation) -> Overview:
         "totals": {name: int(sum(said.figure(name) for said in answers)) for name in _SUMMED},
         "rates": {name: sum(said.report.rates.get(name, 0) for said in answers) for name in RATES},
         "engines": merged(engine for said in answers for engine in said.report.engines),
+        "sizing": sizing(seen),
         "events": _events(seen),
     }
 

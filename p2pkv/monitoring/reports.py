@@ -9,6 +9,7 @@ import msgspec
 
 from p2pkv.placement.records import View
 from p2pkv.protocol.wire import NodeStats
+from p2pkv.store.curve import Curve
 from p2pkv.types import Member
 
 
@@ -44,6 +45,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     shm_device: int = 0
     """Tells the /dev/shm of a host's containers apart."""
     engines: list[Engine] = []
+    curve: Curve | None = None
     dead: list[Member] = []
     moves_queued: int = 0
     """Only the planner knows of those that it has not assigned yet."""

@@ -23,6 +23,7 @@ from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Buffer, Removed, Status
 from p2pkv.store.arena import WAY_OUT, Arena
+from p2pkv.store.curve import Curve
 from p2pkv.store.objects import (
     METADATA_BYTES,
     Counters,
@@ -190,6 +191,9 @@ class Store:
         counts += [*lost[:3], lost[3:]]
         fields: list[Any] = [*figures, *derived, Counters(*counts), ReaderCounts(*readers)]
         return StoreStats(*fields)
+
+    def curve(self, now: int) -> Curve:
+        return Curve.of(array("d", self._call("demand", now)))
 
     def validate(self) -> None:
         """Raises AssertionError if index, extents, rings and figures disagree. For tests."""

@@ -170,6 +170,24 @@ def test_trace_tells_a_keys_way(cluster):
     assert "copy_added" in [event["event"] for event in way["events"]]
 
 
+def test_advise_foretells_what_twice_the_memory_finds(etcd):
+    """An engine goes twice through blocks that, with their copies, are 1.5 times the memory."""
+    fields = {"replication_factor": 2, "bucket_count": 8, "memory_limit_bytes": 8 << 20}
+    with Cluster(2, etcd=etcd, **fields) as cluster, cluster.client() as kv:
+        url = urls(cluster)["n0"]
+        cluster.wait(
+            lambda: not json.loads(get(url, "/status")[1])["buckets"]["short_of_copies"], "copies"
+        )
+        assert "too little traffic" in run(cluster, "advise").stdout
+        for prompt in [*range(48)] * 2:
+            kv.batch_put({f"{prompt}/{i}": bytes(8128) for i in range(32)}, write_once=True)
+        assert "twice the memory (32.0 MiB) 50% instead of 0%" in run(cluster, "advise").stdout
+        assert all(kv.batch_get([f"47/{i}" for i in range(32)] * 96))
+        curve = json.loads(run(cluster, "advise", "--json").stdout)["curve"]
+    rates = {point["factor"]: point["hit_rate"] for point in curve}
+    assert [rates[1], rates[2]] == pytest.approx([0.5, 0.75], abs=0.01)
+
+
 def test_top_draws_until_q_is_pressed(cluster):
     ours, theirs = pty.openpty()
     command = [sys.executable, "-m", "p2pkv.cli", "top", "--interval=0.1", *where(cluster)]
@@ -234,6 +252,10 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
         shows("#buckets", r"(?s)16 with 2 copies.*nothing to move")
         shows("#headline", "All is well")
         shows("#tiles", "2.5M")
+        shows("#sizing", "too little traffic")
+        with cluster.client() as kv:
+            kv.batch_put({f"k{i}": b"v" for i in range(1200)})
+        shows("#sizing", r"(?s)0% of the tokens were found.*, now")
         assert ODD_NAME in tab.text("#engines")
 
         colour = "getComputedStyle(document.body).backgroundColor"

@@ -129,6 +129,7 @@ static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
     ring_leave(store, id);
     count_life(store, id, key, -1);
     count_value(store, id, -1);
+    curve_leave(store, id, reason);
     note_departure(store, id, key, reason);
     note_removal(store, key, reason);
     return retire(store, id);
@@ -303,7 +304,7 @@ p2pkv_ref p2pkv_find(const Store *store, const struct p2pkv_key *key, uint64_t n
 
 void p2pkv_use(Store *store, p2pkv_ref ref, uint64_t now) {
     if (ref)
-        p2pkv_index_mark(store->index, (uint32_t)ref, now);
+        curve_read(store, (uint32_t)ref, now);
     ++*(ref ? &store->counters.hits : &store->counters.misses);
 }
 

@@ -3,7 +3,8 @@
 
 /*
  * What the files of the store share. From the bottom up: table.c (numbers, keys, chains),
- * extents.c, expiry.c, order.c, objects.c (coming and going), compaction.c, eviction.c, put.c.
+ * extents.c, expiry.c, order.c, stack.c, curve.c, objects.c (coming and going), compaction.c,
+ * eviction.c, put.c.
  *
  * Every extent of the arena, free or not, has a number: that of its entry in the index and of its
  * private record.
@@ -11,6 +12,7 @@
 
 #include <pthread.h>
 
+#include "stack.h"
 #include "store.h"
 
 enum state { UNUSED, FREE, RESERVED, ALLOCATED, SEALED, COMMITTED, RETIRED };
@@ -75,6 +77,26 @@ struct departure {
     uint32_t hash, reason, written, left;
 };
 
+enum { CURVE_PRESENT = 16, CURVE_STEPS = 4 * CURVE_PRESENT }; /* as in curve.py */
+
+/* Bytes of values that were asked for lately. All but `read` are estimated from the sample. */
+struct demand {
+    double read, put, sampled, squares;
+    /* Of keys that were used before. `[i]`: they needed more than i steps of memory. */
+    double reads[CURVE_STEPS + 1], puts[CURVE_STEPS + 1];
+};
+
+struct curve {
+    uint64_t read_here, read_before; /* bytes: through the node; by all, at the last update */
+    uint64_t second, uses;           /* of sampled keys, in that second */
+    uint32_t taken;                  /* of the reads that were noted in the index */
+    uint32_t batch;
+    uint64_t batch_at;
+    double batch_bytes;
+    struct demand demand;
+    struct stack stack;
+};
+
 struct p2pkv_store {
     struct p2pkv_store_options options;
     uint8_t *arena;
@@ -104,6 +126,7 @@ struct p2pkv_store {
     struct departure *departures;
     uint64_t *removals, removed; /* a ring of key hashes, once it was asked for, and its position */
     uint64_t now; /* of the last commit or `p2pkv_tidy`: good enough for ages */
+    struct curve curve;
 };
 
 typedef struct p2pkv_store Store;
@@ -221,6 +244,35 @@ uint32_t heap_due(const Store *store, uint64_t now);
 /* -- order.c */
 
 void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key);
+
+/* -- curve.c */
+
+enum use {
+    USE_READ,
+    USE_PUT,       /* by a client, of a key that was not there */
+    USE_PUT_AGAIN, /* of a value that is there, and stays */
+    USE_MEMORY,    /* a copy or an overwrite, which is no request */
+    USE_END        /* it goes, and would with any memory */
+};
+
+void curve_take(Store *store, uint32_t id, enum use use);
+/* Catches up with the clock and with readers. Yields. */
+void curve_update(Store *store, uint64_t now);
+
+static inline void curve_note(Store *store, uint32_t id, enum use use) {
+    if (p2pkv_is_sampled(store->index, id))
+        curve_take(store, id, use);
+}
+
+static inline void curve_read(Store *store, uint32_t id, uint64_t now) {
+    store->curve.read_here += store->entries[id].size;
+    p2pkv_note_read(store->index, id, now);
+}
+
+static inline void curve_leave(Store *store, uint32_t id, enum p2pkv_reason reason) {
+    if (reason != P2PKV_EVICTED && reason != P2PKV_OVERWRITTEN)
+        curve_note(store, id, USE_END);
+}
 
 /* -- objects.c; those that free an extent give its hole, or 0 while it is held */
 

@@ -26,6 +26,7 @@ static bool old_stays(Store *store, uint32_t old, uint32_t flags, enum p2pkv_sta
         return false;
     if (*told == P2PKV_OK)
         p2pkv_index_mark(store->index, old, now);
+    curve_note(store, old, USE_PUT_AGAIN);
     return true;
 }
 
@@ -196,6 +197,8 @@ enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pk
     if (record->state == ALLOCATED)
         write_header(store, id, &key);
     record->stamp = stamp ? stamp : store->entries[id].version;
+    bool missed = !(record->flags & P2PKV_DECIDED) && (!old || has_expired(store, old, now));
     object_show(store, id, &key, old, id_of(store, parent, COMMITTED, COMMITTED), now);
+    curve_note(store, id, missed ? USE_PUT : USE_MEMORY);
     return P2PKV_OK;
 }

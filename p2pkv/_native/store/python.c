@@ -57,8 +57,14 @@ METHOD(tail) {
 }
 
 METHOD(tidy) {
-    uint64_t steps = number(c), expired = number(c);
-    give(c, p2pkv_tidy(store, steps, expired, number(c)));
+    uint64_t steps = number(c), expired = number(c), now = number(c);
+    curve_update(store, now);
+    give(c, p2pkv_tidy(store, steps, expired, now));
+}
+
+METHOD(demand) {
+    curve_update(store, number(c));
+    p2pkv_add_bytes(&c->out, &store->curve.demand, sizeof store->curve.demand);
 }
 
 METHOD(stats) {

@@ -1,0 +1,173 @@
+/*
+ * What would have been found with another size of memory: the miss-ratio curve of LRU, from the keys
+ * whose hashes are in one range (fixed-size SHARDS: C. Waldspurger et al., "Efficient MRC
+ * construction with SHARDS", FAST 2015). store/curve.py reads it.
+ *
+ * Engines get the prefix that is there and put the rest. So a read is a hit, a put is a miss, and a
+ * put of a key in the stack is a hit that more memory would have given.
+ *
+ * The range shrinks when there are too many samples, or too many uses of them in a second. Unlike
+ * in the paper it also grows again. A sample keeps the scale of the smallest range since its last
+ * use, and so stands in for the keys that were out of range then.
+ */
+
+#include "private.h"
+
+#define HASHES (1ull << 32)
+#define FADING 0.99980748           /* in a second: half in an hour */
+#define READ_BYTES_MAX (1ull << 40) /* no readers copy more between two looks at their count */
+
+enum {
+    SAMPLES_MAX = STACK_SLOTS / 4 * 3,
+    USES_MAX = P2PKV_SAMPLED_READS /* the range halves whenever a second has had so many more */
+};
+
+/* -- the range */
+
+static uint64_t range_of(const Store *store) {
+    return HASHES - store->index->sampled_from;
+}
+
+static float scale_of(const Store *store) {
+    return (float)HASHES / (float)(range_of(store) + 1);
+}
+
+static void shrink_range(Store *store, uint64_t range) {
+    store->index->sampled_from = HASHES - range;
+    stack_thin(&store->curve.stack, HASHES - range, scale_of(store));
+}
+
+static void keep_bounds(Store *store) {
+    struct curve *curve = &store->curve;
+    if (++curve->uses % USES_MAX == 0)
+        shrink_range(store, range_of(store) / 2);
+    else if (curve->stack.count > SAMPLES_MAX)
+        shrink_range(store, range_of(store) / 8 * 7);
+    else if (curve->stack.top == STACK_SLOTS)
+        shrink_range(store, range_of(store));
+}
+
+/* -- time */
+
+static void fade(struct demand *demand, uint64_t seconds) {
+    double left = 1;
+    for (double power = FADING; seconds > 0; seconds /= 2, power *= power)
+        left *= seconds % 2 ? power : 1;
+    demand->read *= left, demand->put *= left, demand->sampled *= left, demand->squares *= left;
+    for (int step = 0; step <= CURVE_STEPS; step++)
+        demand->reads[step] *= left, demand->puts[step] *= left;
+}
+
+static void pass_time(Store *store, uint64_t second) {
+    struct curve *curve = &store->curve;
+    if (second <= curve->second)
+        return;
+    fade(&curve->demand, second - curve->second);
+    if (curve->uses < USES_MAX / 4 && curve->stack.count < SAMPLES_MAX / 2)
+        store->index->sampled_from = HASHES - min(2 * range_of(store) + 1, HASHES);
+    curve->second = second, curve->uses = 0;
+}
+
+/* -- uses of sampled keys */
+
+static struct sample sample_of(const Store *store, uint32_t id) {
+    const struct p2pkv_entry *entry = &store->entries[id];
+    return (struct sample){
+        .hash = entry->hash,
+        .bucket = entry->bucket,
+        .expires_s = (uint32_t)min(entry->expires_at / SECOND, UINT32_MAX),
+        .length = (float)length_of(store, id),
+        .scale = scale_of(store),
+    };
+}
+
+/* The step of the least memory that would still have it. */
+static int step_of(const Store *store, uint32_t slot) {
+    double fixed = (double)(store->figures.hard_pinned_bytes + store->figures.reserved_bytes);
+    double needed = fixed + stack_distance(&store->curve.stack, slot);
+    double step = needed * CURVE_PRESENT / (double)(memory_of(store) + 1);
+    return step < 0 ? 0 : step < CURVE_STEPS ? (int)step : CURVE_STEPS;
+}
+
+static double count_sampled(struct demand *demand, double bytes) {
+    demand->sampled += bytes;
+    demand->squares += bytes * bytes;
+    return bytes;
+}
+
+/* `slot` is that of the key's last use; 0, with a scale of 0, if none is known. */
+static void count_use(Store *store, enum use use, double size, uint32_t slot) {
+    struct demand *demand = &store->curve.demand;
+    const struct sample *last = &store->curve.stack.samples[slot];
+    int step = slot ? step_of(store, slot) : 0;
+    if (use == USE_READ) {
+        demand->reads[step] += count_sampled(demand, size * last->scale);
+    } else if (use == USE_PUT) {
+        demand->put += count_sampled(demand, size * scale_of(store));
+        if (!last->expires_s || last->expires_s > store->curve.second)
+            demand->puts[step] += size * last->scale;
+    } else if (use == USE_PUT_AGAIN && step >= CURVE_PRESENT / 2) {
+        /* So old, it lay behind a hole in its prefix. A younger one was merely put twice. */
+        demand->put += count_sampled(demand, size * last->scale);
+        demand->puts[step] += size * last->scale;
+    }
+}
+
+/* A batch is what comes at one reading of the clock, up to a quarter of the memory. */
+static void push(Store *store, struct sample sample) {
+    struct curve *curve = &store->curve;
+    double memory = (double)memory_of(store), batch_max = memory / 4;
+    if (curve->batch_at != store->now || curve->batch_bytes >= batch_max)
+        curve->batch++, curve->batch_at = store->now, curve->batch_bytes = 0;
+    curve->batch_bytes += sample.length * sample.scale;
+    sample.batch = curve->batch;
+    stack_push(&curve->stack, sample, memory * CURVE_STEPS / CURVE_PRESENT + batch_max);
+}
+
+static void take_use(Store *store, uint32_t id, enum use use) {
+    struct stack *stack = &store->curve.stack;
+    keep_bounds(store);
+    if (!p2pkv_is_sampled(store->index, id))
+        return;
+    struct sample sample = sample_of(store, id);
+    uint32_t slot = stack_find(stack, &sample);
+    count_use(store, use, (double)store->entries[id].size, slot);
+    stack_remove(stack, slot);
+    if (use != USE_END && !(store->records[id].flags & HARD) && stack->top < STACK_SLOTS)
+        push(store, sample);
+}
+
+/* -- what readers have noted, which may be anything */
+
+/* Takes a turn's worth; whether there may be more. */
+static bool take_reads(Store *store) {
+    struct p2pkv_counts *counts = p2pkv_counts(store->index);
+    uint32_t noted = counts->noted, *taken = &store->curve.taken;
+    if (noted - *taken > P2PKV_SAMPLED_READS)
+        *taken = noted - P2PKV_SAMPLED_READS;
+    for (int i = 0; i < TURN && *taken != noted; i++) {
+        uint32_t id = atomic_exchange(&counts->sampled[(*taken)++ % P2PKV_SAMPLED_READS], 0);
+        if (id < store->numbers.used && store->records[id].state == COMMITTED &&
+            p2pkv_is_sampled(store->index, id))
+            take_use(store, id, USE_READ);
+    }
+    return *taken != noted;
+}
+
+void curve_take(Store *store, uint32_t id, enum use use) {
+    pass_time(store, store->now / SECOND);
+    take_reads(store);
+    take_use(store, id, use);
+}
+
+void curve_update(Store *store, uint64_t now) {
+    struct curve *curve = &store->curve;
+    store->now = now;
+    pass_time(store, now / SECOND);
+    for (int turn = 0; turn < P2PKV_SAMPLED_READS / TURN && take_reads(store); turn++)
+        p2pkv_yield(store);
+    uint64_t read = curve->read_here + p2pkv_counts(store->index)->bytes;
+    if (read - curve->read_before < READ_BYTES_MAX)
+        curve->demand.read += (double)(read - curve->read_before);
+    curve->read_before = read;
+}

@@ -1,0 +1,95 @@
+"""How much memory is worth it, for the whole cluster and in words. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+import msgspec
+
+from p2pkv.monitoring.observation import Observation
+from p2pkv.monitoring.reports import Said
+from p2pkv.monitoring.words import listed, size
+from p2pkv.store.curve import PRESENT, STEPS, Curve
+
+SAMPLES_MIN = 1000
+"""With fewer, chance alone makes more than two points."""
+LITTLE = 0.01
+"""A point of the hit rate."""
+SHOWN = (0.125, 0.25, 0.5, 0.75, 1, 1.5, 2, 3, 4)
+
+
+class Point(msgspec.Struct, frozen=True):
+    factor: float
+    memory_bytes: int
+    hit_rate: float
+
+
+class Sizing(msgspec.Struct, frozen=True):
+    message: str
+    curve: list[Point] = []
+    """Empty if there is no telling."""
+    enough_bytes: int | None = None
+    """The least memory within a point of four times the present one."""
+
+
+def sizing(seen: Observation) -> Sizing:
+    curves = {who: said.report.curve for who, said in seen.nodes.items() if said.report.curve}
+    nodes, curve = [seen.nodes[who] for who in curves], Curve.together([*curves.values()])
+    if reason := _why_no_telling(nodes, curve):
+        return Sizing(reason)
+    memory = sum(n.figure("memory_limit_bytes") - n.figure("memory_missing_bytes") for n in nodes)
+    points = [
+        Point(step / PRESENT, int(memory * step / PRESENT), found / curve.asked)
+        for step, found in enumerate(curve.found)
+    ]
+    sentences = list(
+        _verdict(points, "tokens" if any(n.report.engines for n in nodes) else "bytes")
+    )
+    if not any(node.figure("objects_evicted_total") for node in nodes):
+        sentences.append("Nothing was evicted yet, so longer traffic may need more.")
+    if left_out := seen.nodes.keys() - curves.keys():
+        sentences.append(f"This leaves out {listed(left_out)}: no answer, or an older version.")
+    shown = [point for point in points if point.factor in SHOWN]
+    return Sizing(" ".join(sentences), shown, _least_like(points, STEPS).memory_bytes)
+
+
+def _why_no_telling(nodes: Collection[Said], curve: Curve) -> str:
+    if not nodes:
+        return "No node tells what it would have found: none answers, or all are of older versions."
+    if any(n.figure("metadata_bytes") > 0.99 * n.figure("metadata_limit_bytes") for n in nodes):
+        return (
+            "The number of keys causes evictions, not memory: raise `metadata_limit_bytes` first."
+        )
+    if curve.samples < SAMPLES_MIN or not curve.asked:
+        return (
+            "There is too little traffic to tell how much memory is worth it: "
+            f"{int(curve.samples)} of {SAMPLES_MIN} samples of recent gets and puts."
+        )
+    return ""
+
+
+def _least_like(points: list[Point], step: int) -> Point:
+    return next(p for p in points[1:] if p.hit_rate >= points[step].hit_rate - LITTLE)
+
+
+def _verdict(points: list[Point], unit: str) -> Iterator[str]:
+    now, twice, most = points[PRESENT], points[2 * PRESENT], points[STEPS]
+    enough, least = _least_like(points, STEPS), _least_like(points, PRESENT)
+    if enough.factor <= 1:
+        yield (
+            f"{now.hit_rate:.0%} of the {unit} were found in {size(now.memory_bytes)}, "
+            "and four times the memory would have added little."
+        )
+    else:
+        helps = twice.hit_rate > now.hit_rate + LITTLE
+        times, more = ("twice", twice) if helps else ("four times", most)
+        yield (
+            f"With {times} the memory ({size(more.memory_bytes)}) {more.hit_rate:.0%} instead of "
+            f"{now.hit_rate:.0%} of the {unit} would have been found."
+        )
+        if enough.factor <= 3:  # nearer to the curve's end, a slope looks like a plateau
+            yield f"Beyond {size(enough.memory_bytes)} you gain little."
+    if least.factor <= 0.75:
+        yield f"Down to {size(least.memory_bytes)} you lose little."
+    else:
+        yield f"With half of what you have it would have been {points[PRESENT // 2].hit_rate:.0%}."

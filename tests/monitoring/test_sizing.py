@@ -1,0 +1,52 @@
+"""What is said of a cluster's curves."""
+
+import pytest
+
+from p2pkv.monitoring.observation import Observation
+from p2pkv.monitoring.reports import Report, Said
+from p2pkv.monitoring.sizing import sizing
+from p2pkv.protocol.wire import NodeStats
+from p2pkv.store.curve import PRESENT, STEPS, Curve
+from p2pkv.types import Member
+
+
+def node(rate, asked=5000, name="a", **figures):
+    """``rate`` gives the hit rate for a factor of the memory; None: an older version."""
+    steps = range(STEPS + 1)
+    curve = rate and Curve(asked, [asked * rate(step / PRESENT) for step in steps], asked, asked)
+    usual = {"memory_limit_bytes": 16 << 30, "objects_evicted_total": 1, "metadata_limit_bytes": 9}
+    return Said(NodeStats(Member(name, 1), {}, usual | figures), report=Report(curve=curve))
+
+
+def told(*nodes):
+    return sizing(Observation("x", None, dict(zip("abc", nodes, strict=False))))
+
+
+def rising(factor):
+    return min(0.8, 0.4 * factor)
+
+
+@pytest.mark.parametrize(
+    ("said", "words"),
+    [
+        (node(rising), "twice the memory (32.0 GiB) 80% instead of 40% of the bytes"),
+        (node(rising), "Beyond 32.0 GiB you gain little. With half of what you have it would"),
+        (node(lambda f: 0.5 * (f > 3.5)), "four times the memory (64.0 GiB) 50% instead of 0%"),
+        (node(lambda f: min(0.5, f)), "added little. Down to 8.0 GiB you lose little."),
+        (node(lambda f: 0.5, objects_evicted_total=0), "Nothing was evicted yet"),
+        (node(rising, memory_missing_bytes=8 << 30), "twice the memory (16.0 GiB)"),
+        (node(rising, asked=0), "too little traffic"),
+        (node(rising, asked=999), "999 of 1000"),
+        (node(rising, metadata_bytes=9), "raise `metadata_limit_bytes`"),
+        (node(None), "No node tells"),
+    ],
+)
+def test_words(said, words):
+    assert words in told(said).message
+
+
+def test_nodes_count_by_their_traffic_and_the_silent_are_named():
+    result = told(node(rising, 900), node(lambda f: 0, 300, "b"), Said(None))
+    assert "(64.0 GiB) 60% instead of 30%" in result.message
+    assert "leaves out c" in result.message
+    assert result.enough_bytes == 64 << 30
