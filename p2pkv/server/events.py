@@ -102,4 +102,4 @@ class Tally(msgspec.Struct, array_like=True, frozen=True):
     value_bytes: int
     duration_ns: int
     durations: list[int]
-    """``durations[i]`` took 2**i to 2**(i + 1) ns, from the head's arrival to answer or log."""
+    """``durations[i]`` took 2**i to 2**(i + 1) ns, from the head's arrival to the answer."""

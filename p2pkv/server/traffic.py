@@ -76,7 +76,7 @@ class Traffic:
             for name, flow in self._flows.items()
         }
         for tally in tallies:
-            if tally.requests and tally.kind in _OPERATIONS:
+            if (tally.requests or tally.duration_ns) and tally.kind in _OPERATIONS:
                 over = _transport(tally.kind, None, TRANSPORTS[tally.transport])
                 _add(flows.setdefault((_OPERATIONS[tally.kind], over), Flow()), tally)
         keys = readers.hits + readers.misses + readers.present + readers.absent

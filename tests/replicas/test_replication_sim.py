@@ -11,6 +11,7 @@ import pytest
 
 from p2pkv.testing.sim.__main__ import main
 from p2pkv.testing.sim.bad_links import BadLinks
+from p2pkv.testing.sim.mutants import SWITCHES
 from p2pkv.testing.sim.plan import SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
 
@@ -19,6 +20,8 @@ CHUNK = 100
 
 FOUND_SOON = {"noepoch": 200, "eagershrink": 20, "nolease": 200}
 """Mutants, and within how many schedules they have to be found; the simulator's README has all."""
+FIRST_TRIED = {"anyprimary": 13, "lateexpand": 34, "earlyrefusal": 14, "abandonok": 12}
+"""Seeds that have found a mutant before, to save time."""
 LINK_MUTANTS = [
     "primarywins",
     "bothyield",
@@ -52,6 +55,15 @@ def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
 @pytest.mark.parametrize(("mutant", "limit"), FOUND_SOON.items())
 def test_a_mistake_is_found(pool: Pool, mutant: str, limit: int) -> None:
     assert is_found(pool, [Order(seed, mutant) for seed in range(limit)])
+
+
+@pytest.mark.slow
+def test_mistakes_in_the_native_log_are_found() -> None:
+    """But those that the simulator's README calls rare."""
+    with new_pool(1, switches=True) as pool:
+        for mutant in sorted(SWITCHES.keys() - {"keepsuffix", "origins", "nosid"}):
+            seeds = [FIRST_TRIED.get(mutant, 0), *range(200)]
+            assert any(pool.apply(run, [Order(seed, mutant)]).violation for seed in seeds), mutant
 
 
 @pytest.mark.slow

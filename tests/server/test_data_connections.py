@@ -574,9 +574,15 @@ async def test_a_late_answer_leaves_when_it_is_there_and_earlier_ones_do_not_wai
         await raw.send(put_of(b"k", b"1", 5))
         head = await raw.ask(Kind.PING, 6, wire.Empty())
         assert (head.kind, head.request) == (Kind.PONG, 6)
+        assert puts_timed(shared) == 0
         acknowledge(shared)
         head, _ = await raw.receive()
         assert (head.request, head.body) == (5, wire.Statuses(b"", bytes([2])))
+        assert puts_timed(shared) == 1
+
+
+def puts_timed(node: DataNode) -> int:
+    return sum(sum(tally.durations) for tally in node.server.tallies() if tally.kind == Kind.PUT)
 
 
 async def test_a_repeat_on_another_connection_joins_a_write_that_is_under_way(

@@ -78,7 +78,7 @@ int p2pkv_arrival_pull(uintptr_t address, uintptr_t arena, uintptr_t source,
     if (pulled == NULL)
         return ENOMEM;
     size_t count = 0;
-    for (const struct p2pkv_arriving *v = arrival->values; v < arrival->values + arrival->count; v++)
+    P2PKV_EACH_VALUE(v, arrival)
         if (v->ref && v->source_offset)
             pulled[count++] = (p2pkv_pulled){v->source_offset, v->offset, v->size, v->version};
     /* Around the caches, whatever the size: nobody reads a copy soon. */
@@ -92,7 +92,7 @@ int p2pkv_arrival_pull(uintptr_t address, uintptr_t arena, uintptr_t source,
 uint64_t p2pkv_arrival_verify(uintptr_t address, uintptr_t arena) {
     const struct p2pkv_arrival *arrival = (void *)address;
     uint64_t corrupt = 0;
-    for (struct p2pkv_arriving *v = arrival->values; v < arrival->values + arrival->count; v++)
+    P2PKV_EACH_VALUE(v, arrival)
         if (v->ref && v->checksum)
             corrupt += v->corrupt = p2pkv_hash((void *)(arena + v->offset), v->size) != v->checksum;
     return corrupt;

@@ -8,7 +8,8 @@ struct p2pkv_outcome *p2pkv_outcome_begin(size_t count, uint64_t min_replicas, u
     struct p2pkv_outcome *outcome = malloc(sizeof *outcome + count * sizeof *outcome->results);
     if (outcome == NULL)
         return NULL;
-    *outcome = (struct p2pkv_outcome){token, .min_replicas = min_replicas, .count = count, .waiting = 1};
+    *outcome =
+        (struct p2pkv_outcome){token, .min_replicas = min_replicas, .count = count, .waiting = 1};
     for (size_t i = 0; i < count; i++)
         outcome->results[i] = (struct p2pkv_result){outcome};
     return outcome;
@@ -18,8 +19,8 @@ static void finish_by_event(Logs *logs, struct p2pkv_outcome *outcome) {
     struct p2pkv_packer *out = event(logs, FINISHED, 2);
     p2pkv_add_uint(out, outcome->token);
     p2pkv_add_array(out, outcome->count);
-    for (size_t i = 0; i < outcome->count; i++)
-        p2pkv_add_uints(out, (uint64_t[]){outcome->results[i].status, outcome->results[i].copies}, 2);
+    for (struct p2pkv_result *r = outcome->results; r < outcome->results + outcome->count; r++)
+        p2pkv_add_uints(out, (uint64_t[]){r->status, r->copies}, 2);
     logs->urgent = true;
     free(outcome);
 }

@@ -139,7 +139,8 @@ LOGS(submit) {
     struct p2pkv_op op = {(enum p2pkv_op_kind)number(c)};
     op.ttl_ms = number(c);
     op.extra = p2pkv_unpack_bytes(&c->in, &op.extra_length);
-    struct p2pkv_outcome *outcome = p2pkv_outcome_begin(p2pkv_unpack_array(&c->in), min_replicas, token);
+    size_t count = p2pkv_unpack_array(&c->in);
+    struct p2pkv_outcome *outcome = p2pkv_outcome_begin(count, min_replicas, token);
     if ((c->out.failed |= outcome == NULL))
         return;
     for (size_t i = 0; i < outcome->count; i++) {
@@ -221,7 +222,7 @@ LOGS(stage) {
         arrival->values->ref = staged;
     p2pkv_arrival_stage(logs, arrival, now);
     struct p2pkv_items places = {0};
-    for (const struct p2pkv_arriving *v = arrival->values; v < arrival->values + arrival->count; v++)
+    P2PKV_EACH_VALUE(v, arrival)
         if (!v->source_offset && !arrival->staged)
             p2pkv_add_uints(&places.packed, (uint64_t[]){v->offset, v->size}, 2), places.count++;
     p2pkv_add_array(&c->out, 2);

@@ -112,7 +112,7 @@ struct p2pkv_result {
 /* One request. It is finished when it has ended and all its results are known. */
 struct p2pkv_outcome {
     uint64_t token;    /* not 0: finishing is an event of this name; else `p2pkv_take_finished` */
-    uint64_t owner[7]; /* the caller's, to find who asked */
+    uint64_t owner[9]; /* the caller's, to find who asked */
     uint64_t min_replicas, count, waiting;
     p2pkv_ref parent;
     struct p2pkv_outcome *next;
@@ -192,6 +192,9 @@ struct p2pkv_arrival {
     } *values;
     struct prepare *prepares;
 };
+
+#define P2PKV_EACH_VALUE(v, of) \
+    for (struct p2pkv_arriving *v = (of)->values; v < (of)->values + (of)->count; v++)
 
 /* NULL: it is no such body, or there is no memory. */
 struct p2pkv_arrival *p2pkv_arrival_read(p2pkv_member from, struct iovec body);

@@ -140,7 +140,6 @@ static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session
     return answer_outcome(c, now);
 }
 
-/* It is answered when its copies have it. */
 static bool log_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
     bool logged = p2pkv_log_write(c, now);
     if (logged)
@@ -160,7 +159,7 @@ static enum p2pkv_step run_read(Connection *c, uint64_t now) {
 static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, uint64_t now) {
     struct p2pkv_store *store = c->service->store;
     if (!p2pkv_may_commit(store, &c->request, now))
-        return log_write(c, session, now) ? P2PKV_STEP_ANSWERED : P2PKV_STEP_PASSED;
+        return log_write(c, session, now) ? P2PKV_STEP_LOGGED : P2PKV_STEP_PASSED;
     if (!p2pkv_look_up(store, &c->request, now))
         return P2PKV_STEP_PASSED;
     p2pkv_delete_values(store, &c->request);
@@ -245,7 +244,7 @@ static enum p2pkv_step finish_put(Connection *c, uint64_t now) {
     if (!is_new(c, session))
         return pass_sealed(c, now);
     if (!p2pkv_may_commit(c->service->store, &c->request, now))
-        return log_write(c, session, now) ? P2PKV_STEP_ANSWERED : pass_sealed(c, now);
+        return log_write(c, session, now) ? P2PKV_STEP_LOGGED : pass_sealed(c, now);
     p2pkv_commit_values(c->service->store, &c->request, now);
     return answer_write(c, session, now);
 }

@@ -40,7 +40,8 @@ enum p2pkv_event { /* the tags in server/events.py, which has their fields */
 enum p2pkv_step {
     P2PKV_STEP_WAITS, /* for bytes, for Python, or for the peer to read */
     P2PKV_STEP_WENT_ON,
-    P2PKV_STEP_ANSWERED, /* `request` is done, or in the logs */
+    P2PKV_STEP_ANSWERED, /* `request` is done */
+    P2PKV_STEP_LOGGED,   /* it is answered when its copies have it */
     P2PKV_STEP_PASSED,   /* a request has gone to Python */
     P2PKV_STEP_BROKEN    /* nonsense, or no memory: it is to be ended */
 };

@@ -8,13 +8,7 @@ enum { PULLED_MAX = 64 << 20 }; /* copying more would keep a thread from its rea
 
 /* -- a client's writes */
 
-struct asker {
-    uint64_t connection, number, room_start, room_bytes;
-    size_t session_hint;
-    uint8_t session[P2PKV_SESSION_ID];
-};
-
-_Static_assert(sizeof(struct asker) <= sizeof((struct p2pkv_outcome *)0)->owner, "it fits");
+_Static_assert(sizeof(struct p2pkv_asker) <= sizeof((struct p2pkv_outcome *)0)->owner, "it fits");
 
 bool p2pkv_log_refuses(const Connection *c) {
     struct p2pkv_logs *logs = c->service->logs;
@@ -52,13 +46,15 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
         return false;
     P2PKV_EACH(item, request) {
         struct p2pkv_result *result = &outcome->results[item - request->items];
+        const struct p2pkv_op delete = {P2PKV_OP_DELETE, item->key};
         if (request->kind == P2PKV_KIND_DELETE)
-            p2pkv_submit(service->logs, &(struct p2pkv_op){P2PKV_OP_DELETE, item->key}, result, now);
+            p2pkv_submit(service->logs, &delete, result, now);
         else
             submit_put(service, item, result, now);
     }
     struct p2pkv_reservation room = p2pkv_next_reservation(c, now);
-    struct asker asker = {c->id, c->frame.number, room.start, room.bytes, c->session_hint};
+    struct p2pkv_asker asker = {c->id,      c->frame.number, c->began,     room.start,
+                                room.bytes, c->session_hint, request->kind};
     memcpy(asker.session, c->session, sizeof asker.session);
     memcpy(outcome->owner, &asker, sizeof asker);
     p2pkv_outcome_end(service->logs, outcome);
@@ -79,26 +75,26 @@ static void add_results(struct p2pkv_packer *out, const struct p2pkv_outcome *ou
         p2pkv_add_packed(out, &outcome->results[i].copies, 1);
 }
 
-bool p2pkv_answer_finished(struct p2pkv_service *service, uint64_t *connection, uint64_t *number,
+bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *asker,
                            struct p2pkv_packer *body) {
     struct p2pkv_outcome *outcome = p2pkv_take_finished(service->logs);
-    struct asker asker;
     if (outcome == NULL)
         return false;
-    memcpy(&asker, outcome->owner, sizeof asker);
-    *connection = asker.connection, *number = asker.number, body->length = 0;
+    memcpy(asker, outcome->owner, sizeof *asker);
+    body->length = 0;
     add_results(body, outcome);
     free(outcome);
 
     /* A repeat is told of no reservation, which may be another's by then. */
     size_t results = body->length;
     p2pkv_add_uints(body, (uint64_t[]){0, 0}, 2);
-    struct p2pkv_session *session = &service->sessions->all[asker.session_hint];
-    if (session->open && !memcmp(session->id, asker.session, sizeof session->id))
-        p2pkv_remember(session, *number, body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED,
-                       P2PKV_KIND_STATUSES, body->bytes, body->length);
+    struct p2pkv_session *session = &service->sessions->all[asker->session_hint];
+    enum p2pkv_fate fate = body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+    if (session->open && !memcmp(session->id, asker->session, sizeof session->id))
+        p2pkv_remember(session, asker->number, fate, P2PKV_KIND_STATUSES, body->bytes,
+                       body->length);
     body->length = results;
-    p2pkv_add_uints(body, (uint64_t[]){asker.room_start, asker.room_bytes}, 2);
+    p2pkv_add_uints(body, (uint64_t[]){asker->room_start, asker->room_bytes}, 2);
     return true;
 }
 
@@ -177,7 +173,7 @@ bool p2pkv_backup_begin(Connection *c, struct iovec body, uint64_t now) {
         p2pkv_arrival_end(c->service->logs, arrival);
         return false;
     }
-    for (struct p2pkv_arriving *v = arrival->values; v < arrival->values + arrival->count; v++) {
+    P2PKV_EACH_VALUE(v, arrival) {
         uint8_t *place = v->ref ? p2pkv_arena(c->service->store) + v->offset : NULL;
         *target++ = (struct iovec){place, v->source_offset ? 0 : v->size};
     }

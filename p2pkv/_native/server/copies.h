@@ -4,7 +4,7 @@
 /*
  * Where connections meet the replication logs, under the store's lock:
  *
- *     client's connection   p2pkv_log_write                                    p2pkv_answer_finished
+ *     client's connection   p2pkv_log_write                                 p2pkv_answer_finished
  *     primary's feed             p2pkv_feed_send                    p2pkv_feed_take
  *     backup's connection             p2pkv_backup_begin, _fill, _finish
  *
@@ -12,6 +12,7 @@
  */
 
 #include "replication/replication.h"
+#include "sessions.h"
 
 struct p2pkv_connection;
 struct p2pkv_service;
@@ -35,11 +36,18 @@ struct p2pkv_feed {
 
 /* -- a client's writes */
 
+/* Who waits for one, and the reservation that its answer tells of. */
+struct p2pkv_asker {
+    uint64_t connection, number, began, room_start, room_bytes;
+    size_t session_hint;
+    uint8_t kind, session[P2PKV_SESSION_ID];
+};
+
 bool p2pkv_log_refuses(const struct p2pkv_connection *c);
 /* Submits the put or delete in work, which renews the reservation too. False: nothing was done. */
 bool p2pkv_log_write(struct p2pkv_connection *c, uint64_t now);
 /* Remembers the answer of a write that has finished, and makes it `body`. False: there is none. */
-bool p2pkv_answer_finished(struct p2pkv_service *service, uint64_t *connection, uint64_t *number,
+bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *asker,
                            struct p2pkv_packer *body);
 
 /* -- a feed. False: it is to be ended. */

@@ -79,25 +79,33 @@ static bool send_due(Server *server) {
     return all;
 }
 
-static void answer_finished(Server *server) {
-    struct p2pkv_packer body = {0};
-    for (uint64_t id, number; p2pkv_answer_finished(server->service, &id, &number, &body);) {
-        p2pkv_unlock(server->service->store);
-        if (body.failed)
-            p2pkv_server_drop(server, id);
-        else
-            p2pkv_server_answer(server, id, P2PKV_KIND_STATUSES, number,
-                                (struct iovec){body.bytes, body.length}, NULL, 0);
-        p2pkv_lock(server->service->store);
-    }
-    free(body.bytes);
+static void answer(struct poller *by, const struct p2pkv_asker *asker,
+                   const struct p2pkv_packer *body) {
+    struct peer *peer = peer_enter(by->server, asker->connection);
+    if (peer == NULL)
+        return;
+    tally_duration(by, peer, asker->kind, p2pkv_now_ns() - asker->began);
+    peer_leave(by->server, peer, body->failed ? DROPPED : GOES_ON);
+    p2pkv_server_answer(by->server, asker->connection, P2PKV_KIND_STATUSES, asker->number,
+                        (struct iovec){body->bytes, body->length}, NULL, 0);
 }
 
-bool p2pkv_server_flush(Server *server) {
-    p2pkv_lock(server->service->store);
-    bool all = send_due(server);
-    answer_finished(server);
-    all &= !p2pkv_take_urgency(server->service->logs);
-    p2pkv_unlock(server->service->store);
+bool feeds_flush(struct poller *by) {
+    struct p2pkv_service *service = by->server->service;
+    struct p2pkv_packer body = {0};
+    p2pkv_lock(service->store);
+    bool all = send_due(by->server);
+    for (struct p2pkv_asker asker; p2pkv_answer_finished(service, &asker, &body);) {
+        p2pkv_unlock(service->store);
+        answer(by, &asker, &body);
+        p2pkv_lock(service->store);
+    }
+    all &= !p2pkv_take_urgency(service->logs);
+    p2pkv_unlock(service->store);
+    free(body.bytes);
     return all;
+}
+
+void p2pkv_server_flush(Server *server) {
+    feeds_flush(&server->pollers[0]);
 }

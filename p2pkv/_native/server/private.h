@@ -83,6 +83,8 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending);
 
 /* -- feeds.c */
 
+/* `p2pkv_server_flush`, by any poller. False: Python has to do the rest. */
+bool feeds_flush(struct poller *by);
 void feed_forget(Server *server, struct peer *peer);
 
 /* -- sockets.c, under the slot's lock */
@@ -96,7 +98,8 @@ bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now);
 
 /* -- tallies.c */
 
-void tally_answered(struct poller *by, struct peer *peer, uint64_t now);
+void tally_request(struct poller *by, struct peer *peer);
+void tally_duration(struct poller *by, const struct peer *peer, uint8_t kind, uint64_t ns);
 void tally_passed(struct poller *by, const struct peer *peer);
 
 #endif

@@ -46,11 +46,11 @@ void p2pkv_server_answer(struct p2pkv_server *server, uint64_t id, uint8_t kind,
                          struct iovec body, const struct iovec *payload, size_t count);
 void p2pkv_server_drop(struct p2pkv_server *server, uint64_t id);
 
-/* Says which node is at the other end. `feed`: this one has just connected, and sent the preface. */
+/* Says which node is at the other end. `feed`: this one has connected, and sent the preface. */
 void p2pkv_server_introduce(struct p2pkv_server *server, uint64_t id, struct p2pkv_partner partner,
                             bool feed);
-/* Sends what the logs have for feeds and clients; from any thread. False: Python has to do more. */
-bool p2pkv_server_flush(struct p2pkv_server *server);
+/* Sends what the logs have for feeds and clients. */
+void p2pkv_server_flush(struct p2pkv_server *server);
 
 struct p2pkv_feed_state { /* senders.Flow */
     uint64_t sent, answered, payload_bytes, arrived;

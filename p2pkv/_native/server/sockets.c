@@ -79,8 +79,12 @@ static enum ending work(struct peer *peer, struct poller *by, uint64_t now) {
         case P2PKV_STEP_WENT_ON:
             break;
         case P2PKV_STEP_ANSWERED:
+            now = p2pkv_now_ns();
+            tally_duration(by, peer, peer->connection.request.kind, now - peer->connection.began);
+            /* fall through */
+        case P2PKV_STEP_LOGGED:
             peer->passed = 0;
-            tally_answered(by, peer, now = p2pkv_now_ns());
+            tally_request(by, peer);
             break;
         case P2PKV_STEP_PASSED:
             peer->passed++;

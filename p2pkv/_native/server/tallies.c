@@ -7,18 +7,21 @@ static void add(_Atomic uint64_t *counter, uint64_t more) {
     atomic_store_explicit(counter, sum, memory_order_relaxed);
 }
 
-void tally_answered(struct poller *by, struct peer *peer, uint64_t now) {
+void tally_duration(struct poller *by, const struct peer *peer, uint8_t kind, uint64_t ns) {
+    struct tally *tally = &by->tallies[kind][peer->transport];
+    int log = 63 - __builtin_clzll(ns | 1);
+    add(&tally->duration_ns, ns);
+    add(&tally->durations[log < DURATIONS ? log : DURATIONS - 1], 1);
+}
+
+void tally_request(struct poller *by, struct peer *peer) {
     const struct p2pkv_request *request = &peer->connection.request;
     uint8_t kind = request->kind;
     struct tally *tally = &by->tallies[kind][peer->transport];
-    uint64_t duration = now - peer->connection.began;
-    int log = 63 - __builtin_clzll(duration | 1);
     add(&tally->requests, 1);
     add(&tally->keys, request->count);
     P2PKV_EACH(item, request) add(&tally->misses, item->status == P2PKV_MISS);
     add(&tally->bytes, request->bytes);
-    add(&tally->duration_ns, duration);
-    add(&tally->durations[log < DURATIONS ? log : DURATIONS - 1], 1);
     if (kind == P2PKV_KIND_GET || kind == P2PKV_KIND_EXISTS || kind == P2PKV_KIND_MATCH)
         peer->has_read = true;
 }
@@ -30,7 +33,7 @@ void tally_passed(struct poller *by, const struct peer *peer) {
 
 static void add_tally(struct p2pkv_items *all, const struct tally *tally, size_t poller,
                       size_t kind, size_t transport) {
-    if (!tally->requests && !tally->passed)
+    if (!tally->requests && !tally->passed && !tally->duration_ns)
         return;
     const uint64_t fields[] = {poller,        kind,        transport,     tally->requests,
                                tally->passed, tally->keys, tally->misses, tally->bytes,

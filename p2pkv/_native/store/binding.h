@@ -94,6 +94,7 @@ static inline void take_struct(struct call *c, void *to, size_t bytes) {
 }
 
 #define TAKE(to) take_struct(c, &(to), sizeof(to))
-#define GIVE(from) p2pkv_add_uints(&c->out, (const void *)&(from), sizeof(from) / (sizeof(uint64_t)))
+#define GIVE(from) \
+    p2pkv_add_uints(&c->out, (const void *)&(from), sizeof(from) / (sizeof(uint64_t)))
 
 #endif

@@ -11,6 +11,7 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.objects import DECIDED, Object
 from p2pkv.store.store import Store
 
+ARENA_BYTES = 64 << 10
 VALUE_BYTES = 4
 TTL_MS = 1 << 30
 """Longer than a schedule."""
@@ -29,14 +30,26 @@ def changed(content: Content, op: Op) -> Content:
     return {key: held for key, held in content.items() if not key.startswith(op.key)}
 
 
+_spare: list[Store] = []
+"""Of nodes that are gone. Making arenas anew would take a third of a short schedule."""
+
+
+def _arena() -> Arena:
+    if _spare:
+        store = _spare.pop()
+        store.close()
+        return store.arena
+    arena = Arena.create(ARENA_BYTES, "sim")
+    arena.path.unlink()
+    return arena
+
+
 class SimObjects:
     """See ``p2pkv.replicas.local_replicas.Objects``."""
 
-    def __init__(self, buckets: int, size: int = 64 << 10) -> None:
-        arena = Arena.create(size, "sim")
-        arena.path.unlink()
-        self.close = weakref.finalize(self, arena.close)
-        self.store = Store(arena, bucket_count=buckets, metadata_limit_bytes=1 << 17)
+    def __init__(self, buckets: int) -> None:
+        self.store = Store(_arena(), bucket_count=buckets, metadata_limit_bytes=ARENA_BYTES)
+        self.close = weakref.finalize(self, _spare.append, self.store)
         self.traced: list[Traced] = []
 
     def take(self, event: Event, now: int) -> None:
