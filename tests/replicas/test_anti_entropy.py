@@ -448,3 +448,30 @@ def wire_sum(value: bytes) -> int:
     from p2pkv.protocol.checksums import checksums_of
 
     return checksums_of([memoryview(value)])[0]
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "restored"),
+    [
+        (Kind.DELETE, wire.Delete([K]), False),
+        (Kind.DELETE_RANGE, wire.DeleteRange(buckets=[0], prefix=K, limit=8), False),
+        (Kind.DELETE, wire.Delete([L]), True),
+    ],
+)
+def test_what_is_deleted_while_it_is_fetched_does_not_come_back(
+    cluster: Compared, monkeypatch: pytest.MonkeyPatch, kind: Kind, body: wire.Body, restored: bool
+) -> None:
+    primary, exchange = cluster[A], cluster.peers[A].exchange
+    give_checksum(primary, K)
+    primary.store.remove_batch([item_of(primary, K)], Reason.CORRUPT)
+
+    async def overtaken(requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]:
+        replies = await exchange(requests, deadline_ns)
+        if isinstance(requests[0].body, wire.Fetch) and requests[0].body.values:
+            primary.ask(kind, body, [])
+            cluster.replicate()
+        return replies
+
+    monkeypatch.setattr(cluster.peers[A], "exchange", overtaken)
+    cluster.compare()
+    assert (primary.store.find(BUCKET, K, 0) is not None) == restored

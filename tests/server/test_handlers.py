@@ -1363,3 +1363,23 @@ async def test_a_large_bucket_is_sorted_in_turns_and_is_a_page_of_its_own(
         assert waiting.response is None
         await asyncio.sleep(0)
     assert waiting.response[1] == wire.Page(sorted(keys), [0] * 7, 1, OK)
+
+
+@pytest.mark.parametrize("options", [PutOptions(write_once=True), PutOptions(if_absent=True)])
+@pytest.mark.parametrize("by_range", [False, True])
+def test_a_put_does_not_rest_on_a_value_whose_delete_is_under_way(
+    host: Host, options: PutOptions, by_range: bool
+) -> None:
+    """Its client may have given up waiting for that delete."""
+    [key] = host.keys_in(0, 1)
+    host.put({key: b"v"}, options)
+    host.share(0)
+    if by_range:
+        host.ask(Kind.DELETE_RANGE, wire.DeleteRange(buckets=[0], prefix=key, limit=8))
+    else:
+        host.ask(Kind.DELETE, wire.Delete([key]))
+    host.ask(Kind.PUT, wire.Put([key], [1], options), [b"v"])
+    host.acknowledge()
+    assert host.get(key) == [b"v"]
+    host.ask(Kind.PUT, wire.Put([key], [1], options), [b"v"])
+    assert host.store.stats().counters.aborts == 0, "now it is refused before room is made"

@@ -138,6 +138,8 @@ static void entry_end(Logs *logs, struct log *log, struct entry *entry, bool com
         p2pkv_add_uint(out, committed);
         p2pkv_add_uint(out, log->terms.leading);
     }
+    if (entry->seq == log->last_delete)
+        p2pkv_set_deleting(logs->store, log->bucket, false);
     if (entry->done && entry->op.value)
         p2pkv_release(logs->store, entry->op.value);
     free(entry);

@@ -18,6 +18,7 @@ enum {
     LOG_ENTRIES_MAX = 16384,
     SEQ_BITS = 40,
     CHAINS = 32,
+    WRITTEN_PLACES = 1 << 16,
     MILLISECOND = 1000000
 };
 
@@ -63,6 +64,7 @@ struct log {
     uint64_t capacity; /* a power of two */
     struct follower *followers;
     uint64_t last_range, last_no_room; /* no entry behind these is of that kind */
+    uint64_t last_delete;              /* of a key or a range, that this node has proposed */
     struct entry *untold;              /* evictions that wait until the log takes writes */
     uint64_t chains[CHAINS];           /* by key hash, the newest entry */
 };
@@ -84,6 +86,10 @@ struct p2pkv_logs {
     struct {
         uint64_t batches, batches_lost, operations, value_bytes, pulled_bytes;
     } counters;
+    /* By key hash, what clients may have written since the last COMPARE, in its bucket. A value
+     * that another copy had then must not come back over such a write. */
+    const struct log *compared;
+    bool written[WRITTEN_PLACES];
     struct log logs[];
 };
 

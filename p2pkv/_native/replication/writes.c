@@ -102,6 +102,27 @@ static void decline(Logs *logs, const struct p2pkv_op *op, struct entry *because
         p2pkv_decided(logs, op->key.bucket, status, result);
 }
 
+static bool *written(Logs *logs, const struct p2pkv_key *key) {
+    return &logs->written[p2pkv_chain_hash(key) % WRITTEN_PLACES];
+}
+
+/* For decisions that rest on more than the log: the store's refusals, and repairs. */
+static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
+    enum p2pkv_op_kind kind = entry->op.kind;
+    if (kind == P2PKV_OP_DELETE || kind == P2PKV_OP_DELETE_RANGE) {
+        log->last_delete = entry->seq;
+        p2pkv_set_deleting(logs->store, log->bucket, true);
+    }
+    if (kind == P2PKV_OP_COMPARE)
+        logs->compared = log;
+    if (log != logs->compared)
+        return;
+    if (kind == P2PKV_OP_COMPARE || kind == P2PKV_OP_DELETE_RANGE)
+        memset(logs->written, kind == P2PKV_OP_DELETE_RANGE, sizeof logs->written);
+    else
+        *written(logs, &entry->op.key) = true;
+}
+
 static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status status,
                    struct p2pkv_result *result, uint64_t now) {
     struct log *log = &logs->logs[op->key.bucket];
@@ -111,6 +132,7 @@ static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status stat
         return;
     }
     entry->done = op->kind == P2PKV_OP_PIN || op->kind == P2PKV_OP_UNPIN;
+    note_write(logs, log, entry);
     wait_for(entry, result, status);
     if (!log->followers)
         advance(logs, log, now);
@@ -211,6 +233,8 @@ bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint
         return false;
     p2pkv_ref there = p2pkv_find(logs->store, key, now);
     if (there ? value != there : value && !p2pkv_is_allocated(logs->store, value))
+        return false;
+    if (value && !there && log == logs->compared && *written(logs, key))
         return false;
     p2pkv_seal(logs->store, value, 0);
     struct p2pkv_op op = value ? put_of(logs, key, value, now)
