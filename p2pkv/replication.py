@@ -198,6 +198,8 @@ class Replica:
         # As primary:
         self.active = False
         self.followers: dict[Member, Follower] = {}
+        self.grantors: list[Member] = []
+        """``rivals`` as of the last change: all gates are renewed several times a second."""
         self.handing: Member | None = None
         """Who is to be primary next, once all is committed."""
         self.copying: Copying | None = None
@@ -239,6 +241,7 @@ class Replica:
             standing = member in record.in_sync, follower.lacking
             followers.append((number_of(member), *session, follower.base, *standing))
         primary = number_of(record.primary) if self.in_step(record.primary, record.epoch) else 0
+        self.grantors = self.rivals()
         role = self.tenure > 0, self.serving, self._bound
         self.log.configure((self.synced, primary, *astuple(self.session), *role), followers, now)
 
@@ -467,8 +470,10 @@ class Replica:
         """
         if not self.serving:
             return 0
-        held, bucket, tenure = self.leases.held_until, self.bucket, self.tenure
-        return min((held(m, bucket, tenure) for m in self.rivals()), default=_FOR_EVER)
+        until = _FOR_EVER
+        for member in self.grantors:
+            until = min(until, self.leases.held_until(member, self.bucket, self.tenure))
+        return until
 
     def rivals(self) -> list[Member]:
         """Who might be promoted: those in sync or eligible, or proposed to be.
@@ -770,6 +775,7 @@ class Replica:
 
     def _propose(self, record: BucketRecord) -> None:
         self.proposing = BucketChange(self.bucket, self.revision, record)
+        self.grantors = self.rivals()
         self.out.append(Propose(self.proposing))
 
     def _drop_shrunk(self, record: BucketRecord, now: int) -> None:
@@ -914,6 +920,7 @@ class Replica:
             if record is not None and record.epoch == self.tenure:
                 missing = set(record.in_sync) - set(self.followers) - {self.me}
                 assert not missing, f"{self._name}: {missing} in sync but not in the ack set (I3)"
+            assert self.grantors == self.rivals(), f"{self._name}: asks the wrong grants (I7)"
         else:
             assert not self.active, f"{self._name}: active without being primary"
             assert not self.followers, f"{self._name}: followers without being primary"

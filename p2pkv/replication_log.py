@@ -357,7 +357,9 @@ class Arrival:
         made = logs.call("stage", now, number_of(sender), size, staged, encode(body))
         if made is None:
             raise ProtocolError(f"operations, origins, places and {size} bytes of payload disagree")
-        self._address, places = made
+        self._address, stalled, places = made
+        self.stalled = bool(stalled)
+        """Whether some value would find room in a moment."""
         view = self._arena.view
         self.views = [view[at : at + n] if at else memoryview(bytearray(n)) for at, n in places]
 

@@ -149,42 +149,6 @@ def copy(
         )
 
 
-def pull(
-    source: Region,
-    target: tuple[int, int],
-    offsets: Sequence[int],
-    places: Sequence[int],
-    sizes: Sequence[int],
-    versions: Sequence[int],
-    *,
-    threads: int = 1,
-    streaming_min: int = STREAMING_MIN,
-) -> bool:
-    """Copies values from another node's memory at ``offsets`` to ``places`` in ours, as ``copy``.
-
-    ``target``: address and bytes of ours. Whether all are there, and stayed what they were: the
-    header before each still has its version and size. Raises InvalidArgument for lists that differ
-    in length.
-    """
-    count = len(offsets)
-    values = array("Q", bytes(32 * count))
-    try:
-        values[0::4], values[1::4] = array("Q", offsets), array("Q", places)
-        values[2::4], values[3::4] = array("Q", sizes), array("Q", versions)
-    except (TypeError, ValueError, OverflowError) as e:
-        raise InvalidArgument(f"pull: {e}") from e
-    error = _lib.p2pkv_pull(
-        source._address,
-        source.nbytes,
-        *target,
-        _ffi.from_buffer("p2pkv_pulled[]", values),
-        count,
-        threads,
-        streaming_min,
-    )
-    return not error
-
-
 def checksums(batch: Batch, sizes: Sequence[int], *, portable: bool = False) -> list[int]:
     """XXH3 (64 bits) of each of the values, of these sizes, that the pieces hold in a row.
 

@@ -151,16 +151,16 @@ class Replicas:
         """
         untils = array("Q", bytes(8 * bucket_count))
         for bucket in self.served:
-            until = self.by_bucket[bucket].serve_until()
-            if not self.has_rivals(bucket):
-                until = min(until, fence_ns)
-            untils[bucket] = max(0, until)
+            replica = self.by_bucket[bucket]
+            until = replica.serve_until() if replica.grantors else fence_ns
+            if until > 0:
+                untils[bucket] = until
         return untils
 
     def has_rivals(self, bucket: int) -> bool:
         """Whether other members hold copies that could be promoted."""
         replica = self.by_bucket.get(bucket)
-        return replica is not None and replica.record is not None and bool(replica.rivals())
+        return replica is not None and bool(replica.grantors)
 
     def roles(self, bucket: int, now: int) -> Role:
         """What this node is to the bucket, for people to look at."""

@@ -21,6 +21,7 @@ from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import extent_bytes
 from p2pkv.transport.shared_memory import SharedArena
+from p2pkv.types import Member
 
 
 class Receiving:
@@ -60,10 +61,20 @@ class Receiving:
         journal, store, member = self._journal, self._journal.store, session.member
         if member is None:
             raise ProtocolError("only nodes replicate")
-        staged = journal.oversized.claim(member, body.prepares) if body.staged else None
+        if body.staged:
+            return self._claim(member, body, size, now)
         for_us = (p for p in body.prepares if journal.replicas.follows(member, p.bucket, p.epoch))
-        if not body.staged:
-            store.take_pages(sum(extent_bytes(op.size) for p in for_us for op in p.ops))
+        needed, backed = sum(extent_bytes(op.size) for p in for_us for op in p.ops), 0
+        while True:  # threads may use up the pages that were taken for these
+            store.take_pages(needed)
+            arrival = Arrival(journal.logs, member, body, size, now)
+            if not arrival.stalled or backed == (backed := store.stats().backed_bytes):
+                return arrival
+            arrival.abort()
+
+    def _claim(self, member: Member, body: wire.Replicate, size: int, now: int) -> Arrival:
+        journal, store = self._journal, self._journal.store
+        staged = journal.oversized.claim(member, body.prepares)
         try:
             return Arrival(journal.logs, member, body, size, now, staged.ref if staged else 0)
         except ProtocolError:

@@ -27,9 +27,6 @@ from xxhash import xxh3_64_intdigest
 from p2pkv import _native as native
 from p2pkv.clock import monotonic
 from p2pkv.errors import InvalidArgument
-from p2pkv.protocol.buffers import address_of
-from p2pkv.protocol.wire import PLAIN
-from p2pkv.store.objects import Object, write_header
 
 SECOND = 1_000_000_000
 MIB = 1 << 20
@@ -240,31 +237,6 @@ def test_impossible_addresses_are_refused(
 ) -> None:
     with pytest.raises(InvalidArgument, match=message):
         native.Pieces.raw(addresses, lengths)
-
-
-def test_values_are_pulled_as_long_as_they_are_the_versions_that_were_meant() -> None:
-    size, places = 5 * MIB, [64, 6 * MIB]
-    source, target = bytearray(12 * MIB), bytearray(12 * MIB)
-    for version, at in enumerate(places, 1):
-        item = Object(b"k", 0, at, size, size, PLAIN, version=version)
-        write_header(memoryview(source), item)
-        source[at : at + size] = random.Random(version).randbytes(size)
-    region, own = native.Region(source), (address_of(memoryview(target)), len(target))
-    versions, sizes = [1, 2], [size] * 2
-
-    def pull(offsets: list[int], into: list[int], versions: list[int]) -> bool:
-        return native.pull(region, own, offsets, into, sizes, versions, threads=2)
-
-    assert pull(places, places[::-1], versions)
-    for at, other in zip(places, places[::-1], strict=True):
-        assert target[at : at + size] == source[other : other + size]
-    assert not pull(places, places, [1, 3])
-    before = bytes(target)
-    assert not pull([64, 8 * MIB], places, versions), "beyond its end"
-    assert not pull(places, [0, 64], versions), "no place for a header"
-    assert target == before
-    with pytest.raises(InvalidArgument, match="pull"):
-        pull(places, places, [1])
 
 
 def test_a_region_gives_parts_by_offset() -> None:

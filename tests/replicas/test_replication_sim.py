@@ -20,7 +20,13 @@ CHUNK = 100
 
 FOUND_SOON = {"noepoch": 200, "eagershrink": 20, "nolease": 200}
 """Mutants, and within how many schedules they have to be found; the simulator's README has all."""
-FIRST_TRIED = {"anyprimary": 13, "lateexpand": 34, "earlyrefusal": 14, "abandonok": 12}
+FIRST_TRIED = {
+    "anyprimary": 13,
+    "lateexpand": 34,
+    "earlyrefusal": 14,
+    "abandonok": 12,
+    "keepsuffix": 52,
+}
 """Seeds that have found a mutant before, to save time."""
 LINK_MUTANTS = [
     "primarywins",
@@ -59,9 +65,9 @@ def test_a_mistake_is_found(pool: Pool, mutant: str, limit: int) -> None:
 
 @pytest.mark.slow
 def test_mistakes_in_the_native_log_are_found() -> None:
-    """But those that the simulator's README calls rare."""
+    """But two, for which the simulator's README names unit tests."""
     with new_pool(1, switches=True) as pool:
-        for mutant in sorted(SWITCHES.keys() - {"keepsuffix", "origins", "nosid"}):
+        for mutant in sorted(SWITCHES.keys() - {"origins", "nosid"}):
             seeds = [FIRST_TRIED.get(mutant, 0), *range(200)]
             assert any(pool.apply(run, [Order(seed, mutant)]).violation for seed in seeds), mutant
 

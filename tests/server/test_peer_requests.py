@@ -57,7 +57,7 @@ def test_values_are_taken_from_the_senders_memory(cluster: Cluster) -> None:
     assert set(cluster[B].content()) == set(keys)
 
 
-@pytest.mark.parametrize("wrong", ["version", "place", "proof"])
+@pytest.mark.parametrize("wrong", ["version", "place", "header", "proof"])
 def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: str) -> None:
     put(cluster[A], *keys_in(0, 2), size=9000)
     body = located(cluster)
@@ -65,6 +65,7 @@ def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: st
     changes: dict[str, Any] = {
         "version": {"versions": [body.versions[0], body.versions[1] + 1]},
         "place": {"offsets": [body.offsets[0], 64 * MIB - 64]},
+        "header": {"offsets": [body.offsets[0], 8]},
         "proof": {"source": (*body.source[:2], b"x" * 16)},
     }
     before = cluster[B].store.stats().used_bytes
@@ -83,3 +84,21 @@ def test_a_payload_that_is_missing_is_no_value_in_memory(cluster: Cluster) -> No
     assert not isinstance(response, Deferred)
     assert response[0] == Kind.ERROR
     acknowledge(cluster, send(cluster, body))
+
+
+def test_a_growing_backup_whose_pages_were_used_up_takes_more(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = cluster[B].store
+
+    def take_for_a_thread(_: int) -> None:
+        monkeypatch.undo()
+        size = store.stats().large_hole_bytes - 1000
+        with monkeypatch.context() as patch:
+            patch.setattr(store, "take_pages", lambda _: None)
+            store.allocate_batch([0], [b"of a thread"], [size], 1)
+
+    monkeypatch.setattr(store, "take_pages", take_for_a_thread)
+    writing = cluster[A].put(*keys_in(0, 1), value=bytes(9000))
+    cluster.replicate()
+    assert (writing.copies, store.stats().allocated) == ([2], 2)

@@ -220,13 +220,13 @@ LOGS(stage) {
     }
     if (arrival->staged)
         arrival->values->ref = staged;
-    p2pkv_arrival_stage(logs, arrival, now);
+    bool stalled = !p2pkv_arrival_stage(logs, arrival, now);
     struct p2pkv_items places = {0};
     P2PKV_EACH_VALUE(v, arrival)
         if (!v->source_offset && !arrival->staged)
             p2pkv_add_uints(&places.packed, (uint64_t[]){v->offset, v->size}, 2), places.count++;
-    p2pkv_add_array(&c->out, 2);
-    give(c, (uintptr_t)arrival);
+    p2pkv_add_array(&c->out, 3);
+    give(c, (uintptr_t)arrival), give(c, stalled);
     p2pkv_add_items(&c->out, &places);
 }
 

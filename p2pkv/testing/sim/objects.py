@@ -31,7 +31,7 @@ def changed(content: Content, op: Op) -> Content:
 
 
 _spare: list[Store] = []
-"""Of nodes that are gone. Making arenas anew would take a third of a short schedule."""
+"""Of nodes that are gone: their arenas are used again."""
 
 
 def _arena() -> Arena:
