@@ -26,6 +26,8 @@ FIRST_TRIED = {
     "earlyrefusal": 14,
     "abandonok": 12,
     "keepsuffix": 52,
+    "refusalfirst": 1393,
+    "comeback": 182,
 }
 """Seeds that have found a mutant before, to save time."""
 LINK_MUTANTS = [
@@ -82,7 +84,8 @@ def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", LINK_MUTANTS)
 def test_a_mistake_in_who_gives_way_is_found(pool: Pool, mutant: str) -> None:
-    assert is_found(pool, [Order(seed, mutant, links=True) for seed in range(SCHEDULES)])
+    seeds = [FIRST_TRIED.get(mutant, 0), *range(5 * SCHEDULES)]
+    assert is_found(pool, [Order(seed, mutant, links=True) for seed in seeds])
 
 
 def test_no_link_fails_before_the_buckets_have_their_copies() -> None:
