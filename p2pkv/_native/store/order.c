@@ -93,22 +93,23 @@ p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const 
 bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now) {
     struct bucket *bucket = &store->buckets[range->bucket];
-    /* Keys that are put meanwhile cannot keep this going: turns grow until they outrun them. */
-    for (uint64_t turn = TURN;; turn += turn < bucket->unsorted.count / TURN) {
-        for (uint64_t step = 0; step < turn; step++) {
-            uint32_t id = bucket->unsorted.first;
-            object_prefetch_next(store, id, ORDER);
-            if (id && !is_within(store, range, id)) {
-                sort_one(store, bucket, id);
-                continue;
-            }
-            id = id ? id : (uint32_t)p2pkv_next(store, range, NULL, 0);
-            if (!id || *count >= limit)
-                return id != 0;
-            bool expired = has_expired(store, id, now);
-            object_remove(store, id, expired ? P2PKV_EXPIRED : P2PKV_DELETED);
-            *count += !expired;
+    for (int64_t steps = 0;; steps--) {
+        if (steps <= 0) { /* what is put meanwhile lengthens the turn, so that this ends */
+            int64_t before = bucket->unsorted.count;
+            p2pkv_yield(store);
+            steps = 4 + (bucket->unsorted.count - before);
         }
-        p2pkv_yield(store);
+        uint32_t id = bucket->unsorted.first;
+        object_prefetch_next(store, id, ORDER);
+        if (id && !is_within(store, range, id)) {
+            sort_one(store, bucket, id);
+            continue;
+        }
+        id = id ? id : (uint32_t)p2pkv_next(store, range, NULL, 0);
+        if (!id || *count >= limit)
+            return id != 0;
+        bool expired = has_expired(store, id, now);
+        object_remove(store, id, expired ? P2PKV_EXPIRED : P2PKV_DELETED);
+        *count += !expired;
     }
 }
