@@ -5,7 +5,10 @@ from __future__ import annotations
 import mmap
 from array import array
 
+from xxhash import xxh3_64_intdigest
+
 from p2pkv._native.index import Map, Reader
+from p2pkv.protocol.arena_layout import HEADER, MAGIC, State
 from p2pkv.protocol.wire import Status
 from p2pkv.ring import buckets_of
 from p2pkv.store.arena import Arena
@@ -24,6 +27,12 @@ def named(numbers, prefix="k"):
 
 def value_of(key, size):
     return (key * (size // max(1, len(key)) + 1))[:size]
+
+
+def write_header(memory, offset, key, size, version):
+    """As a store does, in memory that is none's."""
+    fields = MAGIC, xxh3_64_intdigest(key), size, version, 0, State.COMMITTED, 0
+    HEADER.pack_into(memory, offset - HEADER.size, *fields)
 
 
 class Keyed:

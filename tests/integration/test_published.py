@@ -95,14 +95,14 @@ class TestReading:
             with pytest.raises(InvalidArgument, match="key"):
                 call(bad)
 
-    def test_what_the_index_does_not_tell_is_asked_for(self, kv: Client) -> None:
+    def test_long_keys_are_in_the_index_too(self, kv: Client) -> None:
         long = "long" * 50
         publish(kv, {"a": b"1"})
         kv.put(long, b"2")
         assert kv.batch_get(["a", long, "none"]) == [b"1", b"2", None]
         assert kv.batch_exists([long, "a", "none"]) == [True, True, False]
         assert kv.match_prefix(["a", long, "none", "a"]) == 2
-        assert figure(kv, "index_refused_objects") == 1
+        assert figure(kv, "index_refused_objects") == 0
 
     def test_each_write_is_seen_by_all_once_it_is_acknowledged(
         self, cluster: Cluster, kv: Client

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from storeside import write_header
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import HEADER_BYTES, State
+from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.store.objects import Object, write_header
 from p2pkv.transport.remote_memory import (
     PIECES_MAX,
     RemotePlace,
@@ -90,9 +90,7 @@ class Arena:
         self.offsets, self.versions = [], []
         at = HEADER_BYTES
         for version, (key, value) in enumerate(values.items(), 1):
-            item = Object(key, 0, at, len(value), 0, PutOptions(), state=State.COMMITTED)
-            item.version = version
-            write_header(memoryview(self.memory), item)
+            write_header(self.memory, at, key, len(value), version)
             self.memory[at : at + len(value)] = value
             self.offsets.append(at if value else 0)
             self.versions.append(version)
