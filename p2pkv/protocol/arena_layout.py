@@ -47,9 +47,6 @@ class Header(NamedTuple):
 
 MAGIC = 0x31_76_6B_70_32_70  # "p2pkv1"
 HEADER = Struct("<QQQQQII16x")
-CHECKSUM_AT, HAS_CHECKSUM_AT = 32, 44
-CLEARED_HEADER = bytes(HEADER_BYTES)
-"""What stands there once the memory may be used for something else."""
 
 
 def read_header(view: memoryview, offset: int) -> Header | None:

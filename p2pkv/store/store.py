@@ -50,7 +50,6 @@ _RESULTS: Final[dict[str, Any]] = {
     "find": list[Object | None],
     "history": History | None,
     "hold": list[Object | None],
-    "keeps_old": Status | None,
     "objects": list[Object],
     "removals": Removed,
     "reserve": Reservation,
@@ -339,11 +338,6 @@ class Store:
     def abort_batch(self, items: Iterable[Object]) -> int:
         """Take allocations back; how many. What is committed or gone is left alone."""
         return sum(self._call("abort", [item.ref for item in items]))
-
-    def why_not_replaced(self, old_flags: int, flags: int) -> Status | None:
-        """What a put is told if the value that it meets stays; None: it replaces that."""
-        status: Status | None = self._call("keeps_old", old_flags, flags)
-        return status
 
     # -- reading
 

@@ -99,7 +99,6 @@ class TestPutting:
         kv.put(b"k", value=b"old", flags=old)
         assert kv.commit(early or kv.allocate(b"k", value=b"new", flags=new)) == [told]
         assert (kv.get(b"k"), kv.stats.used_bytes) == (b"old" if stays else b"new", 128)
-        assert kv.store.why_not_replaced(old, new) is (told if stays else None)
 
     def test_what_a_log_has_decided_replaces_anything(self, kv):
         [item] = kv.allocate(b"k", value=b"new", flags=IF_ABSENT)

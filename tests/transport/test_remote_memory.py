@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from storeside import write_header
 from xxhash import xxh3_64_intdigest
 
-from p2pkv import _native
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES
@@ -113,13 +112,6 @@ class Arena:
             values.land(moves, slot)
 
 
-@pytest.fixture(params=[True, False], ids=["native", "python"])
-def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not request.param:
-        monkeypatch.setattr(_native, "available", False)
-
-
-@pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("room", [1000, 64 * KiB, MiB])
 def test_values_come_back_as_objects_or_in_the_callers_buffers(room: int) -> None:
     arena, staging = Arena(VALUES), Staging(2, room)
@@ -188,7 +180,6 @@ def test_places_outside_of_the_arena_are_refused(offset: int) -> None:
         RemoteValues(PLACE, Request("", Kind.GET, wire.Get(list(VALUES))), arena.answer(), MiB)
 
 
-@pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("room", [777, MiB])
 def test_a_put_is_written_where_the_node_made_room(room: int) -> None:
     chance, staging, memory = random.Random(1), Staging(1, room), bytearray(MiB)

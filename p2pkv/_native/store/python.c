@@ -181,13 +181,6 @@ METHOD(delete_range) {
 
 /* -- putting */
 
-FUNCTION(keeps_old) {
-    enum p2pkv_status told;
-    uint32_t old = (uint32_t)number(c);
-    if (p2pkv_keeps_old(old, (uint32_t)number(c), &told))
-        give(c, told);
-}
-
 METHOD(reserve) {
     uint64_t least = number(c), most = number(c), evict = number(c);
     struct p2pkv_reservation reservation = p2pkv_reserve(store, least, most, evict, number(c));
