@@ -157,10 +157,13 @@ class TestMoving:
         assert kv.missing(keys[:7000:10]) == []
         assert len(kv.missing(keys)) < 1200
 
-    def test_memory_stays_usable_when_half_is_freed_and_larger_values_follow(self, make):
+    @pytest.mark.parametrize("batch", [1, 16])
+    def test_memory_stays_usable_when_half_is_freed_and_larger_values_follow(self, make, batch):
         kv, size = make(8 * MIB), 4 * KIB
         for cycle in range(10):
-            kv.fill(named(range(8 * MIB // size), f"{cycle}/"), size=size)
+            keys = named(range(8 * MIB // size), f"{cycle}/")
+            for start in range(0, len(keys), batch):
+                kv.put(*keys[start : start + batch], size=size)
             assert kv.stats.value_bytes > 0.92 * 8 * MIB
             live = [item.key for item in kv.store.objects(0, S)]
             kv.delete(*random.Random(cycle).sample(live, len(live) // 2))

@@ -5,6 +5,8 @@
 
 #include "private.h"
 
+enum { LOOKS = 256 }; /* at extents, after which no further place is tried */
+
 static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     const struct record *record = &store->records[id];
     if (record->state == FREE)
@@ -75,14 +77,15 @@ static bool may_move(const Store *store, uint32_t id, bool pins) {
     return record->state == COMMITTED && !record->holds && (pins || !(record->flags & HARD));
 }
 
-/* The first of the holes around a large one that are `length` bytes together, with no more than
+/* The first of the holes around this one that are `length` bytes together, with no more than
  * `budget` bytes between them, all of which may move. */
-static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget, bool pins) {
-    uint32_t middle = hole_large(store), first = middle;
+static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t length, uint64_t budget,
+                             bool pins, int *looks) {
+    uint32_t first = middle;
     uint64_t found = free_length(store, middle);
     for (int side = AFTER; side >= BEFORE; side--) {
         uint64_t between = 0;
-        for (uint32_t id = middle; found < length && between <= budget;) {
+        for (uint32_t id = middle; found < length && between <= budget; --*looks) {
             id = beside(store, id, side);
             if (may_move(store, id, pins)) {
                 between += length_of(store, id);
@@ -95,6 +98,16 @@ static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget,
         }
     }
     return found >= length ? first : 0;
+}
+
+/* Large holes are tried first, and of those the old ones: new ones lie among a batch's allocations. */
+static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget, bool pins) {
+    uint32_t first = 0;
+    for (int bin = BINS - 1, looks = LOOKS; bin > 0 && !first && looks > 0; bin--)
+        for (uint32_t id = store->bins[bin].last; id && !first && looks > 0;
+             id = store->records[id].links[QUEUE][BEFORE])
+            first = holes_around(store, id, length, budget, pins, &looks);
+    return first;
 }
 
 uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins) {
