@@ -27,6 +27,7 @@ from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_key, enco
 from p2pkv.operations.near_cache import NearCache, near_batch_get
 from p2pkv.operations.removals import RemovalCursor, Removals, follow
 from p2pkv.operations.routing import Location, Router
+from p2pkv.placement.discovery import require_address
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import Begun, Operation
@@ -76,7 +77,9 @@ def client_config(
         given["etcd.endpoints"] = endpoints
     if seeds is not None:
         given["seeds"] = [seeds] if isinstance(seeds, str) else list(seeds)
-    return load(ClientConfig, given)
+    config = load(ClientConfig, given)
+    require_address(config)
+    return config
 
 
 class BaseClient:

@@ -134,6 +134,17 @@ def no_such_cluster(cluster: str, etcd: EtcdConfig, origin: str, names: list[str
     return Nowhere(f"{missing}, which has {_listed(names)}: set cluster (P2PKV_CLUSTER)")
 
 
+def require_address(config: ClientConfig) -> None:
+    """Raises ConfigError if nothing says where the cluster is."""
+    if config_sources.origins(config).get("etcd.endpoints") == BY_DEFAULT:
+        raise ConfigError(
+            f"nothing says where cluster {config.cluster!r} is: give etcd_endpoints or seeds, set "
+            "P2PKV_ETCD__ENDPOINTS or P2PKV_CONFIG, or start one with `p2pkv up`"
+            + _others_here(config.cluster, BY_DEFAULT),
+            "etcd.endpoints",
+        )
+
+
 def _name(etcd: EtcdConfig, origin: str) -> str:
     endpoints = config_sources.shown("etcd.endpoints", ", ".join(etcd.endpoints)).strip("'")
     return f"etcd at {endpoints}" + (f" (from {origin})" if origin else "")

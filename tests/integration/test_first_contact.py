@@ -174,3 +174,9 @@ def test_the_cluster_that_runs_here_is_found_again_when_it_is_made_anew(
                     assert kv.put("new", b"new") == 1
                 assert kv.batch_get(keys) == [None] * len(keys)
                 assert kv.put("new", b"new") == 1
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_a_client_that_is_told_of_no_cluster_says_so_as_it_is_made(kind) -> None:
+    with pytest.raises(ConfigError, match=r"where cluster 'nowhere' is: give .* `p2pkv up`"):
+        kind(cluster="nowhere")
