@@ -2,9 +2,10 @@
  * XXH3 of 64 bits, as specified in the xxHash project's doc/xxhash_spec.md. Values have
  * seed 0; keys any.
  *
- * Values of more than 240 bytes go through eight accumulators, 64 bytes (a stripe) at a time. Sixteen
- * stripes are a block, after which the accumulators are scrambled. The last 64 bytes are a stripe of
- * their own that may overlap the one before, so a stripe is taken only once a byte follows it.
+ * Values of more than 240 bytes go through eight accumulators, 64 bytes (a stripe) at a time.
+ * Sixteen stripes are a block, after which the accumulators are scrambled. The last 64 bytes are a
+ * stripe of their own that may overlap the one before, so a stripe is taken only once a byte
+ * follows it.
  *
  * XXH3 measured faster than CRC32C by the processor's instruction, and the package xxhash gives the
  * same sums where this is not built. No build dependency on both PyPI and Debian has its source, so
@@ -111,7 +112,8 @@ static uint64_t mixed_16(const uint8_t *p, const uint8_t *key, uint64_t seed) {
 static uint64_t of_0_to_16(const uint8_t *p, size_t n, uint64_t seed) {
     if (n > 8) {
         uint64_t low = load_u64(p) ^ ((load_u64(secret + 24) ^ load_u64(secret + 32)) + seed);
-        uint64_t high = load_u64(p + n - 8) ^ ((load_u64(secret + 40) ^ load_u64(secret + 48)) - seed);
+        uint64_t high =
+            load_u64(p + n - 8) ^ ((load_u64(secret + 40) ^ load_u64(secret + 48)) - seed);
         return avalanche(n + __builtin_bswap64(low) + high + folded(low, high));
     }
     if (n >= 4) {
@@ -123,7 +125,8 @@ static uint64_t of_0_to_16(const uint8_t *p, size_t n, uint64_t seed) {
         return hash ^ hash >> 28;
     }
     if (n > 0) {
-        uint32_t all = (uint32_t)p[0] << 16 | (uint32_t)p[n >> 1] << 24 | p[n - 1] | (uint32_t)n << 8;
+        uint32_t all =
+            (uint32_t)p[0] << 16 | (uint32_t)p[n >> 1] << 24 | p[n - 1] | (uint32_t)n << 8;
         return avalanche_xxh64(all ^ ((uint64_t)(load_u32(secret) ^ load_u32(secret + 4)) + seed));
     }
     return avalanche_xxh64(seed ^ load_u64(secret + 56) ^ load_u64(secret + 64));
@@ -282,7 +285,8 @@ uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed) {
     begin(&state);
     if (seed) {
         for (int i = 0; i < SECRET; i++)
-            seeded[i] = (uint8_t)((load_u64(secret + (i & ~7)) + (i & 8 ? -seed : seed)) >> i % 8 * 8);
+            seeded[i] =
+                (uint8_t)((load_u64(secret + (i & ~7)) + (i & 8 ? -seed : seed)) >> i % 8 * 8);
         state.secret = seeded;
     }
     feed(&state, find_taker(0), bytes, n);

@@ -2,8 +2,8 @@
 #define P2PKV_CLOCK_H
 
 /*
- * The clock of `p2pkv/clock.py`, by which everything goes that is compared with a time from Python or
- * from another process: deadlines, gates, expiry. It goes on while the host is suspended.
+ * The clock of `p2pkv/clock.py`, by which everything goes that is compared with a time from Python
+ * or from another process: deadlines, gates, expiry. It goes on while the host is suspended.
  */
 
 #include <stdint.h>

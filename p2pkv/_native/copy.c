@@ -42,7 +42,8 @@ static inline void stream_line(char *target, const char *source) {
 
 /* A plain store reads the line it is about to overwrite; these do not, which is worth up to half of
  * the memory traffic once the target is not in a cache. Memory of several pages is asked for at a
- * time: what the processor fetches ahead by itself ends with the page (a third more between arenas). */
+ * time: what the processor fetches ahead by itself ends with the page (a third more between
+ * arenas). */
 static void copy_streaming(char *target, const char *source, size_t n) {
     size_t head = -(uintptr_t)target & (LINE - 1);
     memcpy(target, source, head);
@@ -71,10 +72,11 @@ void p2pkv_copy_fence(void) {}
 #endif
 
 /* What a page of a shared file costs when it is touched for the first time is the fault. One for
- * reading maps all pages around it that the file has already, for writing, too; one for writing maps a
- * single page. */
+ * reading maps all pages around it that the file has already, for writing, too; one for writing
+ * maps a single page. */
 void p2pkv_touch(const char *target, size_t n) {
-    for (size_t at = 0; at < n; at += FAULT_AROUND - ((uintptr_t)(target + at) & (FAULT_AROUND - 1)))
+    for (size_t at = 0; at < n;
+         at += FAULT_AROUND - ((uintptr_t)(target + at) & (FAULT_AROUND - 1)))
         (void)*(const volatile char *)(target + at);
 }
 

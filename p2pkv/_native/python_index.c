@@ -72,7 +72,8 @@ static const struct p2pkv_chain *chain_of(const struct found *found, const struc
     return p2pkv_chain_of(found->map->index, p2pkv_chain_hash(key));
 }
 
-/* What stands where, for `n` keys from `first` on. In passes, so that their cache misses overlap. */
+/* What stands where, for `n` keys from `first` on. In passes, so that their cache misses overlap.
+ */
 static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first, Py_ssize_t n,
                        struct found *found) {
     struct p2pkv_key chunk[CHUNK];
@@ -106,7 +107,8 @@ static void keep_fresh(const struct maps *maps, struct found *found, Py_ssize_t 
             if (one->map != map)
                 continue;
             one->now = now = now ? now : p2pkv_index_now(map->index);
-            if (now >= one->sight.until || (one->there && !is_within(&one->sight, map->arena_bytes)))
+            if (now >= one->sight.until ||
+                (one->there && !is_within(&one->sight, map->arena_bytes)))
                 one->map = NULL;
         }
     }
@@ -275,8 +277,8 @@ static PyObject *with_asks(const struct reading *r, PyObject *results) {
     return both;
 }
 
-/* The size of each value that was copied to its target, None: it is not there; and whose owners are to
- * be asked, also for what is wrong with the target. */
+/* The size of each value that was copied to its target, None: it is not there; and whose owners are
+ * to be asked, also for what is wrong with the target. */
 P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObject *targets,
                                          unsigned long long bytes_max, int threads,
                                          unsigned long long streaming_min) {
@@ -369,8 +371,8 @@ P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *packed, PyObject *keys, unsigned l
     return result;
 }
 
-/* For each key (number of its map, offset, size, version) of its value, or None: ask the owner. What
- * is copied from there counts if the value's header is of this version still afterwards. */
+/* For each key (number of its map, offset, size, version) of its value, or None: ask the owner.
+ * What is copied from there counts if the value's header is of this version still afterwards. */
 P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
     struct maps maps;
     struct found found[CHUNK];

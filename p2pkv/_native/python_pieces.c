@@ -59,8 +59,8 @@ P2PKV_EXPORT PyObject *p2pkv_pieces_of_buffers(PyObject *self, PyObject *const *
     Py_buffer *buffers = (Py_buffer *)(void *)(pieces->iov + count);
     for (Py_ssize_t i = 0; i < count; i++) {
         PyObject *item = PySequence_GetItem(sequence, i);
-        int failed = item == NULL ||
-                     PyObject_GetBuffer(item, &buffers[i], writable ? PyBUF_WRITABLE : PyBUF_SIMPLE);
+        int failed = item == NULL || PyObject_GetBuffer(item, &buffers[i],
+                                                        writable ? PyBUF_WRITABLE : PyBUF_SIMPLE);
         Py_XDECREF(item);
         if (!failed && add(pieces, (size_t)i, buffers[i].buf, (size_t)buffers[i].len)) {
             PyBuffer_Release(&buffers[i]);

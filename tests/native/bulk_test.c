@@ -128,13 +128,15 @@ static void *send_everything(void *argument) {
     struct sending *sending = argument;
     p2pkv_transfer sent = {0, EINTR};
     while (sent.error == EINTR)
-        sent = p2pkv_send_all(sending->fd, at(sending->pieces), sent.bytes, in_ns(20 * (int64_t)SECOND), 0);
+        sent = p2pkv_send_all(sending->fd, at(sending->pieces), sent.bytes,
+                              in_ns(20 * (int64_t)SECOND), 0);
     CHECK(sent.error == 0);
     CHECK(sent.bytes == sending->pieces->bytes);
     return NULL;
 }
 
-static p2pkv_transfer receive(int fd, const struct p2pkv_pieces *into, int64_t ns, int64_t spin_ns) {
+static p2pkv_transfer receive(int fd, const struct p2pkv_pieces *into, int64_t ns,
+                              int64_t spin_ns) {
     p2pkv_transfer got = {0, EINTR};
     int64_t deadline = in_ns(ns);
     while (got.error == EINTR)

@@ -8,8 +8,21 @@
 
 typedef void *handle;
 
-enum { OK = 0, INVALID_VALUE = 1, INVALID_DEVICE = 101, INVALID_CONTEXT = 201, INVALID_HANDLE = 400 };
-enum { DEVICE_ORDINAL = 9, PORTABLE = 1, MAPPED = 2, DISABLE_TIMING = 2, DEVICES = 2, FIRST_CONTEXT = 0x100 };
+enum {
+    OK = 0,
+    INVALID_VALUE = 1,
+    INVALID_DEVICE = 101,
+    INVALID_CONTEXT = 201,
+    INVALID_HANDLE = 400
+};
+enum {
+    DEVICE_ORDINAL = 9,
+    PORTABLE = 1,
+    MAPPED = 2,
+    DISABLE_TIMING = 2,
+    DEVICES = 2,
+    FIRST_CONTEXT = 0x100
+};
 
 #define STREAM ((handle)7)
 #define IN_CONTEXT                                                                                 \

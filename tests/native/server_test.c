@@ -39,7 +39,8 @@ static void check_answer(int fd, uint8_t key) {
     size_t size = frame.payload_bytes;
     assert(recv(fd, rest, body + size, MSG_WAITALL) == (ssize_t)(body + size));
     if (size > 0)
-        assert(rest[body] == (uint8_t)(key + size) && !memcmp(rest + body, rest + body + 1, size - 1));
+        assert(rest[body] == (uint8_t)(key + size) &&
+               !memcmp(rest + body, rest + body + 1, size - 1));
     hits += size > 0;
     refusals += frame.kind == REFUSED;
 }

@@ -19,7 +19,8 @@ static _Atomic bool done;
 
 /* The first KEPT are pinned, and there whenever their gate is open. Number 0 has its own bucket. */
 static struct p2pkv_key key_of(unsigned number, char bytes[128]) {
-    return p2pkv_key_in(number > 0, bytes, (size_t)sprintf(bytes, "%0*u", (int)number % 99, number));
+    return p2pkv_key_in(number > 0, bytes,
+                        (size_t)sprintf(bytes, "%0*u", (int)number % 99, number));
 }
 
 static uint8_t filling(unsigned number, uint64_t size) {
@@ -65,7 +66,8 @@ static void *write_on(void *first) {
             const uint8_t zeros[60] = {[0 ... 59] = '0'};
             uint64_t count = 0;
             p2pkv_lock(store);
-            p2pkv_delete_range(store, &(struct p2pkv_range){1, zeros, NULL, 60, 0}, KEYS, &count, NOW);
+            p2pkv_delete_range(store, &(struct p2pkv_range){1, zeros, NULL, 60, 0}, KEYS, &count,
+                               NOW);
             assert(count > 0 && p2pkv_audit(store) == NULL);
             p2pkv_unlock(store);
         }
@@ -124,7 +126,8 @@ int main(void) {
     p2pkv_set_gate(store, 1, UINT64_MAX);
 
     pthread_t threads[4];
-    pthread_create(&threads[3], NULL, read_unlocked, mmap(NULL, bytes, PROT_READ, MAP_SHARED, fd, 0));
+    pthread_create(&threads[3], NULL, read_unlocked,
+                   mmap(NULL, bytes, PROT_READ, MAP_SHARED, fd, 0));
     pthread_create(&threads[2], NULL, read_held, NULL);
     pthread_create(&threads[1], NULL, write_on, NULL);
     pthread_create(&threads[0], NULL, write_on, store);

@@ -1,5 +1,5 @@
-/* Loaded before libc: the host has been suspended for an hour, during which CLOCK_MONOTONIC stood still
- * and CLOCK_BOOTTIME did not. */
+/* Loaded before libc: the host has been suspended for an hour, during which CLOCK_MONOTONIC stood
+ * still and CLOCK_BOOTTIME did not. */
 #define _GNU_SOURCE
 #include <sys/syscall.h>
 #include <time.h>

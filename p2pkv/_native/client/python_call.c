@@ -150,9 +150,10 @@ static PyObject *under_way(const struct call *call, const struct share *share) {
     PyObject *items = PyList_New(0);
     for (size_t i = 0; i < share->count; i++)
         items = with(items, PyLong_FromSsize_t(share->items[i] - call->items));
-    return Py_BuildValue("iNNN", share->member, items,
-                         part_of(share, share->moved, sending ? share->message.bytes : share->moved),
-                         part_of(share, 0, sending ? 0 : share->moved));
+    return Py_BuildValue(
+        "iNNN", share->member, items,
+        part_of(share, share->moved, sending ? share->message.bytes : share->moved),
+        part_of(share, 0, sending ? 0 : share->moved));
 }
 
 static PyObject *unfinished(const struct call *call, PyObject *results) {

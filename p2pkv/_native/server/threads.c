@@ -11,7 +11,7 @@
 
 enum {
     READY_MAX = 64,
-    PASSED_MAX = 4,       /* after so many requests in a row for Python, the event loop takes over */
+    PASSED_MAX = 4, /* after so many requests in a row for Python, the event loop takes over */
     IDLE_NS = 1000000000, /* a connection that is idle for so long keeps no buffers */
     SPIN_NS = 50000,      /* so long a thread polls before it sleeps: an idle core wakes slowly */
     SPIN_MAX_NS = 500000, /* longer while a client fills its reservation, */
