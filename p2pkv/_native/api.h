@@ -60,8 +60,7 @@ int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start);
 
 /* -- the published index (index.h); `memory` is its address */
 
-/* Lets readers trust it for as long as this process lives; what `withdraw` wants, or 0 with errno.
- */
+/* Lets readers trust it while this process lives; what `withdraw` wants, or 0 with errno. */
 uintptr_t p2pkv_index_publish(uintptr_t memory);
 void p2pkv_index_withdraw(uintptr_t keeper);
 

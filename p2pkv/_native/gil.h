@@ -13,8 +13,7 @@
 void p2pkv_take_gil(PyThreadState *state);
 
 /* Of work on pieces that takes `ns_per_mib`: the number of the first that belongs to the end, which
- * is done meanwhile. `count`: there is no such end, as nobody keeps the GIL, or the work is short.
- */
+ * is done meanwhile. `count`: there is none, as nobody keeps the GIL, or the work is short. */
 size_t p2pkv_end_of(const struct iovec *pieces, size_t count, int64_t ns_per_mib);
 
 /* Does that end on a thread of its own, and takes the GIL meanwhile. Returns when both is done. */

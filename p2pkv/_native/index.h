@@ -16,8 +16,7 @@
  *
  * - A chain is a seqlock: `seq` is odd while the chain, or an entry in it, changes. Between two
  *   equal readings of `seq`, a reader sees that the chain is still its key's, walks it, and reads
- *   the bucket's gate. So at one moment the gate said "until t" and the key had this entry, or
- * none.
+ *   the bucket's gate. So at one moment that said "until t" and the key had this entry, or none.
  * - This is the store's only index, so that was the key's committed state, unless another node had
  *   taken over. None does before t, when fence or read leases end if the node hears nothing more.
  *   The clock is read later and is before t, so that moment was, too. It is that of clock.h, which

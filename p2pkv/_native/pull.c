@@ -11,8 +11,7 @@ static int is_within(uint64_t offset, uint64_t size, uint64_t bytes) {
            offset <= bytes - size;
 }
 
-/* The header is cleared before the memory is used for anything else, and versions never come back.
- */
+/* The header is cleared before the memory is reused, and versions never come back. */
 static int is_still(const char *value, const p2pkv_pulled *wanted) {
     const volatile struct p2pkv_value_header *header =
         (const volatile void *)(value - P2PKV_VALUE_HEADER);

@@ -72,8 +72,7 @@ static const struct p2pkv_chain *chain_of(const struct found *found, const struc
     return p2pkv_chain_of(found->map->index, p2pkv_chain_hash(key));
 }
 
-/* What stands where, for `n` keys from `first` on. In passes, so that their cache misses overlap.
- */
+/* What stands where, for `n` keys from `first` on. In passes, so that cache misses overlap. */
 static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first, Py_ssize_t n,
                        struct found *found) {
     struct p2pkv_key chunk[CHUNK];

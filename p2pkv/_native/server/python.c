@@ -161,8 +161,7 @@ BINDING(session_remember) {
     Py_RETURN_NONE;
 }
 
-/* -- requests that Python has admitted: (service, kind, body, refused, now, ...); empty: malformed
- */
+/* -- requests from Python: (service, kind, body, refused, now, ...); empty: malformed */
 
 static bool take_request(PyObject *const *args, struct p2pkv_request *request) {
     const struct p2pkv_service *service = address(args[0]);

@@ -10,6 +10,7 @@ enum {
 
 bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
                            struct p2pkv_reservation *from, bool tentative, uint64_t now) {
+    P2PKV_EACH(item, put) p2pkv_prefetch_entry(store, &item->key);
     P2PKV_EACH(item, put) {
         if (item->status)
             continue;

@@ -100,8 +100,7 @@ static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t lengt
     return found >= length ? first : 0;
 }
 
-/* Large holes are tried first, and of those the old ones: new ones lie among a batch's allocations.
- */
+/* Large holes first, and of those the old: new ones lie among a batch's allocations. */
 static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget, bool pins) {
     uint32_t first = 0;
     for (int bin = BINS - 1, looks = LOOKS; bin > 0 && !first && looks > 0; bin--)

@@ -97,6 +97,9 @@ void p2pkv_unlock(struct p2pkv_store *store);
 /* Lets those who wait for the lock have it for a turn. */
 void p2pkv_yield(struct p2pkv_store *store);
 
+/* The step after `p2pkv_prefetch`, for all keys of a batch before the first is used. */
+void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key);
+
 /* The arena's first `bytes` have pages. `growing`: more will come, so nothing is evicted. */
 void p2pkv_extend(struct p2pkv_store *store, uint64_t bytes, bool growing);
 /* Whether it is growing, and must do so before it has an extent of so many bytes. */

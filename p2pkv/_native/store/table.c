@@ -175,7 +175,10 @@ static void split(Store *store) {
     }
     atomic_store_explicit(&store->index->chains, count + 1, memory_order_release);
     advance(from);
-    __builtin_prefetch(&store->entries[from[1].first]);
+    if (bit > 8) { /* for the next ones */
+        __builtin_prefetch(&store->entries[from[8].first]);
+        __builtin_prefetch(&store->entries[store->entries[from[4].first].next]);
+    }
 }
 
 void table_replace(Store *store, uint32_t old, uint32_t new) {
@@ -196,6 +199,10 @@ void table_replace(Store *store, uint32_t old, uint32_t new) {
 uint32_t table_find(const Store *store, const struct p2pkv_key *key) {
     const struct p2pkv_chain *chain = p2pkv_chain_of(store->index, p2pkv_chain_hash(key));
     return p2pkv_chain_search(store->index, chain, chain->seq, key);
+}
+
+void p2pkv_prefetch_entry(const Store *store, const struct p2pkv_key *key) {
+    __builtin_prefetch(&store->entries[p2pkv_chain_of(store->index, p2pkv_chain_hash(key))->first]);
 }
 
 void p2pkv_prefetch(const Store *store, const struct p2pkv_key *key) {
