@@ -44,6 +44,8 @@ class Lessor:
             welcome, session, local=True, patient=True
         )
         self._protocol = ClientConnection(limits)
+        self._lost = Lost("the connection of the views was lost")
+        """What calls are told that waited behind the one that failed."""
         self._lock = threading.Lock()
         self._number = 0
         self._live: dict[int, weakref.ref[Any] | None] = {}
@@ -67,12 +69,13 @@ class Lessor:
         try:
             with self._lock:
                 if self.broken or self._ended:
-                    return Lost("the connection of the views was lost")
+                    return self._lost
                 self._give_back(deadline_ns)
                 return self._views(len(keys), self._open(keys, deadline_ns))
         except (TimeoutError, ProtocolError) as e:
             self.broken = True
-            return Lost(str(e), deadline=isinstance(e, TimeoutError))
+            self._lost = Lost(str(e), deadline=isinstance(e, TimeoutError))
+            return self._lost
         finally:
             if self.broken or self._ended:
                 self._flush()
