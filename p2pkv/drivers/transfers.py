@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 OFF_LOOP_MIN = 4 << 20
 """Copies from here on leave an event loop for a thread. That costs some 100 microseconds more, and
-pays where the loop would stand still for about as long (see benchmarks/async_micro.py)."""
+pays where the loop would stand still for about as long."""
 
 _BEING_FILLED = (1 << 64) - 1
 """In the place of the request that has the room, until that has a number."""

@@ -58,8 +58,6 @@ FRAME_SLACK = 64 << 10
 JOIN_MAX = 256 << 10
 """Pieces of a payload up to here are joined: a frame costs more than the copy."""
 
-ZERO_COPY_MIN = 64 << 10
-"""Smaller frames are copied by ZeroMQ: cheaper than tracking them."""
 
 SOCKETS_MAX = 65_535
 """Of a context; what libzmq allows at most. Descriptors are what limits a process."""
@@ -125,7 +123,6 @@ def configure(socket: zmq.Socket[bytes], limits: Limits) -> None:
     socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES)
     socket.setsockopt(zmq.TCP_MAXRT, UNACKNOWLEDGED_MS)
     socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
-    socket.copy_threshold = ZERO_COPY_MIN
 
 
 def use_key(socket: zmq.Socket[bytes], key: Key | None) -> None:
@@ -410,15 +407,19 @@ class Link:
 
 
 def send_frames(socket: zmq.Socket[bytes], head: bytes, payload: Sequence[wire.Buffer]) -> bool:
-    """Send one message without blocking. False: the peer's queue is full (nothing was sent)."""
+    """Send one message without blocking. False: the peer's queue is full (nothing was sent).
+
+    The payload is copied: ZeroMQ's thread may send it even after the socket is closed, when a call
+    has been given up and its buffers hold something else.
+    """
     try:
         if not payload:
             socket.send(head, zmq.NOBLOCK)
             return True
         socket.send(head, zmq.NOBLOCK | zmq.SNDMORE)
         for frame in payload[:-1]:
-            socket.send(frame, zmq.NOBLOCK | zmq.SNDMORE, copy=False)
-        socket.send(payload[-1], zmq.NOBLOCK, copy=False)
+            socket.send(frame, zmq.NOBLOCK | zmq.SNDMORE)
+        socket.send(payload[-1], zmq.NOBLOCK)
     except zmq.Again:
         return False
     return True

@@ -18,7 +18,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import OFF_GIL_MIN, copy
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.transport.zeromq import ClientSession, Link, Waiter, new_client_id
+from p2pkv.transport.zeromq import ClientSession, Link, Waiter, new_client_id, send_frames
 
 
 @pytest.fixture
@@ -235,3 +235,13 @@ async def test_a_waiter_closed_again_takes_nothing_from_who_has_its_descriptor_n
         os.close(descriptor)
         ours.close()
         theirs.close()
+
+
+def test_a_payload_that_has_not_left_is_not_changed_with_the_callers_buffer() -> None:
+    buffer = bytearray(1 << 20)
+    with zmq.Context() as context, context.socket(zmq.PAIR) as a, context.socket(zmq.PAIR) as b:
+        a.bind("inproc://late")
+        b.connect("inproc://late")
+        assert send_frames(a, b"head", [memoryview(buffer)] * 2)
+        buffer[0] = 1  # the put was cancelled
+        assert [frame[0] for frame in b.recv_multipart()[1:]] == [0, 0]
