@@ -28,7 +28,7 @@ SEQUENCES, ROUNDS = 16, 15
 RATIO_MAX, MESSAGES_MAX = 1.5, 3
 PATIENT = CacheConfig(lookup_timeout_s=5.0, transfer_timeout_s=10.0)
 FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=16, layout="page_first")
-SENT = ("requests_", "read_requests_")
+SENT = "requests_"
 LOOKING = {"requests_stats_total", "requests_routes_total", "requests_refused_total"}
 """Requests that look at a node, such as those of this count."""
 Sequence = list[bytes]
