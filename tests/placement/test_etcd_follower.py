@@ -134,6 +134,9 @@ async def test_a_restored_etcd_gives_no_number_of_a_life_again(
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
         async with living(server, N2) as second:
             assert second.cluster_view.me.boot == 1
+            async with asyncio.timeout(20):  # only what it has heard can it write back
+                while N2 not in first.cluster_view.view.boots:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
             await second.authority.deregister()
         await asyncio.to_thread(restore, server, tmp_path / "backup")
         await first.declared()
