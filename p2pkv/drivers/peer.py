@@ -229,7 +229,11 @@ class NodePeer:
             return False
         numbers = self.link.renew({i: call.request for i, call in self.waiting.items()})
         for old, new in numbers.items():
-            self.waiting[new] = self.waiting.pop(old)
+            call = self.waiting.pop(old)
+            if call.request.sent:
+                self.waiting[new] = call
+            else:  # ZeroMQ's queue is full
+                self.backlog.append(call)
         self._poke()
         return bool(numbers)
 

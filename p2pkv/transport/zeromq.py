@@ -281,7 +281,7 @@ class Link:
             return {}
         again = {old: request for old, request in waiting.items() if not request.unsure}
         for request in again.values():
-            request.id = 0
+            request.id, request.sent = 0, False
             self.send(request)
         return {old: request.id for old, request in again.items()}
 

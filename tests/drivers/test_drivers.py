@@ -28,6 +28,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Pause, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions
+from p2pkv.transport import zeromq
 from p2pkv.types import BootId, Member, NodeId
 
 LIMITS = Limits(
@@ -393,6 +394,18 @@ async def test_a_forgotten_session_is_begun_again_and_each_write_runs_once(
         assert sorted(written) == [r.id for r in requests]
         assert len(peer.hellos) == 2
         assert len(set(peer.hellos)) == 1
+
+
+async def test_a_write_that_meets_a_full_queue_as_its_session_is_renewed_is_sent_later(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with RawPeer(sessions=True) as peer:
+        driver.ring(peer.endpoint)
+        await driver.ask(ping())
+        peer.known.clear()
+        send, room = zeromq.send_frames, iter([True, True, False])  # the put, HELLO, the put
+        monkeypatch.setattr(zeromq, "send_frames", lambda *a: next(room, True) and send(*a))
+        assert kinds(await driver.ask(put(b"k"))) == [Kind.STATUSES]
 
 
 async def test_a_forgotten_session_is_begun_again_for_a_single_request(driver: Driver) -> None:
