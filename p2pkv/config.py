@@ -272,6 +272,18 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Native threads that answer reads and writes on data connections. 0: the node's event loop
     answers everything."""
 
+    # -- disk
+    disk_path: tuple[str, ...] = ()
+    """Folders for the disk tier, one on each drive; none: memory alone."""
+    disk_limit: Bytes = 0
+    """What the disk tier may take in all of them together; required with ``disk_path``."""
+    disk_admission: Annotated[str, Limit(pattern="^(all|second_use)$")] = "all"
+    """Which values go to disk: ``all``, or to spare the drive those in their ``second_use``."""
+    disk_write_bytes_per_s: Annotated[int, Limit(ge=1)] = 1 * GiB
+    """At most so much is written to each drive."""
+    disk_writes_per_day: Annotated[float, Limit(ge=0, le=1e6)] = 3.0
+    """How often disk_limit may be written in a day, as drives are rated; 0: without a bound."""
+
     # -- sessions
     session_ttl_s: Positive = 30.0
     """A session that sends nothing for so long ends: its allocations, tokens and pins go."""
@@ -340,6 +352,13 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
             raise _error("min_in_sync", self.min_in_sync, allowed)
         check_addresses("etcd.endpoints", self.etcd.endpoints, ETCD_SCHEMES)
         self._check_listening()
+        self._check_disk()
+
+    def _check_disk(self) -> None:
+        if self.disk_path and not self.disk_limit:
+            raise _error("disk_limit", 0, "a size such as 500GiB, since disk_path is set")
+        if self.disk_limit and not self.disk_path:
+            raise _error("disk_path", (), "a folder, since disk_limit is set")
 
     def _check_listening(self) -> None:
         taken: dict[int, str] = {}

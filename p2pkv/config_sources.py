@@ -193,6 +193,11 @@ def from_file(
     return from_tree(kind, tree, str(path), others)
 
 
+def is_size(name: str) -> bool:
+    """Whether a field holds bytes, or bytes a second."""
+    return "bytes" in name or name == "disk_limit"
+
+
 def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
     """A text becomes what the field holds, where that is written in a way of its own."""
     if not isinstance(value, str):
@@ -202,7 +207,7 @@ def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
     read: Any = None
     if get_origin(hint) is tuple:
         read = config_syntax.items(value)
-    elif "bytes" in last:
+    elif is_size(last):
         read = config_syntax.size(value.removesuffix("/s") if last.endswith("_s") else value)
         if read is None:
             allowed = "must be a number of bytes, such as 4096, 64MiB or 1g"

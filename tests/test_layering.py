@@ -12,7 +12,7 @@ PACKAGE = Path(__file__).resolve().parent.parent / "p2pkv"
 ORDER = """
     _version | errors | types | clock < host < config_syntax < config_sources < config
     < cluster_key < _native
-    < protocol < ring < store | operations | transport | etcd < ucx_transfer < membership
+    < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement | replication_log < replication
     < drivers < replicas < server | tensors < client < async_client
     < monitoring < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing

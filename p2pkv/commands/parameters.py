@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from p2pkv.config import DEFAULT_CLUSTER, ClientConfig, EtcdConfig, default
-from p2pkv.config_sources import variable_of
+from p2pkv.config_sources import is_size, variable_of
 from p2pkv.errors import ConfigError
 
 Json = Annotated[bool, typer.Option("--json", help="Machine-readable output on stdout.")]
@@ -181,7 +181,7 @@ def _field_option(name: str, default: Any) -> inspect.Parameter:
 
 
 def _metavar(name: str, default: Any) -> str:
-    if "bytes" in name:
+    if is_size(name):
         return "SIZE"
     if isinstance(default, tuple):
         return "A,B,..."
