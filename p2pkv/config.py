@@ -231,7 +231,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- fixed at the cluster's creation
     bucket_count: BucketCount = 1024
-    """A power of two. A node with another count than the cluster's is refused."""
+    """A power of two, at least 64 for each node that the cluster will ever have. A node with
+    another count than the cluster's is refused."""
 
     replication_factor: Copies = default_copies(nodes=1)
     """Copies of each bucket, on different hosts where there are enough. Counts when the cluster is
@@ -309,6 +310,11 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """At most so much goes out to nodes that take over buckets."""
     drain_timeout_s: Positive = 120.0
     """How long SIGTERM waits for the buckets to be handed over."""
+    balance_every_s: Duration = 5.0
+    """Between two looks at the load, which buckets follow; 0: they go by ``weight`` alone. The same
+    on all nodes."""
+    network_bytes_per_s: Bytes = 0
+    """What this node's network carries each way; 0: the speed of the host's fastest link."""
 
     # -- copies
     beacon_s: Positive = 0.125
@@ -433,8 +439,8 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     """Who moves the bytes of a get by UCX. ``read``: the client, by one-sided reads. ``write``: the
     node, into the client's memory. ``auto``: the client, where its hardware can."""
     read: Annotated[str, Limit(pattern="^(any|primary)$")] = "any"
-    """Who may answer a get when a bucket's primary does not: ``any`` of its copies, with what was
-    put ``write_once``, whose content cannot differ; or nobody but the ``primary``."""
+    """Who may answer a get when a bucket's primary is late or silent: ``any`` of its copies, with
+    what was put ``write_once``, whose content cannot differ; or nobody but the ``primary``."""
     checksums: Policy = "demand"
     """``always``: puts give checksums, reads of whole values compare them. ``remote``: those
     through shared memory compare nothing. ``demand``, ``never``: neither; the nodes make and
@@ -445,6 +451,10 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     """Connections by which a Client receives one ``batch_get_into`` from another host, 4 MiB or
     more by each. More than one pays where a single connection does not fill the network and the
     nodes have as many ``read_threads``. Each counts among ``connections_max``."""
+    batch: bool = False
+    """Its puts are an offline job's: they keep to a tenth of the memory while others need it."""
+    near_cache_s: Positive = 60.0
+    """So long the near cache may serve a value that another client deleted, or that expired."""
 
     def __post_init__(self) -> None:
         if (self.etcd is None) == (not self.seeds):
@@ -485,6 +495,9 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     """Keys that ``why_miss`` knows something of."""
     requests_max: Annotated[int, Limit(ge=1)] = 8192
     """Requests whose hits are known to be counted."""
+    compute_bytes_per_s: Bytes | None = None
+    """How fast the engine computes its cache; hits that would come slower are misses. None:
+    measured; 0: always load."""
 
 
 def _error(field: str, value: object, allowed: str) -> ConfigError:
