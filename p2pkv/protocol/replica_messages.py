@@ -53,12 +53,14 @@ class Op(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     size: Annotated[int, Limit(ge=0, lt=1 << 62)] = 0
     ttl_ms: Ttl = 0
     flags: Annotated[int, Limit(ge=0, lt=256)] = 0
-    """WRITE_ONCE, SOFT_PIN, HARD_PIN; NO_ROOM."""
+    """Those of COPIED, or NO_ROOM. Unknown ones are passed over."""
     checksum: Annotated[int, Limit(ge=0)] = 0
     extra: Annotated[bytes, Limit(max_length=1024)] = b""
 
 
-WRITE_ONCE, SOFT_PIN, HARD_PIN = 1, 2, 4
+WRITE_ONCE, SOFT_PIN, HARD_PIN, BATCH, COSTLY = 1, 2, 4, 64, 128
+COPIED = WRITE_ONCE | SOFT_PIN | HARD_PIN | BATCH | COSTLY
+"""The flags of an object that its copies have too."""
 NO_ROOM = 8
 """An EVICT that was a PUT, on a node that had no room for the value."""
 

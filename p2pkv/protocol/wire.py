@@ -223,6 +223,7 @@ class Welcome(Body, frozen=True):
     member: Member
     session_ttl_ms: int
     limits: dict[Name, int]
+    """And abilities, HINTS and DISK, which older clients pass over here."""
     data: tuple[Name, ...] = ()
     """Endpoints of the data connection, best first."""
     token: Annotated[bytes, Limit(max_length=64)] = b""
@@ -235,6 +236,13 @@ class Welcome(Body, frozen=True):
     """Of older nodes: endpoint and token of connections for reads alone."""
     ucx: Annotated[int, Limit(ge=0, le=2)] = 0
     """What the node's UCX can do: a ``paths.Ability``."""
+
+
+HINTS = "hints"
+"""The node takes TimedGet, Lookup and HintedOptions, which older ones refuse. As a backup it serves
+nothing that its log is about to change."""
+DISK = "disk"
+"""The node has a disk tier, and takes OFFER."""
 
 
 class Cancel(Body, frozen=True):
@@ -286,6 +294,11 @@ class Get(Body, frozen=True):
     its time is over."""
 
 
+class TimedGet(Get, frozen=True):
+    within_ms: Ttl = 0
+    """What the disk would bring later than this is a miss, at once. 0: it is waited for."""
+
+
 class PutOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """How a put stores. The same for all keys of one message."""
 
@@ -297,6 +310,16 @@ class PutOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """0: for ever."""
     min_replicas: Annotated[int, Limit(ge=0, le=255)] = 0
     """So many members in sync must have it; 0: what the cluster's min_in_sync says."""
+
+
+COST_US_MAX = (1 << 32) - 1
+
+
+class HintedOptions(PutOptions, frozen=True):
+    batch: bool = False
+    """Of an offline job: such values keep a tenth of the memory while others need it."""
+    cost_us: Annotated[int, Limit(ge=0, le=COST_US_MAX)] = 0
+    """What each value took to compute; 0: not told."""
 
 
 PLAIN = PutOptions()
@@ -322,6 +345,15 @@ class Exists(Body, frozen=True):
 
 class Match(Body, frozen=True):
     keys: Keys
+
+
+class Lookup(Exists, frozen=True):
+    """Of EXISTS or MATCH. The answer never waits for the disk."""
+
+    prefetch: bool = False
+    """Begin to load what is found on disk."""
+    within_ms: Ttl = 0
+    """As of a TimedGet."""
 
 
 class Delete(Body, frozen=True):
@@ -847,6 +879,19 @@ _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {
 _encoder = msgspec.msgpack.Encoder()
 
 
+def _with_hints(put: type[Body]) -> type:
+    return msgspec.defstruct(put.__name__, [("options", HintedOptions)], bases=(put,))
+
+
+HINTED: dict[int, type] = {
+    Kind.GET: TimedGet,
+    Kind.EXISTS: Lookup,
+    Kind.MATCH: Lookup,
+    **{kind: _with_hints(BODIES[kind]) for kind in (Kind.PUT, Kind.ALLOC, Kind.FILLED)},
+}
+"""Longer forms of bodies. They are types of their own, as a struct is sent with all its fields."""
+
+
 class Head(msgspec.Struct, frozen=True, gc=False):
     """A decoded head frame."""
 
@@ -878,19 +923,23 @@ def decode(frame: Buffer, head_bytes_max: int) -> Head:
     version, kind, _, request, revision = PREFIX.unpack_from(frame)
     if version != VERSION:
         raise ProtocolError(f"protocol version {version}; this is version {VERSION}")
-    decoder = _decoders.get(kind)
-    if decoder is None:
+    if kind not in _decoders:
         raise ProtocolError(f"unknown message kind {kind}")
     try:
-        body = decoder.decode(memoryview(frame)[PREFIX_BYTES:])
+        body = decode_body(kind, memoryview(frame)[PREFIX_BYTES:])
     except (msgspec.MsgspecError, RecursionError) as e:
         raise ProtocolError(f"{Kind(kind).name}: {e}") from None
     return Head(kind, request, revision, body)
 
 
-def decode_body(kind: int, body: bytes | msgspec.Raw) -> Any:
-    """A body that this process has encoded."""
-    return _decoders[kind].decode(body)
+def decode_body(kind: int, body: Buffer | msgspec.Raw) -> Any:
+    """Raises msgspec's errors."""
+    try:
+        return _decoders[kind].decode(body)
+    except msgspec.ValidationError:
+        if kind not in HINTED:
+            raise
+        return msgspec.msgpack.decode(body, type=HINTED[kind])
 
 
 def packed(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[memoryview]:

@@ -30,7 +30,7 @@ from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE, SyncSession
+from p2pkv.protocol.replica_messages import COPIED, SyncSession
 from p2pkv.protocol.requests import Effect, Exchange, Operation, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replication import Copy, Replica
@@ -49,8 +49,6 @@ REST_BYTES = 4 << 20
 ACK_TIMEOUT_NS = 5 * SECOND_NS
 ENTRY_BYTES = 64
 """What sending a key counts as, beside its value."""
-
-_COPIED = WRITE_ONCE | SOFT_PIN | HARD_PIN
 
 
 class Failed(Exception):
@@ -270,7 +268,7 @@ def entry_of(key: bytes, item: Object | None, now: int) -> Entry:
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
     ttl = max(1, (item.expires_at - now) // MILLISECOND_NS) if item.expires_at else 0
-    return Entry(key, item.size, ttl, item.flags & _COPIED, item.checksum, stamp=item.stamp)
+    return Entry(key, item.size, ttl, item.flags & COPIED, item.checksum, stamp=item.stamp)
 
 
 def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> list[Object | None]:
@@ -279,7 +277,7 @@ def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> l
     for (flags, ttl_ms), group in groupby(entries, lambda entry: (entry.flags, entry.ttl_ms)):
         keys, sizes = zip(*[(entry.key, entry.size) for entry in group], strict=True)
         made += store.allocate_batch(
-            [bucket] * len(keys), keys, sizes, now, flags=flags & _COPIED | DECIDED, ttl_ms=ttl_ms
+            [bucket] * len(keys), keys, sizes, now, flags=flags & COPIED | DECIDED, ttl_ms=ttl_ms
         )
     for entry, item in zip(entries, made, strict=True):
         if isinstance(item, Object):

@@ -69,12 +69,13 @@ class Allocating:
         if self._store.awaits(sum(body.sizes)):
             return self._admission.refuse(Fault.NOT_READY, "memory for it is being taken")
         flags, ttl_ms = flags_of(body.options), body.options.ttl_ms
+        cost_us = body.options.cost_us if isinstance(body.options, wire.HintedOptions) else 0
         ids, offsets = [0] * len(body.keys), [0] * len(body.keys)
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             sizes = [body.sizes[i] for i in items]
             results = self._store.allocate_batch(
-                buckets, keys, sizes, now, flags=flags, ttl_ms=ttl_ms
+                buckets, keys, sizes, now, flags=flags, ttl_ms=ttl_ms, cost_us=cost_us
             )
             made = [(i, o) for i, o in zip(items, results, strict=True) if isinstance(o, Object)]
             new = self._sessions.allocate(

@@ -50,7 +50,8 @@ class Frontend:
         self._sessions = sessions
         self._cluster_view = cluster_view
         self._server = server
-        self._welcome = welcome
+        abilities = {wire.HINTS: 1, wire.DISK: int(bool(config.disk_path))}
+        self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
         self._lending = Lending()
         self._own = self._own_session(welcome.member)
 

@@ -1,10 +1,10 @@
 """Whether copies of a bucket are the same: stamps, digests, slices, differences. Pure.
 
 Every write has a *stamp*, the same on all copies: its place in the bucket's log, or, where nobody
-else had to have it, a number of the node that made it. A bucket's *digest* is the sum of a hash of
-key and stamp over its objects, so it changes with each object in constant time and does not depend
-on their order (an incremental hash: M. Bellare, D. Micciancio, "A new paradigm for collision-free
-hashing", EUROCRYPT 1997). It finds mistakes, not forgeries.
+else had to have it, the epoch and a number of its primary. A bucket's *digest* is the sum of a hash
+of key and stamp over its objects, so it changes with each object in constant time and does not
+depend on their order (an incremental hash: M. Bellare, D. Micciancio, "A new paradigm for
+collision-free hashing", EUROCRYPT 1997). It finds mistakes, not forgeries.
 
 Objects that expire are in no digest: each node lets them go by its own clock.
 

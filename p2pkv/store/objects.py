@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
-from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
-from p2pkv.protocol.wire import PutOptions
+from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONCE
+from p2pkv.protocol.wire import HintedOptions, PutOptions
 
 METADATA_BYTES: Final = 128
 """What an object is charged beside its key and its extent."""
@@ -24,7 +24,8 @@ CLIENT_PIN, IF_ABSENT, DECIDED = 8, 16, 32
 def flags_of(options: PutOptions) -> int:
     """The options of a put as flags of its objects."""
     pin = HARD_PIN if options.hard_pin else SOFT_PIN * options.soft_pin
-    return pin | WRITE_ONCE * options.write_once | IF_ABSENT * options.if_absent
+    batch = isinstance(options, HintedOptions) and options.batch
+    return pin | BATCH * batch | WRITE_ONCE * options.write_once | IF_ABSENT * options.if_absent
 
 
 def extent_bytes(size: int) -> int:
@@ -169,6 +170,7 @@ class StoreStats(msgspec.Struct, frozen=True):
     metadata_bytes: int
     timed: int
     """Objects that will expire."""
+    batch_bytes: int
     size_bytes: int
     """Less than the arena while the host gives no more memory."""
     backed_bytes: int

@@ -220,9 +220,9 @@ class Store:
         """Before anybody else may serve it. No thread commits to it once this returns."""
         self.set_gates(array("Q", [0]), bucket)
 
-    def set_alone(self, bucket: int, alone: bool) -> None:
-        """Whether threads may commit without a log. Once this returns, they go by it."""
-        self._call("set_alone", bucket, int(alone))
+    def set_alone(self, bucket: int, epoch: int) -> None:
+        """In which epoch threads may commit without a log, once this returns; 0: they may not."""
+        self._call("set_alone", bucket, int(epoch))
 
     def summary(self, bucket: int) -> Summary | None:
         """None: it is not open."""
@@ -286,6 +286,7 @@ class Store:
         *,
         flags: int = 0,
         ttl_ms: int = 0,
+        cost_us: int = 0,
         hold: bool = False,
         within: Reservation | None = None,
     ) -> list[Object | Status]:
@@ -294,7 +295,7 @@ class Store:
         ``within``: the values lie there one after the other, and it shrinks by them.
         """
         rows = list(zip(buckets, keys, sizes, strict=True))
-        how = now, int(hold), int(within is not None), flags, ttl_ms, within or (0, 0, 0)
+        how = now, int(hold), int(within is not None), flags, ttl_ms, cost_us, within or (0, 0, 0)
         if within is None and self._backed < self._size:
             return self._allocate_growing(how, rows)
         done: tuple[list[Object | Status], list[int]] = self._call("allocate", *how, rows)

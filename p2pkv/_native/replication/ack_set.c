@@ -159,7 +159,8 @@ bool p2pkv_configure(Logs *logs, uint32_t bucket, const struct p2pkv_terms *term
     log->terms = *terms;
     if (!terms->serving)
         p2pkv_set_gate(logs->store, bucket, 0);
-    p2pkv_set_alone(logs->store, bucket, terms->leading && !count && logs->options.min_in_sync < 2);
+    bool alone = terms->leading && !count && logs->options.min_in_sync < 2;
+    p2pkv_set_alone(logs->store, bucket, alone ? terms->epoch : 0);
     if (!terms->leading)
         entries_free(log->untold), log->untold = NULL;
     keep_only(logs, log, followers, count);

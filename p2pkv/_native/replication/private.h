@@ -13,10 +13,10 @@
 #endif
 
 enum {
-    COPIED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN, /* flags that travel */
+    /* flags that travel */
+    COPIED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY,
     NO_ROOM = 8, /* an EVICT that was a PUT, on a node that had no room for the value */
     LOG_ENTRIES_MAX = 16384,
-    SEQ_BITS = 40,
     CHAINS = 32,
     WRITTEN_PLACES = 1 << 16,
     MILLISECOND = 1000000
@@ -117,7 +117,7 @@ static inline uint64_t *chain_of(struct log *log, const struct p2pkv_key *key) {
 
 /* The same on all copies: digests.py. */
 static inline uint64_t stamp_of(const struct entry *entry) {
-    return (entry->origin << SEQ_BITS) + entry->seq;
+    return p2pkv_stamp(entry->origin, entry->seq);
 }
 
 static inline struct p2pkv_range range_of(const struct p2pkv_op *op) {

@@ -177,6 +177,9 @@ void p2pkv_resend(struct p2pkv_logs *logs, uint32_t bucket, uint64_t sent_until)
 
 /* -- receiving, as backup */
 
+/* Whether a prepared entry changes the key's value or end. The primary may have committed it. */
+bool p2pkv_is_under_way(struct p2pkv_logs *logs, const struct p2pkv_key *key);
+
 /* A REPLICATE. It points into its body until it is staged. */
 struct p2pkv_arrival {
     p2pkv_member from;

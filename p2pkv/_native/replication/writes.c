@@ -41,6 +41,14 @@ static struct entry *under_way(struct log *log, const struct p2pkv_key *key, boo
     return MUTANT(onlycommitted) ? NULL : found;
 }
 
+bool p2pkv_is_under_way(Logs *logs, const struct p2pkv_key *key) {
+    struct log *log = &logs->logs[key->bucket];
+    const struct entry *entry = entry_at(log, *chain_of(log, key));
+    while (entry && !(entry->op.kind == P2PKV_OP_EXPIRE && is_of(entry, key)))
+        entry = entry_at(log, entry->earlier);
+    return entry || under_way(log, key, false);
+}
+
 struct prospect {
     bool there;
     uint32_t flags;

@@ -148,9 +148,8 @@ static bool log_write(Connection *c, struct p2pkv_session *session, uint64_t now
 }
 
 static enum p2pkv_step run_read(Connection *c, uint64_t now) {
-    struct p2pkv_store *store = c->service->store;
-    if (c->request.hold || !p2pkv_gates_open(store, &c->request, now) ||
-        !p2pkv_look_up(store, &c->request, now))
+    if (c->request.hold || !p2pkv_may_read(c->service, &c->request, now) ||
+        !p2pkv_look_up(c->service, &c->request, now))
         return P2PKV_STEP_PASSED;
     uint8_t kind = p2pkv_answer_read(c->service, &c->request, &c->body, now);
     return p2pkv_queue_values(c, kind) ? P2PKV_STEP_ANSWERED : P2PKV_STEP_BROKEN;
@@ -160,7 +159,7 @@ static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, 
     struct p2pkv_store *store = c->service->store;
     if (!p2pkv_may_commit(store, &c->request, now))
         return log_write(c, session, now) ? P2PKV_STEP_LOGGED : P2PKV_STEP_PASSED;
-    if (!p2pkv_look_up(store, &c->request, now))
+    if (!p2pkv_look_up(c->service, &c->request, now))
         return P2PKV_STEP_PASSED;
     p2pkv_delete_values(store, &c->request);
     return answer_write(c, session, now);

@@ -202,7 +202,7 @@ BINDING(read) {
     uint64_t now = number(args[4]);
     if (take_request(args, &request)) {
         p2pkv_lock(service->store);
-        p2pkv_look_up(service->store, &request, now);
+        p2pkv_look_up(service, &request, now);
         p2pkv_add_array(&out, 3);
         p2pkv_add_uint(&out, p2pkv_answer_read(service, &request, &out, now));
         bool copied = request.bytes <= COPIED_MAX && !request.hold;

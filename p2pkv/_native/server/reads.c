@@ -1,16 +1,36 @@
 /* What GET, EXISTS and MATCH are answered, whichever way they came. */
 
+#include "replication/replication.h"
 #include "request.h"
 
 enum { LOCATE_MIN = 8 << 10 }; /* smaller values are sent even to who can reach the arena */
 
-bool p2pkv_look_up(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now) {
+/* No copy of what is written once can be old, unless its log says so. */
+static bool copy_will_do(const struct p2pkv_service *service, const struct p2pkv_request *request,
+                         const struct p2pkv_key *key, uint64_t now) {
+    p2pkv_ref ref = request->any_copy ? p2pkv_find(service->store, key, now) : 0;
+    return ref && p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE &&
+           !(service->logs && p2pkv_is_under_way(service->logs, key));
+}
+
+bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_request *request,
+                    uint64_t now) {
+    P2PKV_EACH(item, request) {
+        if (!p2pkv_may_serve(service->store, item->key.bucket, now) &&
+            !copy_will_do(service, request, &item->key, now))
+            return false;
+    }
+    return true;
+}
+
+bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *request,
+                   uint64_t now) {
+    struct p2pkv_store *store = service->store;
     bool none_expired = true;
     P2PKV_EACH(item, request) {
         p2pkv_ref ref = p2pkv_find(store, &item->key, now);
         none_expired &= ref || !p2pkv_find(store, &item->key, 0);
-        /* No copy of what is written once can be old. */
-        if (ref && request->any_copy && p2pkv_object_of(store, ref).flags & P2PKV_WRITE_ONCE)
+        if (item->status && copy_will_do(service, request, &item->key, now))
             item->status = P2PKV_OK;
         if (!item->status)
             item->ref = ref, item->status = ref ? P2PKV_OK : P2PKV_MISS;
@@ -48,7 +68,7 @@ static bool has_checksum_told(const struct p2pkv_request *get, const struct p2pk
 
 static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
                      const struct p2pkv_request *get) {
-    size_t count = get->tell_once && !get->ranges ? get->count : 0;
+    size_t count = get->tell_once ? get->count : 0;
     p2pkv_add_bytes_length(out, count);
     for (const struct p2pkv_item *item = get->items; count--; item++) {
         uint8_t once = !item->status && p2pkv_object_of(store, item->ref).flags & P2PKV_WRITE_ONCE;

@@ -88,6 +88,7 @@ static void get(struct parser *p, struct p2pkv_request *request) {
     request->any_copy = flag(p);
     request->checksums = (uint8_t)number(p, UINT8_MAX);
     request->hold = flag(p);
+    request->within_ms = number(p, TTL_MS_MAX);
 }
 
 static void options(struct parser *p, struct p2pkv_request *request) {
@@ -98,6 +99,8 @@ static void options(struct parser *p, struct p2pkv_request *request) {
                      (hard ? P2PKV_HARD_PIN : soft * P2PKV_SOFT_PIN);
     request->ttl_ms = number(p, TTL_MS_MAX);
     request->min_replicas = (uint32_t)number(p, UINT8_MAX);
+    request->flags |= flag(p) * P2PKV_BATCH;
+    request->cost_us = (uint32_t)number(p, UINT32_MAX);
     expect(p, p->fields == 0);
     p->fields = behind;
 }
@@ -136,10 +139,12 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
         get(p, request);
         break;
     case P2PKV_KIND_EXISTS:
+    case P2PKV_KIND_MATCH:
         keys(p);
         request->touch = flag(p);
+        request->prefetch = flag(p);
+        request->within_ms = number(p, TTL_MS_MAX);
         break;
-    case P2PKV_KIND_MATCH:
     case P2PKV_KIND_DELETE:
         keys(p);
         break;

@@ -45,10 +45,11 @@ struct p2pkv_request {
     uint8_t kind;
     uint64_t bytes; /* of the values that are put, or sent */
 
-    bool tell_once, locate, ranges, any_copy, hold, touch; /* of reads */
+    bool tell_once, locate, ranges, any_copy, hold, touch, prefetch; /* of reads */
     uint8_t checksums;
+    uint64_t within_ms;
 
-    uint32_t flags, min_replicas; /* of puts */
+    uint32_t flags, min_replicas, cost_us; /* of puts */
     uint64_t ttl_ms;
     uint64_t extents;      /* bytes that the values take in the arena */
     uint64_t start, wants; /* where the reservation begins, and how long the next is to be */
@@ -76,9 +77,14 @@ bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_reques
 
 /* -- reads.c */
 
+/* Whether each key's gate is open, or this node's copy will do. */
+bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_request *request,
+                    uint64_t now);
+
 /* Finds each key's object. False: some have expired, which only Python may tell, as it may be
  * prolonging them at this moment. */
-bool p2pkv_look_up(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now);
+bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *request,
+                   uint64_t now);
 
 /* The kind and body that answer a GET, EXISTS or MATCH that was looked up. The items that still
  * have a `ref` are those whose value is sent or located. */

@@ -14,7 +14,8 @@ bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
     P2PKV_EACH(item, put) {
         if (item->status)
             continue;
-        struct p2pkv_put one = {item->key, item->size, put->ttl_ms, put->flags, tentative};
+        struct p2pkv_put one = {item->key,  item->size, put->ttl_ms,
+                                put->flags, tentative,  put->cost_us};
         struct p2pkv_allocation made = p2pkv_allocate(store, &one, from, now);
         if (tentative && (made.status == P2PKV_OUT_OF_MEMORY || made.status == P2PKV_STALLED)) {
             p2pkv_abort_values(store, put);

@@ -63,6 +63,7 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
     CHECK(record->state != UNUSED && bucket_of(store, id)->open);
     if (record->flags & HARD)
         figures->hard_pinned++, figures->hard_pinned_bytes += length;
+    figures->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
     figures->allocated += record->state != COMMITTED;
     return record->state == COMMITTED ? add_committed(store, id, sums) : NULL;
 }
@@ -92,7 +93,7 @@ const char *p2pkv_audit(const Store *store) {
     CHECK(end == store->usable);
     CHECK(memcmp(&sums.figures, &store->figures, sizeof sums.figures) == 0);
     CHECK(digest == sums.digest && objects == sums.figures.objects);
-    CHECK(queued(store, store->rings, 2, COMMITTED) == sums.ringed);
+    CHECK(queued(store, store->rings, RINGS, COMMITTED) == sums.ringed);
     CHECK(queued(store, store->bins, BINS, FREE) == sums.figures.free_extents);
     CHECK(store->numbers.backed == 1 + store->numbers.spare + store->places.count);
     CHECK(store->cells.backed == 1 + store->cells.spare + sums.cells);

@@ -1,6 +1,6 @@
 /*
- * What goes when memory is full: what has expired, then the oldest that was not read, soft pins
- * last, hard pins never.
+ * What goes when memory is full: what has expired, then what batch jobs have beyond their share,
+ * then the oldest that was not read; soft pins last, hard pins never.
  *
  * The order is one ring across all buckets (CLOCK: F. Corbato, "A paging experiment with the
  * Multics system", 1968). A read, in any process, only sets a mark; a marked object loses it and
@@ -20,7 +20,19 @@ enum {
     MOVED_MAX = 64 << 20 /* but no more than takes some ten milliseconds */
 };
 
-/* -- the ring */
+enum {
+    BATCH_SHARE = 10, /* batch jobs keep one part in so many of the memory */
+    COSTLY = 2,       /* times the usual cost of a byte, */
+    COSTS = 1024      /* which is that of about so many values */
+};
+
+/* -- the rings */
+
+bool weigh_cost(Store *store, const struct p2pkv_put *put) {
+    double cost = put->cost_us / (double)p2pkv_extent_bytes(put->size);
+    store->usual_cost += (cost - store->usual_cost) / (store->usual_cost > 0 ? COSTS : 1);
+    return cost > COSTLY * store->usual_cost;
+}
 
 static bool take_mark(Store *store, uint32_t id, uint64_t now) {
     _Atomic uint16_t *mark = &p2pkv_marks(store->index)[id];
@@ -33,12 +45,21 @@ static bool take_mark(Store *store, uint32_t id, uint64_t now) {
            (uint16_t)(p2pkv_second(now) - written) < YOUNG_S;
 }
 
+static bool goes_round(Store *store, uint32_t id, uint64_t now) {
+    if (take_mark(store, id, now))
+        return true;
+    bool costly = store->records[id].flags & P2PKV_COSTLY;
+    store->records[id].flags &= ~P2PKV_COSTLY;
+    return costly;
+}
+
 /* Turns a ring to its first object that is neither read nor held. */
-static uint32_t walk(Store *store, struct list *ring, uint64_t steps, uint64_t now) {
+static uint32_t walk(Store *store, enum ring which, uint64_t steps, uint64_t now) {
+    struct list *ring = &store->rings[which];
     for (uint64_t step = 0; step < min(steps, 2ull * ring->count); step++) {
         uint32_t id = ring->first;
         /* Marks count for one turn only, since readers can set them as fast as this clears them. */
-        if (!store->records[id].holds && (step >= ring->count || !take_mark(store, id, now)))
+        if (!store->records[id].holds && (step >= ring->count || !goes_round(store, id, now)))
             return id;
         list_remove(store, ring, QUEUE, id);
         list_insert(store, ring, QUEUE, id, 0);
@@ -46,9 +67,23 @@ static uint32_t walk(Store *store, struct list *ring, uint64_t steps, uint64_t n
     return 0;
 }
 
+static bool has_its_share(const Store *store, enum ring ring) {
+    return ring != BATCH_RING || store->figures.batch_bytes >= memory_of(store) / BATCH_SHARE;
+}
+
+/* The ring that the next victim is looked for in. */
+static enum ring ring_in_turn(const Store *store) {
+    for (enum ring ring = 0; ring < SOFT_RING; ring++)
+        if (store->rings[ring].count && has_its_share(store, ring))
+            return ring;
+    return BATCH_RING;
+}
+
 static uint32_t next_victim(Store *store, bool soft, uint64_t now) {
-    uint32_t id = walk(store, &store->rings[0], UINT64_MAX, now);
-    return id || !soft ? id : walk(store, &store->rings[1], UINT64_MAX, now);
+    uint32_t id = walk(store, ring_in_turn(store), UINT64_MAX, now);
+    for (enum ring ring = 0; !id && ring < (soft ? RINGS : SOFT_RING); ring++)
+        id = walk(store, ring, UINT64_MAX, now);
+    return id;
 }
 
 static bool expire_one(Store *store, uint64_t now) {
@@ -67,8 +102,9 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
     const struct figures *figures = &store->figures;
     bool full = (!store->growing && figures->free_bytes < store->usable / 8) ||
                 figures->metadata_bytes > store->options.metadata_bytes / 8 * 7;
-    if (full && store->rings[0].count > steps) /* a short ring is no long walk for a put */
-        walk(store, &store->rings[0], steps, now);
+    enum ring ring = ring_in_turn(store);
+    if (full && store->rings[ring].count > steps) /* a short ring is no long walk for a put */
+        walk(store, ring, steps, now);
     return count;
 }
 
@@ -91,8 +127,11 @@ static uint32_t room_without_eviction(Store *store, uint64_t length, uint64_t no
     return hole;
 }
 
-/* Young is what was put while the last quarter of the memory was filled, or the one before. */
+/* Young is what was put while the last quarter of the memory was filled, or the one before. A
+ * batch job beyond its share has nothing else, and is not spared. */
 static bool is_young(const Store *store, uint32_t id) {
+    if (ring_of(store, id) == BATCH_RING && has_its_share(store, BATCH_RING))
+        return false;
     return (store->quarter - store->records[id].quarter) % 32 < 2;
 }
 
@@ -125,7 +164,7 @@ static bool is_too_long(const Store *store, uint64_t length) {
 }
 
 static bool eviction_helps(Store *store, uint64_t length) {
-    uint32_t oldest = store->rings[0].first;
+    uint32_t oldest = store->rings[ring_in_turn(store)].first;
     if (oldest && !store->records[oldest].holds && length_of(store, oldest) >= length)
         return true;
     if (is_too_long(store, length))
@@ -145,7 +184,7 @@ uint32_t make_room(Store *store, uint64_t length, uint64_t now) {
         return holes_join(store, length, budget(length, DEAR), true);
     if ((hole = evict_in_order(store, length, false, now)))
         return hole;
-    uint32_t first = store->rings[0].count ? window_for(store, length, PLAIN) : 0;
+    uint32_t first = store->rings[ring_in_turn(store)].count ? window_for(store, length, PLAIN) : 0;
     return window_clear(store, first ? first : window_for(store, length, SOFT), length);
 }
 
@@ -167,8 +206,8 @@ bool has_room_soon(const Store *store, uint64_t length) {
 /* Whether the objects that may go have so many bytes of metadata. */
 static bool metadata_may_go(const Store *store, uint64_t bytes) {
     uint64_t found = 0;
-    for (int soft = 0; soft < 2; soft++)
-        for (uint32_t id = store->rings[soft].first; id && found < bytes;
+    for (enum ring ring = 0; ring < RINGS; ring++)
+        for (uint32_t id = store->rings[ring].first; id && found < bytes;
              id = store->records[id].links[QUEUE][AFTER])
             found += store->records[id].holds ? 0 : P2PKV_METADATA + store->entries[id].key_length;
     return found >= bytes;

@@ -33,7 +33,9 @@ static void count_value(Store *store, uint32_t id, int sign) {
     store->figures.value_bytes += sign * size;
 }
 
-static void count_pin(Store *store, uint32_t id, int sign) {
+static void count_share(Store *store, uint32_t id, int sign) {
+    if (ring_of(store, id) == BATCH_RING)
+        store->figures.batch_bytes += sign * length_of(store, id);
     if (store->records[id].flags & HARD) {
         store->figures.hard_pinned += sign;
         store->figures.hard_pinned_bytes += sign * length_of(store, id);
@@ -41,23 +43,19 @@ static void count_pin(Store *store, uint32_t id, int sign) {
     }
 }
 
-static struct list *ring_of(Store *store, uint32_t id) {
-    uint8_t flags = store->records[id].flags;
-    return flags & HARD ? NULL : &store->rings[(flags & P2PKV_SOFT_PIN) != 0];
-}
-
 static void ring_enter(Store *store, uint32_t id, uint32_t parent) {
-    struct list *ring = ring_of(store, id);
-    if (ring != NULL) {
-        list_insert(store, ring, QUEUE, id, ring == ring_of(store, parent) ? parent : 0);
+    enum ring ring = ring_of(store, id);
+    if (ring != RINGS) {
+        uint32_t next = ring == ring_of(store, parent) ? parent : 0;
+        list_insert(store, &store->rings[ring], QUEUE, id, next);
         store->figures.evictable_bytes += length_of(store, id);
     }
 }
 
 static void ring_leave(Store *store, uint32_t id) {
-    struct list *ring = ring_of(store, id);
-    if (ring != NULL) {
-        list_remove(store, ring, QUEUE, id);
+    enum ring ring = ring_of(store, id);
+    if (ring != RINGS) {
+        list_remove(store, &store->rings[ring], QUEUE, id);
         store->figures.evictable_bytes -= length_of(store, id);
     }
 }
@@ -79,7 +77,7 @@ static uint32_t destroy(Store *store, uint32_t id) {
 }
 
 static uint32_t retire(Store *store, uint32_t id) {
-    count_pin(store, id, -1);
+    count_share(store, id, -1);
     if (!store->records[id].holds)
         return destroy(store, id);
     store->records[id].state = RETIRED;
@@ -142,7 +140,7 @@ void object_prefetch_next(const Store *store, uint32_t id, enum link by) {
                                beside(store, id, AFTER)};
     for (int i = 0; i < 3; i++) {
         __builtin_prefetch(&store->records[others[i]].links);
-        __builtin_prefetch(&store->records[others[i]].flags);
+        __builtin_prefetch(&store->records[others[i]].written);
         __builtin_prefetch(&store->entries[others[i]]);
     }
     __builtin_prefetch(p2pkv_chain_of(store->index, store->entries[id].hash));
@@ -194,10 +192,10 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     entry->size = put->size;
     entry->version = ++store->version;
     entry->expires_at = put->ttl_ms * MILLISECOND;
-    store->records[id].flags = (uint8_t)(put->flags & ~SORTED);
+    store->records[id].flags = put->flags & (SORTED - 1);
     store->records[id].stamp = 0;
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
-    count_pin(store, id, 1);
+    count_share(store, id, 1);
     store->figures.allocated++;
     store->figures.metadata_bytes += P2PKV_METADATA + put->key.length;
     __builtin_prefetch(header_of(store, id), 1);
@@ -277,7 +275,7 @@ enum p2pkv_status p2pkv_restamp(Store *store, p2pkv_ref ref, uint64_t stamp) {
 }
 
 enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_t clear) {
-    const uint32_t pins = HARD | P2PKV_SOFT_PIN;
+    const uint32_t pins = HARD | P2PKV_SOFT_PIN | P2PKV_BATCH;
     uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
     if (!id)
         return P2PKV_MISS;
@@ -285,9 +283,9 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
     if (set & HARD && !(record->flags & HARD) && !quota_allows(store, length_of(store, id)))
         return P2PKV_QUOTA;
     ring_leave(store, id);
-    count_pin(store, id, -1);
-    record->flags = (uint8_t)((record->flags & ~(clear & pins)) | (set & pins));
-    count_pin(store, id, 1);
+    count_share(store, id, -1);
+    record->flags = (record->flags & ~(clear & pins)) | (set & pins);
+    count_share(store, id, 1);
     ring_enter(store, id, 0);
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);

@@ -24,17 +24,20 @@ enum link {
 };
 enum { BEFORE, AFTER };
 enum { MILLISECOND = 1000000, SECOND = 1000000000 };
-enum { SORTED = 128, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
+enum { SORTED = 2048, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
 enum { BINS = 640, TURN = 64 /* steps between two yields */ };
 
 struct record {
     uint64_t stamp;
     uint32_t links[3][2];
-    uint32_t generation, holds, heap_at;
-    uint16_t written; /* a p2pkv_second */
-    uint8_t flags;
-    uint8_t state : 3, quarter : 5; /* the store's, when it was written */
+    uint32_t generation, heap_at;
+    uint32_t holds : 27, quarter : 5; /* the store's, when it was written */
+    uint16_t written;                 /* a p2pkv_second */
+    uint16_t flags : 13, state : 3;
 };
+
+/* Of eviction, which takes from the first that has more than its share. */
+enum ring { BATCH_RING, MAIN_RING, SOFT_RING, RINGS };
 
 struct list {
     uint32_t first, last, count;
@@ -46,7 +49,8 @@ struct pool {
 };
 
 struct bucket {
-    bool open, alone, deleting, watched;
+    bool open, deleting, watched;
+    uint64_t alone; /* in this epoch */
     struct list allocated, unsorted;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
@@ -56,7 +60,7 @@ struct bucket {
 struct figures {
     uint64_t buckets, objects, allocated, value_bytes;
     uint64_t evictable_bytes, free_bytes, free_extents, retired, retired_bytes, reserved_bytes;
-    uint64_t hard_pinned, hard_pinned_bytes, metadata_bytes, timed;
+    uint64_t hard_pinned, hard_pinned_bytes, metadata_bytes, timed, batch_bytes;
 };
 
 struct counters {
@@ -114,11 +118,12 @@ struct p2pkv_store {
     uint64_t usable; /* bytes of the arena */
     bool growing;
     struct pool numbers, cells;
-    struct list places, bins[BINS], rings[2]; /* the second ring is for soft pins */
-    uint64_t bitmap[BINS / 64];               /* of the bins that are not empty */
+    struct list places, bins[BINS], rings[RINGS];
+    uint64_t bitmap[BINS / 64]; /* of the bins that are not empty */
     uint64_t version;
     uint64_t quarter, quarter_bytes; /* how often a quarter of the memory was put, and what since */
     uint64_t too_long;               /* so many bytes fit between no pins; 0: not known */
+    double usual_cost;               /* of a byte, among the last puts that told theirs */
     struct p2pkv_items losses;
     struct figures figures;
     struct counters counters;
@@ -187,6 +192,14 @@ static inline uint64_t memory_of(const Store *store) {
 
 static inline uint64_t hard_pin_quota(const Store *store) {
     return (uint64_t)((unsigned __int128)memory_of(store) * store->options.hard_pin_ppm / 1000000);
+}
+
+/* RINGS: it is in none. */
+static inline enum ring ring_of(const Store *store, uint32_t id) {
+    uint32_t flags = store->records[id].flags;
+    if (flags & (HARD | P2PKV_SOFT_PIN))
+        return flags & HARD ? RINGS : SOFT_RING;
+    return flags & P2PKV_BATCH ? BATCH_RING : MAIN_RING;
 }
 
 /* Puts it before `next`; 0: at the end. */
@@ -300,6 +313,8 @@ uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins);
 
 /* -- eviction.c */
 
+/* Whether its cost earns the value P2PKV_COSTLY. */
+bool weigh_cost(Store *store, const struct p2pkv_put *put);
 /* A hole of `length` bytes; or 0, and nothing was evicted. */
 uint32_t make_room(Store *store, uint64_t length, uint64_t now);
 /* Tries the same for values that may never come: only what is old and not pinned goes. */

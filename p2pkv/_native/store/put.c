@@ -26,6 +26,8 @@ static bool old_stays(Store *store, uint32_t old, uint32_t flags, enum p2pkv_sta
         return false;
     if (*told == P2PKV_OK)
         p2pkv_index_mark(store->index, old, now);
+    if (*told == P2PKV_OK && store->records[old].flags & ~flags & P2PKV_BATCH)
+        p2pkv_repin(store, ref_of(store, old), 0, P2PKV_BATCH); /* no longer the job's alone */
     curve_note(store, old, USE_PUT_AGAIN);
     return true;
 }
@@ -151,6 +153,8 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
         return (struct p2pkv_allocation){.status = told};
     }
     object_begin(store, id, put);
+    if (put->cost_us && weigh_cost(store, put))
+        store->records[id].flags |= P2PKV_COSTLY;
     return (struct p2pkv_allocation){ref_of(store, id), store->entries[id].offset, P2PKV_OK};
 }
 
@@ -180,6 +184,11 @@ void p2pkv_seal(Store *store, p2pkv_ref ref, uint64_t checksum) {
     }
 }
 
+/* The highest bit keeps it apart from those of the same epoch's log. */
+static uint64_t stamp_without_log(const Store *store, uint32_t id) {
+    return 1ull << 63 | p2pkv_stamp(bucket_of(store, id)->alone, store->entries[id].version);
+}
+
 enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pkv_ref parent,
                                uint64_t now) {
     uint32_t id = id_of(store, ref, ALLOCATED, SEALED);
@@ -196,7 +205,7 @@ enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pk
     }
     if (record->state == ALLOCATED)
         write_header(store, id, &key);
-    record->stamp = stamp ? stamp : store->entries[id].version;
+    record->stamp = stamp ? stamp : stamp_without_log(store, id);
     bool missed = !(record->flags & P2PKV_DECIDED) && (!old || has_expired(store, old, now));
     object_show(store, id, &key, old, id_of(store, parent, COMMITTED, COMMITTED), now);
     curve_note(store, id, missed ? USE_PUT : USE_MEMORY);

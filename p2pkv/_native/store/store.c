@@ -119,9 +119,9 @@ bool p2pkv_may_serve(const Store *store, uint32_t bucket, uint64_t now) {
     return bucket < store->options.buckets && now < p2pkv_gates(store->index)[bucket];
 }
 
-void p2pkv_set_alone(Store *store, uint32_t bucket, bool alone) {
+void p2pkv_set_alone(Store *store, uint32_t bucket, uint64_t epoch) {
     if (is_open(store, bucket))
-        store->buckets[bucket].alone = alone;
+        store->buckets[bucket].alone = epoch;
 }
 
 bool p2pkv_is_alone(const Store *store, uint32_t bucket) {

@@ -44,13 +44,15 @@ enum p2pkv_status { /* wire.Status */
     P2PKV_NOT_ENOUGH_REPLICAS
 };
 
-enum { /* flags of objects; the first three are those of replicated operations */
+enum { /* flags of objects */
     P2PKV_WRITE_ONCE = 1,
     P2PKV_SOFT_PIN = 2,    /* evicted only when nothing else is left */
     P2PKV_HARD_PIN = 4,    /* never evicted; within a quota */
     P2PKV_CLIENT_PIN = 8,  /* the same, for as long as some client wants it */
     P2PKV_IF_ABSENT = 16,
-    P2PKV_DECIDED = 32     /* it replaces whatever is there */
+    P2PKV_DECIDED = 32,    /* it replaces whatever is there */
+    P2PKV_BATCH = 64,      /* of an offline job: evicted first, down to their share */
+    P2PKV_COSTLY = 128     /* dear to compute again: eviction passes it once more */
 };
 
 enum p2pkv_reason { /* why an object left: objects.Reason */
@@ -68,6 +70,11 @@ enum { P2PKV_METADATA = 128 }; /* bytes that an object is charged beside its key
 /* Bytes of the arena that a value takes. */
 static inline uint64_t p2pkv_extent_bytes(uint64_t size) {
     return (size + 2 * P2PKV_VALUE_HEADER - 1) & ~(uint64_t)(P2PKV_VALUE_HEADER - 1);
+}
+
+/* Names a write. An epoch has one primary, of one boot, so no restart brings a stamp back. */
+static inline uint64_t p2pkv_stamp(uint64_t epoch, uint64_t number) {
+    return (epoch << 40) + number;
 }
 
 /* -- life */
@@ -119,8 +126,9 @@ uint64_t p2pkv_drop_bucket(struct p2pkv_store *store, uint32_t bucket);
 void p2pkv_set_gate(struct p2pkv_store *store, uint32_t bucket, uint64_t until);
 bool p2pkv_may_serve(const struct p2pkv_store *store, uint32_t bucket, uint64_t now);
 
-/* Whether this is the only copy: then a write needs no log, and nobody hears what is evicted. */
-void p2pkv_set_alone(struct p2pkv_store *store, uint32_t bucket, bool alone);
+/* The epoch in which this is the only copy, or 0: then a write needs no log, and nobody hears what
+ * is evicted. */
+void p2pkv_set_alone(struct p2pkv_store *store, uint32_t bucket, uint64_t epoch);
 bool p2pkv_is_alone(const struct p2pkv_store *store, uint32_t bucket);
 /* Whether its log has deletes under way. Then what is committed refuses no put: the log decides. */
 void p2pkv_set_deleting(struct p2pkv_store *store, uint32_t bucket, bool deleting);
@@ -145,6 +153,7 @@ struct p2pkv_put {
     uint64_t size, ttl_ms;
     uint32_t flags;
     bool tentative; /* it is tried again if there is no room, so that counts as no refusal */
+    uint32_t cost_us; /* of computing the value; 0: not told */
 };
 
 struct p2pkv_allocation {
@@ -207,7 +216,7 @@ bool p2pkv_release(struct p2pkv_store *store, p2pkv_ref ref);
 enum p2pkv_status p2pkv_remove(struct p2pkv_store *store, p2pkv_ref ref, enum p2pkv_reason reason);
 enum p2pkv_status p2pkv_expire(struct p2pkv_store *store, p2pkv_ref ref, uint64_t expires_at);
 enum p2pkv_status p2pkv_restamp(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp);
-/* Sets and clears flags of pins; or QUOTA. */
+/* Sets and clears flags of pins and of the batch pool; or QUOTA. */
 enum p2pkv_status p2pkv_repin(struct p2pkv_store *store, p2pkv_ref ref, uint32_t set,
                               uint32_t clear);
 
