@@ -1,14 +1,26 @@
 """Key to bucket, and which nodes should hold which bucket. Pure.
 
 The placement is an explicit table, not a function of the key: it is computed once, stored in etcd
-and moved bucket by bucket. ``plan`` computes it from the nodes and the table before.
+and moved bucket by bucket. ``plan`` computes it from the nodes and the table before; a
+``Placement`` keeps it, so that the next plan costs what has changed.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from bisect import bisect_left, insort
+from collections import Counter, defaultdict, deque
+from collections.abc import (
+    Callable,
+    Generator,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    Set,
+)
+from functools import partial
 from itertools import pairwise
 from typing import TypeVar
 
@@ -29,12 +41,16 @@ Too many evict early and make a hot node; too few only leave some room unused, a
 saved. So the second is wider.
 """
 
+CHOICES_MAX = 16
+"""Nodes that are compared for one copy."""
 _SHARE_MIN = 1e-9
 
 G = TypeVar("G", bound=Hashable)
 
 Table = tuple[tuple[NodeId, ...], ...]
 """By bucket: the nodes that should hold it, primary first."""
+Factors = Mapping[NodeId, tuple[float, float]]
+"""Of a node's weight, above 0: for its share of the copies, and of the primaries."""
 
 
 # -- keys ------------------------------------------------------------------------------------------
@@ -103,6 +119,157 @@ def plan(
     Equal input gives equal output. A bucket gets fewer copies if there are fewer nodes. Raises
     InvalidArgument for a replication factor below 1 and a weight that is negative or not finite.
     """
+    placement = Placement(len(previous))
+    for bucket, held in enumerate(previous):
+        placement.put(bucket, held)
+    deque(placement.replan(nodes, replication_factor, {}), maxlen=0)
+    return tuple(placement.table)
+
+
+def sample(items: Sequence[G], most: int, turn: int) -> Sequence[G]:
+    """At most so many, from all over ``items``. Consecutive turns go through them all."""
+    stride = math.ceil(len(items) / most) or 1
+    return items[turn % stride :: stride]
+
+
+class Placement:
+    """A table, and by node the buckets that it should hold (``held``) and lead (``led``)."""
+
+    def __init__(self, bucket_count: int) -> None:
+        self.table: list[tuple[NodeId, ...]] = [()] * bucket_count
+        self.held: dict[NodeId, set[int]] = {}
+        self.led: dict[NodeId, set[int]] = {}
+        self._weights: dict[NodeId, float] = {}
+        self._spread = _Spread({}, 0)
+        self._touched: set[int] = set()
+        """Buckets that were put since the last plan."""
+        self._leaderless: set[int] = set()
+
+    def put(self, bucket: int, nodes: tuple[NodeId, ...], *, led: bool = True) -> None:
+        """Legal or not: the next plan sees to that. Unless ``led``, it chooses the primary, too."""
+        for node in self.table[bucket]:
+            self.held[node].discard(bucket)
+            self.led[node].discard(bucket)
+        self.table[bucket] = nodes
+        for node in nodes:
+            self._meet(node)
+            self.held[node].add(bucket)
+        if nodes and led:
+            self.led[nodes[0]].add(bucket)
+        elif nodes:
+            self._leaderless.add(bucket)
+        self._touched.add(bucket)
+
+    def allows(self, nodes: tuple[NodeId, ...]) -> bool:
+        """Whether a bucket may lie on just these."""
+        return len(nodes) == self._spread.copies and self._spread.legal_part(nodes) == nodes
+
+    def replan(
+        self, nodes: Mapping[NodeId, NodeSpec], replication_factor: int, factors: Factors
+    ) -> Generator[None, None, set[int]]:
+        """See ``plan``. Yields wherever it may pause; returns the buckets that may have changed."""
+        _check(nodes, replication_factor)
+        takers = {name: nodes[name] for name in sorted(nodes) if nodes[name].weight > 0}
+        self._weights, to_lead = (
+            {name: spec.weight * factors.get(name, (1, 1))[role] for name, spec in takers.items()}
+            for role in (0, 1)
+        )
+        yield from self._keep(_Spread(takers, min(replication_factor, len(takers))))
+        if takers:
+            shares = self._spread.shares(self._weights, len(self.table))
+            yield from self._fill(shares)
+            yield from self._level_copies(shares)
+            yield from self._choose_primaries(to_lead)
+        touched, self._touched = self._touched, set()
+        return touched
+
+    def _meet(self, node: NodeId) -> None:
+        if node not in self.held:
+            self.held[node], self.led[node] = set(), set()
+
+    def _preference(self, bucket: int, node: NodeId) -> float:
+        """Weighted rendezvous: an exponential variate of rate ``weight``; the smallest wins."""
+        uniform = ((xxh3_64_intdigest(node.encode(), bucket) >> 12) + 0.5) / (1 << 52)
+        return -math.log(uniform) / self._weights[node]
+
+    def _keep(self, spread: _Spread) -> Iterator[None]:
+        """Drop the copies that are not legal any more."""
+        before, self._spread = self._spread, spread
+        if spread.limits != before.limits:
+            self._touched.update(range(len(self.table)))
+        for node, buckets in self.held.items():
+            if spread.host.get(node) != before.host.get(node):
+                self._touched |= buckets
+        for bucket in self._touched:
+            if (kept := spread.legal_part(self.table[bucket])) != self.table[bucket]:
+                self.put(bucket, kept)
+            yield
+        for node in self.held.keys() - self._weights.keys():
+            del self.held[node], self.led[node]
+        for node in self._weights:
+            self._meet(node)
+
+    def _fill(self, shares: Mapping[NodeId, float]) -> Iterator[None]:
+        below = [node for node in self._weights if len(self.held[node]) < shares[node]]
+        for bucket in sorted(self._touched):
+            led = bool(self.table[bucket])
+            while len(self.table[bucket]) < self._spread.copies:
+                node = self._pick(bucket, below, shares)
+                self.put(bucket, (*self.table[bucket], node), led=led)
+                if len(self.held[node]) == math.ceil(shares[node]):
+                    below.remove(node)
+            yield
+
+    def _pick(self, bucket: int, below: list[NodeId], shares: Mapping[NodeId, float]) -> NodeId:
+        """The preferred node below its share; if there is none, the least loaded one."""
+        held, allows = self.table[bucket], self._spread.allows
+        chance = xxh3_64_intdigest(bytes(len(held)), bucket)
+        for turn in range(math.ceil(len(below) / CHOICES_MAX)):
+            choices = sample(below, CHOICES_MAX, chance + turn)
+            for node in sorted(choices, key=lambda n: self._preference(bucket, n)):
+                if allows(held, node):
+                    return node
+        allowed = (node for node in self._weights if allows(held, node))
+        return min(
+            allowed, key=lambda n: (len(self.held[n]) / shares[n], self._preference(bucket, n))
+        )
+
+    def _level_copies(self, shares: Mapping[NodeId, float]) -> Iterator[None]:
+        def candidates(source: NodeId, target: NodeId) -> list[int]:
+            return self._by_preference(self.held[source], target)
+
+        def legal(bucket: int, source: NodeId, target: NodeId) -> bool:
+            return self._spread.allows([n for n in self.table[bucket] if n != source], target)
+
+        def move(bucket: int, source: NodeId, target: NodeId) -> None:
+            held = self.table[bucket]
+            led = source != held[0] and bucket not in self._leaderless
+            self.put(bucket, tuple(target if n == source else n for n in held), led=led)
+
+        return _Level(self.held, shares, candidates, legal, move).run()
+
+    def _choose_primaries(self, weights: Mapping[NodeId, float]) -> Iterator[None]:
+        def candidates(source: NodeId, target: NodeId) -> list[int]:
+            return self._by_preference(self.led[source] & self.held[target], target)
+
+        def move(bucket: int, _source: NodeId, target: NodeId) -> None:
+            self.put(bucket, (target, *(n for n in self.table[bucket] if n != target)))
+
+        caps = {node: len(buckets) for node, buckets in self.held.items()}
+        shares = _divide(len(self.table), weights, caps)
+        for bucket in sorted(self._leaderless):
+            held = self.table[bucket]
+            move(bucket, held[0], min(held, key=lambda n: ((len(self.led[n]) + 1) / shares[n], n)))
+            yield
+        self._leaderless.clear()
+        yield from _Level(self.led, shares, candidates, lambda *_: True, move).run()
+
+    def _by_preference(self, buckets: Iterable[int], node: NodeId) -> list[int]:
+        """As ``_preference`` orders them, the best last."""
+        return sorted(buckets, key=partial(xxh3_64_intdigest, node.encode()))
+
+
+def _check(nodes: Mapping[NodeId, NodeSpec], replication_factor: int) -> None:
     if replication_factor < 1:
         raise InvalidArgument(f"replication_factor = {replication_factor}: must be at least 1")
     for name, spec in nodes.items():
@@ -110,124 +277,6 @@ def plan(
             raise InvalidArgument(
                 f"weight = {spec.weight} of {name}: must be finite and not below 0"
             )
-    placement = _Placement(nodes, previous, replication_factor)
-    if not placement.names:
-        return ((),) * len(previous)
-    placement.keep()
-    placement.fill()
-    placement.level_copies()
-    placement.choose_primaries()
-    return placement.table()
-
-
-class _Placement:
-    """One run of ``plan``. Nodes are numbered in the order of their names."""
-
-    def __init__(
-        self,
-        nodes: Mapping[NodeId, NodeSpec],
-        previous: Sequence[tuple[NodeId, ...]],
-        replication_factor: int,
-    ) -> None:
-        self.names = sorted(name for name, spec in nodes.items() if spec.weight > 0)
-        self.weights = [nodes[name].weight for name in self.names]
-        self.encoded = [name.encode() for name in self.names]
-        self.bucket_count = len(previous)
-        self.copies_wanted = min(replication_factor, len(self.names))
-        index = {name: i for i, name in enumerate(self.names)}
-        self.before = [[index[n] for n in dict.fromkeys(held) if n in index] for held in previous]
-        self.spread = _Spread([nodes[name] for name in self.names], self.copies_wanted)
-        self.shares = self.spread.shares(self.weights, self.bucket_count)
-        self.held: list[list[int]] = [[] for _ in previous]
-        self.count = [0] * len(self.names)
-        self.primary: list[int] = []
-
-    def preference(self, bucket: int, node: int) -> float:
-        """Weighted rendezvous: an exponential variate of rate ``weight``; the smallest wins."""
-        uniform = ((xxh3_64_intdigest(self.encoded[node], bucket) >> 12) + 0.5) / (1 << 52)
-        return -math.log(uniform) / self.weights[node]
-
-    def by_preference(self, bucket: int) -> list[int]:
-        return sorted(range(len(self.names)), key=lambda node: self.preference(bucket, node))
-
-    def keep(self) -> None:
-        for bucket, before in enumerate(self.before):
-            held = self.held[bucket]
-            for node in before:
-                if len(held) < self.copies_wanted and self.spread.allows(held, node):
-                    held.append(node)
-                    self.count[node] += 1
-
-    def fill(self) -> None:
-        limits = [math.ceil(share) for share in self.shares]
-        for bucket, held in enumerate(self.held):
-            if len(held) == self.copies_wanted:
-                continue
-            order = self.by_preference(bucket)
-            while len(held) < self.copies_wanted:
-                node = self._pick(held, order, limits)
-                held.append(node)
-                self.count[node] += 1
-
-    def _pick(self, held: list[int], order: list[int], limits: list[int]) -> int:
-        """The preferred node below its share; if there is none, the least loaded one."""
-        allowed = [n for n in order if n not in held and self.spread.allows(held, n)]
-        for node in allowed:
-            if self.count[node] < limits[node]:
-                return node
-        return min(allowed, key=lambda n: self.count[n] / self.shares[n])
-
-    def level_copies(self) -> None:
-        def candidates(source: int) -> list[int]:
-            return [b for b, held in enumerate(self.held) if source in held]
-
-        def legal(bucket: int, source: int, target: int) -> bool:
-            held = self.held[bucket]
-            return source in held and target not in held and self._replaceable(held, source, target)
-
-        def move(bucket: int, source: int, target: int) -> None:
-            held = self.held[bucket]
-            held[held.index(source)] = target
-
-        _Level(self.count, self.shares, candidates, legal, move, self.preference).run()
-
-    def _replaceable(self, held: list[int], source: int, target: int) -> bool:
-        return self.spread.trivial or self.spread.allows([n for n in held if n != source], target)
-
-    def choose_primaries(self) -> None:
-        count = [0] * len(self.names)
-        parts = _portion(float(self.bucket_count), self.weights, [float(c) for c in self.count])
-        shares = [max(part, _SHARE_MIN) for part in parts]
-        self.primary = [-1] * self.bucket_count
-        for bucket, held in enumerate(self.held):
-            before = self.before[bucket]
-            if before and before[0] in held:
-                self.primary[bucket] = before[0]
-                count[before[0]] += 1
-        for bucket, held in enumerate(self.held):
-            if self.primary[bucket] < 0:
-                node = min(held, key=lambda n: ((count[n] + 1) / shares[n], n))
-                self.primary[bucket] = node
-                count[node] += 1
-        self._level_primaries(count, shares)
-
-    def _level_primaries(self, count: list[int], shares: list[float]) -> None:
-        def candidates(source: int) -> list[int]:
-            return [b for b, node in enumerate(self.primary) if node == source]
-
-        def legal(bucket: int, source: int, target: int) -> bool:
-            return self.primary[bucket] == source and target in self.held[bucket]
-
-        def move(bucket: int, _source: int, target: int) -> None:
-            self.primary[bucket] = target
-
-        _Level(count, shares, candidates, legal, move, self.preference).run()
-
-    def table(self) -> Table:
-        return tuple(
-            tuple(self.names[n] for n in (primary, *(n for n in held if n != primary)))
-            for primary, held in zip(self.primary, self.held, strict=True)
-        )
 
 
 class _Spread:
@@ -237,54 +286,58 @@ class _Spread:
     shares that respect them can always be met.
     """
 
-    def __init__(self, specs: Sequence[NodeSpec], copies: int) -> None:
-        self.zone = [
-            spec.zone or f"\0{spec.host}" if spec.zone or spec.host else f"\0\0{i}"
-            for i, spec in enumerate(specs)
-        ]
-        self.host = [
-            (zone, spec.host or f"\0{i}")
-            for i, (zone, spec) in enumerate(zip(self.zone, specs, strict=True))
-        ]
+    def __init__(self, specs: Mapping[NodeId, NodeSpec], copies: int) -> None:
         self.copies = copies
-        sizes = {host: self.host.count(host) for host in self.host}
+        self.host: dict[NodeId, tuple[str, str]] = {}
+        """With its zone in front."""
+        for node, spec in specs.items():
+            label = spec.host or f"\0{node}"
+            self.host[node] = spec.zone or f"\0{label}", label
+        sizes = Counter(self.host.values())
         self.host_limit = _smallest_limit(list(sizes.values()), copies)
-        room: dict[str, int] = {}
-        for host, size in sizes.items():
-            room[host[0]] = room.get(host[0], 0) + min(size, self.host_limit)
-        self.zone_limit = _smallest_limit(list(room.values()), copies)
         self.host_room = {host: min(size, self.host_limit) for host, size in sizes.items()}
+        room: Counter[str] = Counter()
+        for (zone, _), size in self.host_room.items():
+            room[zone] += size
+        self.zone_limit = _smallest_limit(list(room.values()), copies)
         self.zone_room = {zone: min(size, self.zone_limit) for zone, size in room.items()}
-        self.trivial = len(room) == len(specs)
+        self.limits = copies, self.host_limit, self.zone_limit
 
-    def allows(self, held: Sequence[int], node: int) -> bool:
+    def allows(self, held: Sequence[NodeId], node: NodeId) -> bool:
         """Whether ``node`` may be added to the holders of a bucket."""
-        if self.trivial:
-            return True
-        zone, host = self.zone[node], self.host[node]
-        if sum(self.host[n] == host for n in held) >= self.host_limit:
-            return False
-        return sum(self.zone[n] == zone for n in held) < self.zone_limit
+        host = self.host[node]
+        in_zone = [self.host[n] for n in held if self.host[n][0] == host[0]]
+        return (
+            node not in held
+            and len(in_zone) < self.zone_limit
+            and in_zone.count(host) < self.host_limit
+        )
 
-    def shares(self, weights: Sequence[float], bucket_count: int) -> list[float]:
+    def legal_part(self, nodes: Iterable[NodeId]) -> tuple[NodeId, ...]:
+        """Those that may keep a bucket; the earlier ones come first."""
+        kept: list[NodeId] = []
+        for node in nodes:
+            if len(kept) < self.copies and node in self.host and self.allows(kept, node):
+                kept.append(node)
+        return tuple(kept)
+
+    def shares(self, weights: Mapping[NodeId, float], bucket_count: int) -> dict[NodeId, float]:
         """How many copies each node should have: by weight, zone by zone and host by host."""
-        total = float(bucket_count * self.copies)
-        room = {zone: float(n * bucket_count) for zone, n in self.zone_room.items()}
-        by_zone = _divide(total, self.zone, weights, room)
-        by_host: dict[tuple[str, str], float] = {}
-        for zone, amount in by_zone.items():
-            members = [n for n, other in enumerate(self.zone) if other == zone]
-            hosts = [self.host[n] for n in members]
-            room_of_host = {host: float(self.host_room[host] * bucket_count) for host in hosts}
-            by_host |= _divide(amount, hosts, [weights[n] for n in members], room_of_host)
-        result = [0.0] * len(weights)
-        for host, amount in by_host.items():
-            members = [n for n, other in enumerate(self.host) if other == host]
-            caps = [float(bucket_count)] * len(members)
-            parts = _portion(amount, [weights[n] for n in members], caps)
-            for n, part in zip(members, parts, strict=True):
-                result[n] = max(part, _SHARE_MIN)
-        return result
+        hosts: dict[tuple[str, str], dict[NodeId, float]] = defaultdict(dict)
+        for node, host in self.host.items():
+            hosts[host][node] = weights[node]
+        zones: dict[str, dict[tuple[str, str], float]] = defaultdict(dict)
+        for host, nodes in hosts.items():
+            zones[host[0]][host] = sum(nodes.values())
+        zone_weights = {zone: sum(within.values()) for zone, within in zones.items()}
+        zone_caps = {zone: room * bucket_count for zone, room in self.zone_room.items()}
+        host_caps = {host: room * bucket_count for host, room in self.host_room.items()}
+        node_caps = dict.fromkeys(weights, bucket_count)
+        shares: dict[NodeId, float] = {}
+        for zone, of_zone in _divide(bucket_count * self.copies, zone_weights, zone_caps).items():
+            for host, of_host in _divide(of_zone, zones[zone], host_caps).items():
+                shares |= _divide(of_host, hosts[host], node_caps)
+        return shares
 
 
 def _smallest_limit(sizes: Sequence[int], copies: int) -> int:
@@ -295,32 +348,20 @@ def _smallest_limit(sizes: Sequence[int], copies: int) -> int:
     return limit
 
 
-def _divide(
-    total: float, group_of: Sequence[G], weights: Sequence[float], caps: Mapping[G, float]
-) -> dict[G, float]:
-    """``total`` among groups, by the sum of their members' weights."""
-    weight_of: dict[G, float] = {}
-    for group, weight in zip(group_of, weights, strict=True):
-        weight_of[group] = weight_of.get(group, 0.0) + weight
-    groups = list(weight_of)
-    parts = _portion(total, list(weight_of.values()), [caps[group] for group in groups])
-    return dict(zip(groups, parts, strict=True))
-
-
-def _portion(total: float, weights: Sequence[float], caps: Sequence[float]) -> list[float]:
-    """``total`` in proportion to the weights, no part over its cap (water-filling).
+def _divide(total: float, weights: Mapping[G, float], caps: Mapping[G, int]) -> dict[G, float]:
+    """``total`` in proportion to the weights, no part over its cap (water-filling) and none 0.
 
     The caps leave room for ``total``. Who would get too much gets the cap; the rest share what is
     left.
     """
-    result = [0.0] * len(weights)
-    open_parts = sorted(range(len(weights)), key=lambda i: caps[i] / weights[i])
-    weight_left = math.fsum(weights)
-    for i in open_parts:
-        result[i] = min(caps[i], max(0.0, total) * weights[i] / weight_left)
-        total -= result[i]
-        weight_left = max(weight_left - weights[i], 1e-300)
-    return result
+    parts = {}
+    weight_left = math.fsum(weights.values())
+    for key in sorted(weights, key=lambda key: caps[key] / weights[key]):
+        part = min(caps[key], max(0.0, total) * weights[key] / weight_left)
+        parts[key] = max(part, _SHARE_MIN)
+        total -= part
+        weight_left = max(weight_left - weights[key], 1e-300)
+    return parts
 
 
 class _Level:
@@ -329,101 +370,90 @@ class _Level:
     A move takes a bucket from a node with too many, or gives one to a node with too few. Where no
     bucket can go directly, the shortest chain of nodes is used (an augmenting path), so that a node
     stays over only if the spread leaves no other way.
+    ``candidates(source, target)`` are tried from the last one; ``move`` changes ``units``.
     """
 
     def __init__(
         self,
-        count: list[int],
-        shares: Sequence[float],
-        candidates: Callable[[int], list[int]],
-        legal: Callable[[int, int, int], bool],
-        move: Callable[[int, int, int], None],
-        preference: Callable[[int, int], float],
+        units: Mapping[NodeId, Set[int]],
+        shares: Mapping[NodeId, float],
+        candidates: Callable[[NodeId, NodeId], list[int]],
+        legal: Callable[[int, NodeId, NodeId], bool],
+        move: Callable[[int, NodeId, NodeId], None],
     ) -> None:
-        self.count = count
-        self.share = shares
-        self.low = [math.floor(share * (1 - UNDER)) for share in shares]
-        self.high = [math.ceil(share * (1 + OVER)) for share in shares]
+        self.units = units
+        self.shares = shares
+        self.low = {node: math.floor(share * (1 - UNDER)) for node, share in shares.items()}
+        self.high = {node: math.ceil(share * (1 + OVER)) for node, share in shares.items()}
         self.candidates = candidates
         self.legal = legal
         self.move = move
-        self.preference = preference
-        self.queues: dict[tuple[int, int], deque[int]] = {}
+        self.queues: dict[tuple[NodeId, NodeId], list[int]] = {}
+        self.by_load = sorted(map(self._load, shares))
 
-    def run(self) -> None:
-        """Each chain brings a node that is out of bounds nearer to them, or ends the search."""
-        stuck: set[int] = set()
-        while (start := self._worst(stuck)) is not None:
-            if not self._relieve(start):
-                stuck.add(start)
+    def run(self) -> Iterator[None]:
+        """Each chain brings the node furthest out of bounds nearer to them, or it is given up."""
+        worst = sorted((-out, node) for node in self.shares if (out := self._out(node)) > 0)
+        while worst:
+            was, node = worst.pop(0)
+            if self._out(node) == -was and not (yield from self._relieve(node)):
+                continue
+            if (out := self._out(node)) > 0:
+                insort(worst, (-out, node))
 
-    def _worst(self, stuck: set[int]) -> int | None:
-        """The node furthest out of its bounds."""
-        worst, distance = None, 0
-        for n, count in enumerate(self.count):
-            out = max(count - self.high[n], self.low[n] - count)
-            if out > distance and n not in stuck:
-                worst, distance = n, out
-        return worst
+    def _out(self, node: NodeId) -> int:
+        count = len(self.units[node])
+        return max(count - self.high[node], self.low[node] - count)
 
-    def _relieve(self, node: int) -> bool:
+    def _load(self, node: NodeId) -> tuple[float, NodeId]:
+        return len(self.units[node]) / self.shares[node], node
+
+    def _relieve(self, node: NodeId) -> Generator[None, None, bool]:
         """Move one unit away from a node that is over, or to one that is under."""
-        over = self.count[node] > self.high[node]
-        chain = self._chain(node, away=over)
-        if chain is None:
-            return False
-        for near, far in reversed(list(pairwise(chain))):
+        over = len(self.units[node]) > self.high[node]
+        chain = yield from self._chain(node, away=over)
+        for far, near in pairwise(chain):
             source, target = (near, far) if over else (far, near)
             bucket = self._movable(source, target)
             if bucket is None:
                 return False  # an earlier hop of this chain took the spread's last room
+            for end in (source, target):
+                del self.by_load[bisect_left(self.by_load, self._load(end))]
             self.move(bucket, source, target)
-            self.count[source] -= 1
-            self.count[target] += 1
-        return True
+            for end in (source, target):
+                insort(self.by_load, self._load(end))
+        return bool(chain)
 
-    def _chain(self, start: int, away: bool) -> list[int] | None:
-        """Shortest chain from ``start`` to a node that can take (``away``) or give a unit."""
-        reached: dict[int, int] = {start: start}
+    def _chain(self, start: NodeId, away: bool) -> Generator[None, None, list[NodeId]]:
+        """Shortest chain to ``start`` from a node that can take (``away``) or give a unit."""
+        chains = {start: [start]}
         queue = deque([start])
         while queue:
             node = queue.popleft()
-            for other in self._by_load(lightest_first=away):
-                if other in reached:
+            for _, other in self.by_load if away else reversed(self.by_load):
+                if other in chains:
                     continue
+                yield
                 source, target = (node, other) if away else (other, node)
                 if self._movable(source, target) is None:
                     continue
-                reached[other] = node
+                chains[other] = [other, *chains[node]]
                 if self._ends(other, away):
-                    return self._path(reached, other)
+                    return chains[other]
                 queue.append(other)
-        return None
+        return []
 
-    def _by_load(self, lightest_first: bool) -> list[int]:
-        nodes = range(len(self.count))
-        sign = 1 if lightest_first else -1
-        return sorted(nodes, key=lambda n: sign * (self.count[n] - self.share[n]) / self.share[n])
+    def _ends(self, node: NodeId, away: bool) -> bool:
+        count = len(self.units[node])
+        return count < self.high[node] if away else count > self.low[node]
 
-    def _ends(self, node: int, away: bool) -> bool:
-        return self.count[node] < self.high[node] if away else self.count[node] > self.low[node]
-
-    @staticmethod
-    def _path(reached: Mapping[int, int], end: int) -> list[int]:
-        path = [end]
-        while reached[path[-1]] != path[-1]:
-            path.append(reached[path[-1]])
-        return path[::-1]
-
-    def _movable(self, source: int, target: int) -> int | None:
-        """A bucket that may go from one node to the other; what ``target`` prefers comes first."""
+    def _movable(self, source: NodeId, target: NodeId) -> int | None:
+        """A bucket that may go from one node to the other."""
         queue = self.queues.get((source, target))
         if queue is None:
-            queue = self.queues[source, target] = deque(
-                sorted(self.candidates(source), key=lambda b: self.preference(b, target))
-            )
+            queue = self.queues[source, target] = self.candidates(source, target)
         while queue:
-            if self.legal(queue[0], source, target):
-                return queue[0]
-            queue.popleft()
+            if queue[-1] in self.units[source] and self.legal(queue[-1], source, target):
+                return queue[-1]
+            queue.pop()
         return None

@@ -32,7 +32,7 @@ Revision = NewType("Revision", int)
 """An etcd revision. The token of a record is its ``mod_revision``."""
 
 
-class Member(msgspec.Struct, frozen=True, order=True, array_like=True):
+class Member(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """One life of a node. A restart is another member: its memory is empty (invariant I10)."""
 
     node: Annotated[NodeId, Limit(max_length=64)]

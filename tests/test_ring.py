@@ -325,8 +325,11 @@ def test_any_sequence_of_clusters_is_planned_legally(
     steps: list[tuple[dict[NodeId, NodeSpec], int]],
 ) -> None:
     table: Table = ((),) * 64
+    kept = ring.Placement(64)
     for specs, copies in steps:
         table = plan(specs, table, copies)
+        list(kept.replan(specs, copies, {}))
+        assert tuple(kept.table) == table
         takers = {n for n, spec in specs.items() if spec.weight > 0}
         for held in table:
             assert len(set(held)) == len(held) == min(copies, len(takers))
@@ -383,22 +386,17 @@ def test_a_large_plan_is_made_in_less_than_a_second() -> None:
 
 def test_a_chain_that_takes_its_own_room_is_given_up() -> None:
     """Two hops, 0 to 1 to 2, of which the first to be made forbids the other."""
-    lies_on = {0: 0, 1: 0, 2: 1}
-    moves: list[tuple[int, int]] = []
+    units: Any = {0: {0, 1, 2, 3, 4}, 1: {5}, 2: set()}
+    shares: Any = {0: 1.9, 1: 0.9, 2: 1.9}
+    moves = []
 
-    def legal(bucket: int, source: int, target: int) -> bool:
-        return lies_on[bucket] == source and target == source + 1 and not moves
+    def legal(bucket: int, source: Any, target: Any) -> bool:
+        return target == source + 1 and not moves
 
-    def move(bucket: int, source: int, target: int) -> None:
-        lies_on[bucket] = target
+    def move(bucket: int, source: Any, target: Any) -> None:
+        units[source].remove(bucket)
+        units[target].add(bucket)
         moves.append((source, target))
 
-    def candidates(source: int) -> list[int]:
-        return [bucket for bucket, node in lies_on.items() if node == source]
-
-    counts, shares = [5, 1, 0], [2.0, 2.0, 2.0]
-    full = ring._Level(counts, shares, candidates, legal, move, lambda bucket, node: 0.0)
-    full.high = [2, 1, 2]
-    full.run()
+    list(ring._Level(units, shares, lambda source, _: [*units[source]], legal, move).run())
     assert moves == [(1, 2)]
-    assert counts == [5, 0, 1]

@@ -225,9 +225,9 @@ class EtcdClient:
 
     # -- keys
 
-    async def get(self, key: bytes) -> pb.KeyValue | None:
-        """A linearizable read of one key."""
-        answer, _ = await self._unary(_RANGE, pb.RangeRequest(key=key))
+    async def get(self, key: bytes, revision: int = 0) -> pb.KeyValue | None:
+        """A linearizable read of one key; or as it was at ``revision``, which raises Compacted."""
+        answer, _ = await self._unary(_RANGE, pb.RangeRequest(key=key, revision=revision))
         return answer.kvs[0] if answer.kvs else None
 
     async def get_prefix(self, prefix: bytes) -> Range:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from p2pkv.placement.census import copies
 from p2pkv.placement.histories import (
     forgotten,
     is_remembered,
@@ -18,7 +19,6 @@ from p2pkv.placement.histories import (
     with_proposed,
     written_back,
 )
-from p2pkv.placement.planner import copies
 from p2pkv.placement.records import (
     BucketChange,
     BucketRecord,

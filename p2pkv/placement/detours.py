@@ -10,12 +10,13 @@ No copy is assigned across a broken link or to a node that is cut off. A planner
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence, Set
+from collections.abc import Collection, Mapping, Sequence, Set
 
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.placement.links import Links
 from p2pkv.placement.records import BucketRecord, View
+from p2pkv.ring import CHOICES_MAX, sample
 from p2pkv.types import BucketId, NodeId
 
 
@@ -27,13 +28,26 @@ class Detours:
         self._view = View()
         self._links = Links(self._view)
         self._broken_ns: dict[frozenset[NodeId], int] = {}
+        self._names: list[NodeId] = []
         self._now = 0
 
     def adopt(self, view: View, now: int) -> None:
         """Before each round of planning."""
         self._view, self._links, self._now = view, Links(view), now
+        self._names = sorted(view.nodes)
         before = self._broken_ns
         self._broken_ns = {p: before.get(p, now) for p in map(frozenset, self._links.broken)}
+
+    @property
+    def ends(self) -> set[NodeId]:
+        """The nodes that have a broken link."""
+        return set[NodeId]().union(*self._broken_ns)
+
+    def concerned(self, held: Mapping[NodeId, set[int]]) -> set[int]:
+        """Of the buckets that lie as ``held`` says, those that may need a detour."""
+        across = (held[a] & held[b] for a, b in self._broken_ns if a in held and b in held)
+        cut_off = (held[node] for node in self.ends & held.keys() if self._links.is_cut_off(node))
+        return set[int]().union(*across, *cut_off)
 
     def blocks(self, record: BucketRecord, assigned: Sequence[NodeId]) -> bool:
         """Whether the primary cannot bring the bucket to these nodes."""
@@ -58,10 +72,14 @@ class Detours:
         for node in planned:
             if self._fits(node, source + chosen, holders):
                 chosen.append(node)
+        few = {*source, *holders, *sample(self._names, CHOICES_MAX, bucket)}
+
+        def is_spare(node: NodeId) -> bool:
+            free = node in takers and node not in chosen
+            return free and self._fits(node, source + chosen, holders)
+
         while len(chosen) < len(planned):
-            spare = [
-                n for n in takers if n not in chosen and self._fits(n, source + chosen, holders)
-            ]
+            spare = list(filter(is_spare, few)) or list(filter(is_spare, takers))
             if not spare:
                 break
             chosen.append(min(spare, key=lambda n: self._cost(bucket, n, chosen, source, holders)))

@@ -13,12 +13,14 @@ from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor
-from p2pkv.placement.planner import Planner, PlannerLimits, holders, registered
+from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.placement.records import BucketChange, View
 
 log = logging.getLogger("p2pkv.node")
 
 INTERVAL_S = 0.5
+AT_REST_S = 10.0
+BUSY_S = 0.005
 PAUSE_S = 0.05
 """Between two rounds of planning that follow each other."""
 
@@ -38,7 +40,7 @@ class ElectedPlanner:
         self._cluster_view = cluster_view
         self._fencing = fencing
         self._link_monitor = link_monitor
-        self._planner = Planner(limits)
+        self._planner = Planner(limits, clock.monotonic)
         self._wanted = asyncio.Event()
         self._meta = cluster_view.view.meta
         self._changed = False
@@ -46,7 +48,10 @@ class ElectedPlanner:
 
     def wake(self) -> None:
         """Something has changed."""
-        self._wanted.set()
+        if self._cluster_view.view.planner in (None, self._cluster_view.me):
+            self._wanted.set()
+        elif self._planner.holders:  # should we be elected again, its plan would be out of date
+            self._planner = Planner(self._planner.limits, clock.monotonic)
 
     def queued(self) -> int:
         """See ``Planner.queued``; 0 unless this node is elected."""
@@ -56,25 +61,38 @@ class ElectedPlanner:
     async def run(self) -> None:
         """Stand for election, and plan while elected, until cancelled."""
         while True:
-            try:
-                if await self._authority.campaign(self._cluster_view.me):
-                    await self._propose(self._changes())
-            except (AuthorityUnavailable, Conflict) as e:
-                log.debug("planning waits for etcd: %s", e)
             self._wanted.clear()
             try:
-                async with asyncio.timeout(INTERVAL_S):
+                at_rest = await self._plan()
+            except (AuthorityUnavailable, Conflict) as e:
+                log.debug("planning waits for etcd: %s", e)
+                at_rest = False
+            try:
+                async with asyncio.timeout(AT_REST_S if at_rest else INTERVAL_S):
                     await self._wanted.wait()
             except TimeoutError:
                 continue
             await asyncio.sleep(PAUSE_S)
+
+    async def _plan(self) -> bool:
+        """One round, if we are elected. Whether there is nothing to do until something changes."""
+        me = self._cluster_view.me
+        if self._cluster_view.view.planner not in (None, me):
+            return True
+        if not await self._authority.campaign(me):
+            return False
+        await self._propose(self._changes())
+        while self._planner.busy and not self._changed:
+            await asyncio.sleep(BUSY_S)
+            await self._propose(self._changes())
+        return self._planner.at_rest
 
     def _changes(self) -> list[BucketChange]:
         view = self._cluster_view.view
         if not self._is_as_created(view):
             return []
         now = clock.monotonic()
-        lost = self._fencing.lost(now, holders(view))
+        lost = self._fencing.lost(now, self._planner.holders)
         return self._planner.step(view, registered(view), lost, now, self._link_monitor.untried)
 
     def _is_as_created(self, view: View) -> bool:

@@ -4,23 +4,33 @@ The planner never moves data and never takes a bucket from an owner that may be 
 into ``assigned`` where the copies should be. The owner brings them there and then writes the next
 epoch itself. Only a bucket that has no owner, or whose copies are all provably gone, gets its
 primary from here.
+
+A step looks only at buckets with which something is the matter, and long work is spread over
+several steps: the node that plans has leases to renew meanwhile.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Set
+from collections.abc import Collection, Iterable, Iterator, Sequence, Set
 
 import msgspec
 
-from p2pkv.clock import seconds
+from p2pkv.clock import MILLISECOND_NS, Clock, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.errors import InvalidArgument
+from p2pkv.placement.census import Census, in_flight, of_any
+from p2pkv.placement.census import copies as copies
 from p2pkv.placement.detours import Detours
 from p2pkv.placement.histories import counts, next_epoch
 from p2pkv.placement.records import BucketChange, BucketRecord, History, Versioned, View
-from p2pkv.ring import NodeSpec, Table, plan
+from p2pkv.ring import Factors, NodeSpec, Placement, sample
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
+
+SLICE_NS = 10 * MILLISECOND_NS
+"""For taking in records, in one step; and as long for planning."""
+ROUND_BUCKETS = 1024
+"""Where more buckets wait for the same thing, they take turns."""
 
 # -- the table as nodes and clients read it --------------------------------------------------------
 
@@ -45,11 +55,6 @@ def holders(view: View) -> set[Member]:
 def registered(view: View) -> set[Member]:
     """The members that have a node record."""
     return {Member(node, record.boot) for node, record in view.nodes.items()}
-
-
-def copies(record: BucketRecord) -> set[Member]:
-    """The members that have, or may have, the bucket's data."""
-    return {record.primary, *record.in_sync, *record.eligible}
 
 
 # -- planning --------------------------------------------------------------------------------------
@@ -92,11 +97,26 @@ class Planner:
     """Keeps the plan of a cluster, and proposes the changes that lead to it.
 
     It can be made anew at any time (another node was elected): everything that matters stands in
-    the bucket records, and ``plan`` keeps what it finds there.
+    the bucket records, and ``plan`` keeps what it finds there. Without a ``clock`` each step does
+    all the work that there is.
     """
 
-    def __init__(self, limits: PlannerLimits | None = None) -> None:
+    def __init__(self, limits: PlannerLimits | None = None, clock: Clock = lambda: 0) -> None:
         self.limits = limits or PlannerLimits()
+        self.census = Census()
+        self.placement = Placement(0)
+        self.astray: set[int] = set()
+        """Buckets that are assigned otherwise than planned."""
+        self.missing: set[int] = set()
+        """Buckets without a record."""
+        self.rounds = 0
+        self.busy = False
+        """Whether the last step has left work for the next, which should follow at once."""
+        self.at_rest = False
+        """Whether all was well, and as planned, at the last step: time alone changes nothing."""
+        self._clock = clock
+        self._wished: list[int] = []
+        self._planning: Iterator[None] = iter(())
         self._settle_ns = seconds(self.limits.settle_s)
         self._rebuild_ns = seconds(self.limits.rebuild_delay_s)
         self.detours = Detours(self._rebuild_ns)
@@ -109,12 +129,26 @@ class Planner:
         self._returning_ns = 0
         self._inputs: _Inputs | None = None
         self._changed_ns: int | None = None
-        self._target: Table = ()
 
     @property
-    def target(self) -> Table:
+    def target(self) -> Sequence[tuple[NodeId, ...]]:
         """By bucket: where its copies should be, primary first. Empty before the first plan."""
-        return self._target
+        return self.placement.table
+
+    @property
+    def holders(self) -> Collection[Member]:
+        """The members that hold a copy, as of the last step."""
+        return self.census.held.keys()
+
+    def wish(self, bucket: int, nodes: tuple[NodeId, ...]) -> bool:
+        """Plan the bucket for these nodes, primary first. False: that is not legal, or not now."""
+        if self.busy or not self.placement.allows(nodes):
+            return False
+        if not _same(nodes, self.target[bucket]):
+            self.placement.put(bucket, nodes)
+            self._wished.append(bucket)
+            self.at_rest = False
+        return True
 
     def step(
         self,
@@ -123,6 +157,7 @@ class Planner:
         lost: Collection[Member],
         now: int,
         untried: Set[NodeId] = frozenset(),
+        shares: Factors | None = None,
     ) -> list[BucketChange]:
         """The changes to propose now; each is guarded by what ``view`` shows of its bucket.
 
@@ -130,15 +165,24 @@ class Planner:
         (``Fencing.lost``). To be called when one of the three changed, and at least once in
         ``settle_s`` as long as ``pending``. What it proposed and is not in ``view`` yet is
         proposed again. ``untried`` nodes get nothing yet: nobody knows if they can be reached.
+        ``shares`` multiply the weights, should a plan be made; they are no reason for one.
         """
+        self.busy = self.at_rest = False
         if view.meta is None or self._returning(view, now):
+            return []
+        if not (self._finishes(self._planning) and self._finishes(self._follow(view))):
             return []
         members = {m.node: m for m in registered(view) & set(live)}
         expected = self._expected_back(view, members, now)
-        if not expected:
-            self._replan(view, members, now)
+        if not expected and self._is_plan_due(inputs := _inputs(view, members), now):
+            self._planning = self._replan(view, inputs, shares or {})
+            if not self._finishes(self._planning):
+                return []
+        self.rounds += 1
         self.detours.adopt(view, now)
         changes = _Round(self, view, members, set(live), set(lost), expected).changes()
+        unplaced = changes or self.astray or self.missing or self.census.in_flight
+        self.at_rest = not (unplaced or self.pending or expected or self.detours.ends)
         return [change for change in changes if untried.isdisjoint(change.record.assigned)]
 
     @property
@@ -148,12 +192,32 @@ class Planner:
 
     def queued(self, view: View) -> int:
         """Buckets that have all their copies, and wait for their turn to move."""
-        records = ((view.buckets.get(BucketId(b)), wanted) for b, wanted in enumerate(self._target))
+        records = ((view.buckets.get(BucketId(b)), self.target[b]) for b in self.astray)
         return sum(
             len(found.record.in_sync) >= len(wanted) and not _same(wanted, found.record.assigned)
             for found, wanted in records
             if found and wanted and wanted != found.record.assigned
         )
+
+    def _finishes(self, work: Iterator[None]) -> bool:
+        """Go on with it for one slice of time."""
+        end = self._clock() + SLICE_NS
+        self.busy = any(self._clock() > end for _ in work)
+        return not self.busy
+
+    def _follow(self, view: View) -> Iterator[None]:
+        while self._wished:
+            self._compare(view, self._wished.pop())
+        for bucket in self.census.follow(view.buckets):
+            if bucket < len(self.target):
+                self._compare(view, bucket)
+            yield
+
+    def _compare(self, view: View, bucket: int) -> None:
+        found = view.buckets.get(BucketId(bucket))
+        astray = found is not None and not _same(self.target[bucket], found.record.assigned)
+        (self.astray.add if astray else self.astray.discard)(bucket)
+        (self.missing.discard if found else self.missing.add)(bucket)
 
     def _returning(self, view: View, now: int) -> bool:
         """Whether nodes may still write back what etcd has lost, and register again."""
@@ -175,34 +239,42 @@ class Planner:
         """Nodes that are gone for less than ``rebuild_delay_s``, if there are other copies."""
         if view.replication_factor == 1:
             return set()
-        named = {node for v in view.buckets.values() for node in v.record.assigned}
-        since = self._gone_since
+        named, since = self.census.assigned.keys(), self._gone_since
         self._gone_since = {node: since.get(node, now) for node in named - members.keys()}
         return {n for n, at in self._gone_since.items() if now - at < self._rebuild_ns}
 
-    def _replan(self, view: View, members: dict[NodeId, Member], now: int) -> None:
-        inputs = _inputs(view, members)
+    def _is_plan_due(self, inputs: _Inputs, now: int) -> bool:
         if inputs == self._inputs:
             self._changed_ns = None
-            return
+            return False
         if self._changed_ns is None:
             self._changed_ns = now
-        if now - self._changed_ns < self._settle_ns:
-            return
-        records = (view.buckets.get(BucketId(b)) for b in range(inputs.bucket_count))
-        before = [versioned.record.assigned if versioned else () for versioned in records]
-        self._target = plan(inputs.nodes, before, inputs.replication_factor)
+        return now - self._changed_ns >= self._settle_ns
+
+    def _replan(self, view: View, inputs: _Inputs, shares: Factors) -> Iterator[None]:
+        """From what is assigned: moves of the last plan that have not begun are forgotten."""
+        stale: Iterable[int] = self.astray | self.missing
+        if len(self.target) != inputs.bucket_count:
+            self.placement, stale = Placement(inputs.bucket_count), range(inputs.bucket_count)
+        for bucket in stale:
+            found = view.buckets.get(BucketId(bucket))
+            self.placement.put(bucket, found.record.assigned if found else ())
+            yield
+        planning = self.placement.replan(inputs.nodes, inputs.replication_factor, shares)
+        for bucket in (yield from planning):
+            self._compare(view, bucket)
+            yield
         self._inputs, self._changed_ns = inputs, None
 
     def validate(self) -> None:
         """Raises AssertionError, with what is wrong, if the plan breaks its own rules."""
         if self._inputs is None:
-            assert not self._target, "a plan without nodes to plan for"
+            assert not self.target, "a plan without nodes to plan for"
             return
         takers = {node for node, spec in self._inputs.nodes.items() if spec.weight > 0}
         width = min(self._inputs.replication_factor, len(takers))
-        assert len(self._target) == self._inputs.bucket_count, "the plan misses buckets"
-        for bucket, nodes in enumerate(self._target):
+        assert len(self.target) == self._inputs.bucket_count, "the plan misses buckets"
+        for bucket, nodes in enumerate(self.target):
             assert len(set(nodes)) == len(nodes) == width, (
                 f"bucket {bucket}: {nodes} are not {width}"
             )
@@ -231,6 +303,7 @@ class _Round:
         lost: set[Member],
         expected: set[NodeId],
     ) -> None:
+        self.planner = planner
         self.limits = planner.limits
         self.target = planner.target
         self.detours = planner.detours
@@ -240,33 +313,43 @@ class _Round:
         self.takers = {
             n for n in members if view.nodes[n].weight > 0 and not view.nodes[n].draining
         }
+        self.newcomers = self.takers - planner.placement.held.keys()
+        """The plan is from before they came, so it takes nothing from them."""
         self.expected = expected
         """Not there at the moment: what they are to hold waits for them."""
         self.live = live
-        self.gone = {m for m in holders(view) if _superseded(view, m)} | lost
+        self.gone = {m for m in planner.holders if _superseded(view, m)} | lost
         self.moves = 0
         self.sources: Counter[NodeId] = Counter()
         self.targets: Counter[NodeId] = Counter()
 
     def changes(self) -> list[BucketChange]:
-        owned = [
-            (bucket, versioned)
-            for bucket in map(BucketId, range(len(self.target)))
-            if (versioned := self.view.buckets.get(bucket)) and self._is_owned(versioned.record)
-        ]
-        for _, versioned in owned:
+        planner, census = self.planner, self.planner.census
+        for _, versioned in self._owned(census.in_flight - of_any(census.assigned, self.expected)):
             self._count(versioned.record, versioned.record.assigned, 1)
-        changes = [self._move(bucket, versioned) for bucket, versioned in owned]
-        changes += [self._start(BucketId(b), wanted) for b, wanted in enumerate(self.target)]
+        doubtful = (census.assigned.keys() - self.takers - self.expected) | self.detours.ends
+        hindered = census.in_flight & of_any(census.assigned, doubtful)
+        due = (planner.astray | self.detours.concerned(planner.placement.held)) - census.in_flight
+        changes = [self._move(*found) for found in self._owned(hindered | due)]
+        changes += map(self._start, self._in_turn(planner.missing | of_any(census.held, self.gone)))
         return [change for change in changes if change is not None]
+
+    def _in_turn(self, buckets: Set[int]) -> list[BucketId]:
+        most = max(ROUND_BUCKETS, 4 * self.limits.moves_in_flight)
+        chosen = sample(sorted(buckets), most, self.planner.rounds)
+        return [BucketId(bucket) for bucket in chosen if bucket < len(self.target)]
 
     # -- buckets without an owner
 
-    def _start(self, bucket: BucketId, wanted: tuple[NodeId, ...]) -> BucketChange | None:
+    def _start(self, bucket: BucketId) -> BucketChange | None:
         """Make the bucket's record, or start it again, empty, if all its copies are gone."""
         versioned = self.view.buckets.get(bucket)
         if versioned is not None and not self.gone.issuperset(copies(versioned.record)):
             return None
+        wanted = self.target[bucket]
+        if versioned is not None and (last := versioned.record.primary.node) in self.takers:
+            # It has started again, and may have the values on its disk.
+            wanted = tuple(dict.fromkeys((last, *wanted)))[: len(wanted)]
         wanted = self.detours.around(bucket, None, wanted, self.takers)
         home = self.members.get(wanted[0]) if wanted else None
         if home is None:
@@ -280,6 +363,13 @@ class _Round:
 
     # -- buckets with an owner
 
+    def _owned(self, buckets: Set[int]) -> list[tuple[BucketId, Versioned]]:
+        found = (
+            (bucket, self.view.buckets[bucket])
+            for bucket in self._in_turn(buckets - self.planner.missing)
+        )
+        return [(bucket, v) for bucket, v in found if self._is_owned(v.record)]
+
     def _is_owned(self, record: BucketRecord) -> bool:
         return record.primary in self.live and record.primary not in self.gone
 
@@ -288,8 +378,10 @@ class _Round:
         wanted = self.detours.around(bucket, record, self.target[bucket], self.takers)
         if not wanted:
             return None
-        if _in_flight(record, record.assigned):
+        if in_flight(record, record.assigned):
             assigned = self._redirected(record, wanted)
+        elif record.primary.node in self.newcomers:
+            return None
         elif not _same(wanted, record.assigned) and self._affordable(record, wanted):
             assigned = wanted
             self._count(record, wanted, 1)
@@ -325,7 +417,7 @@ class _Round:
 
     def _count(self, record: BucketRecord, assigned: tuple[NodeId, ...], by: int) -> None:
         waits = self.expected.intersection(assigned) or self.detours.blocks(record, assigned)
-        if _in_flight(record, assigned) and not waits:
+        if in_flight(record, assigned) and not waits:
             self.moves += by
             self.sources[record.primary.node] += by
             for node in _incoming(record, assigned):
@@ -348,11 +440,6 @@ def _incoming(record: BucketRecord, assigned: Iterable[NodeId]) -> set[NodeId]:
     return set(assigned) - {member.node for member in record.in_sync}
 
 
-def _in_flight(record: BucketRecord, assigned: tuple[NodeId, ...]) -> bool:
-    in_sync = tuple(member.node for member in record.in_sync)
-    return assigned[0] != record.primary.node or set(assigned) != set(in_sync)
-
-
 def _same(a: tuple[NodeId, ...], b: tuple[NodeId, ...]) -> bool:
     """Same nodes and same primary."""
-    return a[0] == b[0] and set(a) == set(b)
+    return a[:1] == b[:1] and set(a) == set(b)

@@ -73,7 +73,7 @@ class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether clients of other hosts have reached it since."""
 
 
-class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
     """Who owns a bucket. ``epoch`` rises with every change of ``primary`` or ``generation``."""
 
     epoch: Annotated[Epoch, Limit(ge=1, le=NUMBER_MAX)]
@@ -86,7 +86,7 @@ class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     """Where the planner wants the copies, primary first. The owner moves them there."""
 
 
-class Versioned(msgspec.Struct, frozen=True):
+class Versioned(msgspec.Struct, frozen=True, gc=False):
     """A bucket's record and the token that guards its next change."""
 
     record: BucketRecord

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import itertools
 import random
 from typing import Any
 
@@ -11,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import InvalidArgument
-from p2pkv.placement import planner
+from p2pkv.placement import census, planner
 from p2pkv.placement.planner import Planner, PlannerLimits
 from p2pkv.placement.records import (
     BucketChange,
@@ -203,13 +204,13 @@ def test_a_change_that_is_taken_back_in_time_changes_nothing() -> None:
     c.step(plan)
     c.now += SECOND_NS
     c.step(plan)
-    target = plan.target
+    target = list(plan.target)
     c.start("b")
     c.step(plan)
     c.kill("b")
     c.step(plan)
     assert not plan.pending
-    assert plan.target is target
+    assert plan.target == target
 
 
 def test_no_bucket_is_made_on_a_node_that_is_not_heard_or_drains_or_has_no_weight() -> None:
@@ -458,6 +459,26 @@ def test_the_buckets_of_a_restarted_node_start_again_empty() -> None:
         )
 
 
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_restarted_primary_gets_its_buckets_back_though_the_plan_is_without_it(
+    copies: int,
+) -> None:
+    c, plan = Cluster(16, copies), Planner(PlannerLimits(settle_s=0.5, rebuild_delay_s=0))
+    for name in "abcd":
+        c.start(name)
+    for c.now in (0, SECOND_NS):
+        c.step(plan)
+    owned = planner.owned_by(c.view, Member(NodeId("a"), BootId(1)))
+    c.kill("a")
+    for c.now in (2 * SECOND_NS, 3 * SECOND_NS):
+        c.step(plan)
+    reborn = c.start("a")
+    for c.now in (4 * SECOND_NS, 4 * SECOND_NS + 1, 5 * SECOND_NS):
+        c.step(plan)
+        records = map(c.record, owned)
+        assert {(r.primary, r.epoch, r.assigned[0]) for r in records} == {(reborn, 2, "a")}
+
+
 def test_the_buckets_of_a_member_declared_lost_go_to_those_that_live() -> None:
     c, plan = cluster("a", "b", "c")
     dead = Member(NodeId("a"), BootId(1))
@@ -489,6 +510,50 @@ def test_a_bucket_is_not_lost_while_one_copy_may_come_back(role: str) -> None:
     assert len(c.step(plan)) == 1
 
 
+# -- many buckets
+
+
+def test_work_that_is_spread_over_steps_comes_to_the_same() -> None:
+    whole, _ = cluster("a", "b", "c", bucket_count=4096)
+    ticks = itertools.count(step=planner.SLICE_NS // 100)
+    c, plan = Cluster(4096), Planner(AT_ONCE, lambda: next(ticks))
+    for name in "abc":
+        c.start(name)
+    pauses = 0
+    while not plan.at_rest:
+        changes = plan.step(c.view, c.live, c.lost, 0)
+        assert len(changes) <= planner.ROUND_BUCKETS
+        for change in changes:
+            c.apply(change)
+        pauses += plan.busy
+    assert pauses > 4096 / 100
+    assert planner.owners(c.view) == planner.owners(whole.view)
+
+
+def test_a_node_that_joins_costs_work_for_its_share_alone() -> None:
+    looks = itertools.count()  # the planner looks at the clock after each piece of work
+    c, plan = Cluster(4096), Planner(PlannerLimits(settle_s=0), lambda: 0 * next(looks))
+    for number in range(127):
+        c.start(f"n{number}")
+    c.settle(plan)
+    before = next(looks)
+    c.start("new")
+    assert c.settle(plan) == pytest.approx(32, abs=3)
+    assert next(looks) - before < 10 * 32
+
+
+def test_a_wish_is_carried_out_if_it_is_legal() -> None:
+    c, plan = cluster("a", "b")
+    a, b = NodeId("a"), NodeId("b")
+    bucket = min(plan.placement.led[a])
+    assert not any(plan.wish(bucket, nodes) for nodes in [(), (a, b), (NodeId("z"),)])
+    assert plan.wish(bucket, (b,))
+    assert not plan.at_rest
+    assert c.settle(plan) == 1
+    assert plan.at_rest
+    assert c.record(bucket).primary.node == b
+
+
 # -- validate
 
 
@@ -502,14 +567,14 @@ def test_a_bucket_is_not_lost_while_one_copy_may_come_back(role: str) -> None:
 )
 def test_a_broken_plan_is_noticed(target: Any, story: str) -> None:
     _, plan = cluster("a", "b", bucket_count=2)
-    plan._target = target
+    plan.placement.table = target
     with pytest.raises(AssertionError, match=story):
         plan.validate()
 
 
 def test_a_plan_from_nowhere_is_noticed() -> None:
     plan = Planner()
-    plan._target = ((NodeId("a"),),)
+    plan.placement.table = [(NodeId("a"),)]
     with pytest.raises(AssertionError, match="without nodes"):
         plan.validate()
 
@@ -575,7 +640,7 @@ class AnyCourse(RuleBasedStateMachine):
             assert before.primary in self.c.live
         else:
             assert after.generation == before.generation + 1
-            gone = planner.copies(before)
+            gone = census.copies(before)
             assert all(m in self.c.lost or self.c.view.boots[m.node] > m.boot for m in gone)
 
     @precondition(lambda self: hasattr(self, "c"))

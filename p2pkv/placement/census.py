@@ -1,0 +1,75 @@
+"""Which buckets name whom, kept up to date record by record. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Set
+from itertools import compress
+from operator import is_not
+from typing import TypeVar
+
+from p2pkv.placement.records import BucketRecord, Versioned
+from p2pkv.types import BucketId, Member, NodeId
+
+K = TypeVar("K")
+
+
+def copies(record: BucketRecord) -> set[Member]:
+    """The members that have, or may have, the bucket's data."""
+    return {record.primary, *record.in_sync, *record.eligible}
+
+
+def in_flight(record: BucketRecord, assigned: tuple[NodeId, ...]) -> bool:
+    """Whether the bucket has yet to get to these nodes."""
+    return assigned[0] != record.primary.node or set(assigned) != {m.node for m in record.in_sync}
+
+
+def of_any(index: Mapping[K, Set[int]], keys: Iterable[K]) -> set[int]:
+    """The buckets that ``index`` has under one of ``keys``."""
+    return set[int]().union(*(index.get(key, ()) for key in keys))
+
+
+class Census:
+    """Who has no bucket has no entry."""
+
+    def __init__(self) -> None:
+        self.held: dict[Member, set[int]] = {}
+        self.assigned: dict[NodeId, set[int]] = {}
+        self.in_flight: set[int] = set()
+        self._seen: dict[BucketId, Versioned] = {}
+
+    def follow(self, buckets: Mapping[BucketId, Versioned]) -> Iterator[BucketId]:
+        """Take in the records that have changed, one for each bucket that is yielded.
+
+        Records are immutable, so a comparison of pointers finds them.
+        """
+        seen = self._seen
+        for bucket in compress(buckets, map(is_not, buckets.values(), map(seen.get, buckets))):
+            self._remove(bucket)
+            self._add(bucket, buckets[bucket])
+            yield bucket
+        if len(seen) > len(buckets):
+            for bucket in seen.keys() - buckets.keys():
+                self._remove(bucket)
+                yield bucket
+
+    def _add(self, bucket: BucketId, found: Versioned) -> None:
+        self._seen[bucket], record = found, found.record
+        for member in copies(record):
+            self.held.setdefault(member, set()).add(bucket)
+        for node in record.assigned:
+            self.assigned.setdefault(node, set()).add(bucket)
+        if in_flight(record, record.assigned):
+            self.in_flight.add(bucket)
+
+    def _remove(self, bucket: BucketId) -> None:
+        if found := self._seen.pop(bucket, None):
+            _strike(self.held, copies(found.record), bucket)
+            _strike(self.assigned, set(found.record.assigned), bucket)
+            self.in_flight.discard(bucket)
+
+
+def _strike(index: dict[K, set[int]], keys: Set[K], bucket: int) -> None:
+    for key in keys:
+        index[key].remove(bucket)
+        if not index[key]:
+            del index[key]
