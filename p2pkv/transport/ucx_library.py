@@ -8,6 +8,10 @@ wheel ``libucx-cu12`` or ``libucx-cu13``, which has CUDA and no verbs; the syste
 UCX's settings come from its own variables and from ``UcxConfig.options``, which win. It leaves
 signals alone and logs to standard error, unless ``UCX_HANDLE_ERRORS`` or ``UCX_LOG_FILE`` is set.
 
+**No memory hooks.** For its cache of registrations UCX patches libc, and with each new context it
+tries that out by moving the heap's end behind ``malloc``'s back, which corrupts the heap if another
+thread allocates just then. We register all memory ourselves, so cache and hooks are off.
+
 **A dying peer.** Over TCP, UCX emulates one-sided access by messages, and 1.22 does not expect the
 answers to fail. A killed writer aborted its target in 10 of 16 tries (``ucp_request.inl:356 Fatal:
 unexpected error: Endpoint timeout``); a killed reader crashed it in all 16 (SIGSEGV in
@@ -52,8 +56,10 @@ _DIRECTORIES: Final = (
     ),
     *(f"/usr/lib/{machine}-linux-gnu" for machine in ("x86_64", "aarch64", "powerpc64le")),
 )
-# Read once, when libucs is loaded. Signals are the host program's, and standard output too.
-_MANNERS: Final = {"UCX_HANDLE_ERRORS": "none", "UCX_LOG_FILE": "stderr"}
+# Read once, when libucs is loaded. Signals, standard output and libc are the host program's.
+_MANNERS: Final = {"UCX_HANDLE_ERRORS": "none", "UCX_LOG_FILE": "stderr", "UCX_MEM_EVENTS": "no"}
+_NO_CACHE: Final = {"RCACHE_ENABLE": "no"}
+"""For each context too, as the host program may have loaded UCX with its hooks."""
 
 
 class UcxUnavailable(P2PKVError):
@@ -146,7 +152,7 @@ def _load() -> Library:
 
 
 class _Manners:
-    """Has UCX leave signals and standard output alone, unless the user said otherwise."""
+    """Has UCX leave the host program alone, unless the user said otherwise."""
 
     def __enter__(self) -> None:
         self._ours = [name for name in _MANNERS if name not in os.environ]
@@ -317,6 +323,7 @@ def open_native(options: Mapping[str, str]) -> Any:
     """A native engine, to be closed by the caller. Raises UcxUnavailable."""
     library = load()
     ffi, lib = extension()
+    options = {**_NO_CACHE, **options}
     texts = [ffi.new("char[]", text.encode()) for pair in options.items() for text in pair]
     why = ffi.new("char[]", _TEXT)
     engine = lib.p2pkv_ucx_engine_open(

@@ -779,3 +779,28 @@ def test_ucx_keeps_off_standard_output_and_the_environment() -> None:
     run = run_python(code)
     assert run.stdout == ""
     assert "nonsense" in run.stderr
+
+
+# -- the host program's heap
+
+WATCH_HEAP = """
+import ctypes, os
+from p2pkv.transport import ucx_library
+
+def code():
+    return ctypes.string_at(ctypes.cast(ctypes.CDLL(None).munmap, ctypes.c_void_p), 16)
+
+before = code()
+ucx_library.describe({"TLS": "tcp"})
+os.write(1, b"patched: %r, second context" % (code() != before))
+ucx_library.describe({"TLS": "tcp"})
+"""
+
+
+@pytest.mark.parametrize("hooks", [{}, {"UCX_MEM_EVENTS": "yes"}], ids=["ours", "the program's"])
+def test_a_new_context_does_not_try_memory_hooks_out(hooks: dict[str, str]) -> None:
+    environ = os.environ | hooks | {"UCX_MEM_LOG_LEVEL": "debug"}
+    said = subprocess.check_output([sys.executable, "-c", WATCH_HEAP], env=environ, text=True)
+    first, second = said.split(", second context")
+    assert first.endswith(f"patched: {bool(hooks)}")
+    assert "sbrk" not in second and "testing mmap" not in second
