@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
@@ -111,11 +111,13 @@ class AntiEntropy:
 
     # -- as primary: when
 
-    async def run(self) -> None:
-        """Compare one bucket after the other until cancelled."""
+    async def run(self, dawdle: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
+        """Compare one bucket after the other until cancelled. ``dawdle`` may sleep longer."""
         every = self._config.compare_every_s / (DOUBTS + 1)
         while every:
-            await asyncio.sleep(self._random.uniform(0.9 * every, 1.1 * every))
+            urgent = self._missing.total or (self._turns.in_doubt and self._store.stats().objects)
+            pause = asyncio.sleep if urgent else dawdle
+            await pause(self._random.uniform(0.9 * every, 1.1 * every))
             await self.tell_dropped()
             in_step = self.in_step()
             self._missing.retain(in_step)

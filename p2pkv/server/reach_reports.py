@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -66,10 +66,10 @@ class ReachReports:
             self._of_others.add(body.member)
         return Kind.PONG, wire.Empty(), ()
 
-    async def run(self) -> None:
+    async def run(self, pause: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
         """Pass reports on, and keep our weight in etcd as it should be, until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await pause(INTERVAL_S)
             if self._of_others:
                 await self._pass_on()
             if self.hidden != is_hidden(self._reported_ns, clock.monotonic(), used=self._used):

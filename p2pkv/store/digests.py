@@ -184,6 +184,10 @@ class Turns:
         self._since = 0
         self._last = -1
 
+    @property
+    def in_doubt(self) -> bool:
+        return bool(self._doubtful)
+
     def doubt(self, bucket: int) -> None:
         """Compare it soon."""
         self._doubtful[bucket] = None
