@@ -113,12 +113,16 @@ struct p2pkv_disk_read {
 
     uint32_t offset, length; /* from here on the disk's own */
     struct p2pkv_disk_read *left, *right;
+    bool (*copy)(const struct p2pkv_disk *disk, struct p2pkv_disk_read *read, const uint8_t *bytes);
 };
 
 /* Queues them. All callers' reads are sorted, and neighbours are joined. */
 P2PKV_EXPORT void p2pkv_disk_read(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads, size_t n);
 /* Waits for reads that have no `done`. */
 P2PKV_EXPORT void p2pkv_disk_wait(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads, size_t n);
+/* Both, so that no exception of Python comes between. */
+P2PKV_EXPORT void p2pkv_disk_read_now(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads,
+                                      size_t n);
 /* Nanoseconds that so many bytes would take if they were queued now, by recent reads. */
 P2PKV_EXPORT uint64_t p2pkv_disk_estimate(struct p2pkv_disk *disk, uint64_t bytes);
 
@@ -135,8 +139,8 @@ struct p2pkv_disk_range {
 };
 
 /* Voids the range's blocks that were begun by now, with stamps up to this, by one mark. Until that
- * is swept, in a second or so, they are still in counts and in `p2pkv_disk_stamps`. A bucket whose
- * unswept marks exceed a page loses all its blocks. */
+ * is swept, in a second or so, they are still counted. A bucket whose unswept marks exceed a page
+ * loses all its blocks. */
 P2PKV_EXPORT void p2pkv_disk_void_range(struct p2pkv_disk *disk, uint32_t bucket,
                                         const struct p2pkv_disk_range *range, uint64_t stamp);
 /* Voids all its blocks and zeroes its note, in constant time. */
@@ -158,18 +162,28 @@ P2PKV_EXPORT struct p2pkv_disk_bucket p2pkv_disk_bucket(struct p2pkv_disk *disk,
 P2PKV_EXPORT void p2pkv_disk_set_note(struct p2pkv_disk *disk, uint32_t bucket,
                                       const uint8_t note[P2PKV_DISK_NOTE]);
 
-/* MessagePack, to be freed. */
+/* Hides the blocks that it has now: they are voided, but not found, counted or listed. An opening
+ * knows nothing of this. */
+P2PKV_EXPORT void p2pkv_disk_doubt(struct p2pkv_disk *disk, uint32_t bucket);
+/* Given key, bucket and stamp: whether there is such a block, without an end. It is shown again. */
+P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
+P2PKV_EXPORT void p2pkv_disk_drop_doubted(struct p2pkv_disk *disk, uint32_t bucket);
+
+/* MessagePack, to be freed. No bytes: there was no memory, and the disk is off. */
 struct p2pkv_disk_listing {
     uint8_t *bytes;
     size_t length;
 };
 P2PKV_EXPORT void p2pkv_disk_free(struct p2pkv_disk_listing listing);
 
-/* (XXH3 of the key, stamp) of each block of a bucket, from memory. */
-P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_stamps(struct p2pkv_disk *disk, uint32_t bucket);
+/* Waits, as keys are only on disk. Gives the disk.Block of one bucket, reading a page of each. */
+P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list_bucket(struct p2pkv_disk *disk,
+                                                              uint32_t bucket,
+                                                              const struct p2pkv_disk_range *range,
+                                                              uint64_t now);
 
-/* Waits, as keys are only in footers: ask for many buckets at once; `wanted` has a byte for each.
- * Gives the disk.Block of some segments, oldest first. `*cursor` is 0 at first and at the end. */
+/* The same for many buckets, by footers; `wanted` has a byte for each. A call goes through some
+ * segments, oldest first. `*cursor` is 0 at first and at the end. */
 P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list(struct p2pkv_disk *disk,
                                                        const uint8_t *wanted,
                                                        const struct p2pkv_disk_range *range,

@@ -1,0 +1,183 @@
+/* Opening and closing, threads, and what is done every second. */
+
+#include <fcntl.h>
+
+#include "private.h"
+#include "uring.h"
+
+enum { BUFFERED_BYTES = 64 << 20, RING_READERS = 4 };
+
+/* A bucket stays dirty for so long, so that one that keeps changing costs no more syncs. */
+#define DIRTY_FOR (30 * SECOND)
+
+static void keep_house(Disk *disk, uint64_t now) {
+    disk->now = max(disk->now, now);
+    disk->busy_ns /= 2;
+    disk->busy_bytes /= 2;
+    if (disk->has_ends || disk->unsynced)
+        disk_save_header(disk);
+    disk_sync_blocks(disk);
+    disk_sweep(disk);
+    disk_clean(disk, disk->now - min(disk->now, DIRTY_FOR));
+    unlock(disk);
+    p2pkv_disk_settle(disk);
+    lock(disk);
+}
+
+static void *keeper(void *argument) {
+    Disk *disk = argument;
+    lock(disk);
+    while (!disk->closing) {
+        disk_sleep(disk, &disk->to_keep, SECOND);
+        keep_house(disk, p2pkv_now_ns());
+    }
+    unlock(disk);
+    return NULL;
+}
+
+void p2pkv_disk_work(Disk *disk, uint64_t now) {
+    lock(disk);
+    while (disk_write_some(disk))
+        continue;
+    disk_read_all(disk);
+    keep_house(disk, now);
+    unlock(disk);
+}
+
+/* -- life */
+
+static bool is_shape(const struct p2pkv_disk_shape *shape) {
+    uint64_t blocks = shape->segment_blocks;
+    return shape->buckets - 1 <= UINT16_MAX && shape->devices - 1 < P2PKV_DISK_DEVICES &&
+           shape->segment_bytes - 1 < SEGMENT_MAX && shape->segment_bytes % PAGE == 0 &&
+           blocks >= WORD_BLOCKS && blocks <= 1 << ORDINAL_BITS && !(blocks & (blocks - 1)) &&
+           shape->segments > 0 && blocks * shape->segments + blocks * BUFFERS_MAX < UINT32_MAX;
+}
+
+static bool allows_uring(void) {
+    struct p2pkv_uring *ring = p2pkv_uring_open(1);
+    if (ring != NULL)
+        p2pkv_uring_close(ring);
+    return ring;
+}
+
+static bool allocate(Disk *disk) {
+    disk->buffer_count = min(max(BUFFERED_BYTES / disk->shape.segment_bytes, 2), BUFFERS_MAX);
+    disk->rows = disk->shape.segments + disk->buffer_count;
+    disk->buckets = calloc(disk->shape.buckets, sizeof *disk->buckets);
+    disk->segments = calloc(disk->rows, sizeof *disk->segments);
+    for (uint32_t i = 0; i < disk->buffer_count; i++)
+        if (!(disk->buffers[i].bytes = disk_pages(disk->shape.segment_bytes)))
+            return false;
+    return disk->buckets && disk->segments;
+}
+
+static void release(Disk *disk) {
+    for (uint32_t i = 0; disk->buckets && i < disk->shape.buckets; i++)
+        free(disk->buckets[i].chains), free(disk->buckets[i].ranges);
+    for (uint32_t i = 0; disk->segments && i < disk->rows; i++)
+        free(disk->segments[i].entries);
+    for (uint32_t i = 0; i < disk->buffer_count; i++)
+        free(disk->buffers[i].bytes), free(disk->buffers[i].footer.bytes);
+    free(disk->buckets);
+    free(disk->segments);
+    free(disk);
+}
+
+static void make_locks(Disk *disk) {
+    pthread_cond_t *signals[] = {&disk->to_read, &disk->to_write, &disk->to_keep, &disk->progress};
+    pthread_condattr_t monotonic;
+    pthread_condattr_init(&monotonic);
+    pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
+    for (size_t i = 0; i < sizeof signals / sizeof *signals; i++)
+        pthread_cond_init(signals[i], &monotonic);
+    disk->lock = disk->sync_lock = disk->marks_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+}
+
+static void start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count) {
+    while (disk->options.threads && count-- > 0) {
+        int error = p2pkv_thread(&disk->threads[disk->thread_count], NULL, run, disk);
+        if (!error)
+            pthread_setname_np(disk->threads[disk->thread_count++], name);
+        disk_check(disk, error);
+    }
+}
+
+Disk *p2pkv_disk_open(const struct p2pkv_disk_options *options) {
+    Disk *disk = is_shape(&options->shape) ? malloc(sizeof *disk) : NULL;
+    if (disk == NULL)
+        return NULL;
+    *disk = (Disk){*options, options->shape, options->wall - options->now, .now = options->now};
+    if (!allocate(disk)) {
+        release(disk);
+        return NULL;
+    }
+    bool uring = options->uring && options->threads && !options->device && allows_uring();
+    disk->figures.uring = disk->options.uring = uring;
+    disk->options.device = options->device ? options->device : &disk_system;
+    make_locks(disk);
+    lock(disk);
+    start(disk, disk_reader, "p2pkv-disk-read",
+          uring ? min(RING_READERS * disk->shape.devices, READERS_MAX) : READERS_MAX);
+    disk_load(disk);
+    start(disk, disk_writer, "p2pkv-disk-put", 1);
+    start(disk, keeper, "p2pkv-disk-keep", 1);
+    unlock(disk);
+    p2pkv_disk_settle(disk);
+    return disk;
+}
+
+void p2pkv_disk_close(Disk *disk) {
+    lock(disk);
+    disk->closing = true;
+    pthread_cond_broadcast(&disk->to_read);
+    pthread_cond_signal(&disk->to_write);
+    pthread_cond_signal(&disk->to_keep);
+    unlock(disk);
+    for (uint32_t i = 0; i < disk->thread_count; i++)
+        pthread_join(disk->threads[i], NULL);
+    lock(disk);
+    disk->options.threads = false;
+    disk_read_all(disk);
+    disk_close_segment(disk);
+    while (disk_write_some(disk))
+        continue;
+    disk_clean(disk, UINT64_MAX);
+    disk_save_header(disk);
+    disk_sync(disk, disk->options.marks);
+    unlock(disk);
+    p2pkv_disk_settle(disk);
+    release(disk);
+}
+
+/* -- the whole */
+
+struct p2pkv_disk_figures p2pkv_disk_figures(Disk *disk) {
+    lock(disk);
+    struct p2pkv_disk_figures figures = disk->figures;
+    for (uint32_t i = 0; i < disk->shape.buckets; i++) {
+        const struct bucket *bucket = &disk->buckets[i];
+        uint64_t chains = bucket->chain_count;
+        figures.blocks += is_on(disk) * bucket->blocks;
+        figures.value_bytes += is_on(disk) * bucket->bytes;
+        chains = chains > 1 ? 1ull << (64 - __builtin_clzll(chains - 1)) : chains;
+        figures.index_bytes += sizeof *bucket + chains * sizeof *bucket->chains;
+    }
+    for (uint32_t i = 0; i < disk->rows; i++)
+        figures.index_bytes += sizeof(struct segment) + disk->segments[i].count * sizeof(struct entry);
+    unlock(disk);
+    return figures;
+}
+
+void p2pkv_disk_trim(Disk *disk) {
+    lock(disk);
+    for (uint64_t serial = disk->oldest; serial < disk->writing && is_on(disk); serial++) {
+        bool used = false;
+        for (uint32_t i = 0; i < segment_of(disk, serial)->count && !used; i++)
+            used = disk_live_entry(disk, first_position(serial) + i);
+        if (!used && disk->options.device == &disk_system)
+            fallocate(file_of(disk, serial), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE,
+                      start_of(disk, serial), disk->shape.segment_bytes);
+    }
+    unlock(disk);
+}

@@ -1,0 +1,162 @@
+/*
+ * The index. Entries lie in arrays, one for each segment. Each bucket chains its own in a table that
+ * grows by one chain at a time, as that of index.h does. So a bucket is dropped by forgetting its
+ * table: what is left of it in the arrays lies below its floor.
+ */
+
+#include "private.h"
+
+/* Links are 32 bits: row and ordinal, plus 1. */
+static uint32_t link_to(const Disk *disk, uint64_t position) {
+    return serial_of(position) % disk->rows * disk->shape.segment_blocks + ordinal_of(position) + 1;
+}
+
+static struct segment *follow(const Disk *disk, uint32_t link, uint32_t *ordinal) {
+    *ordinal = (link - 1) & (disk->shape.segment_blocks - 1);
+    return &disk->segments[(link - 1) >> __builtin_ctz(disk->shape.segment_blocks)];
+}
+
+static struct entry *entry_of(const Disk *disk, uint32_t link) {
+    uint32_t ordinal;
+    struct segment *segment = follow(disk, link, &ordinal);
+    return &segment->entries[ordinal];
+}
+
+static uint32_t more_hash(const Disk *disk, const uint8_t *key, size_t length) {
+    return (uint32_t)p2pkv_hash_seeded(key, length, disk->header.salt);
+}
+
+static uint32_t *chain_of(const struct bucket *bucket, uint32_t hash) {
+    uint32_t mask = UINT32_MAX >> __builtin_clz(bucket->chain_count);
+    return &bucket->chains[hash & ((hash & mask) < bucket->chain_count ? mask : mask >> 1)];
+}
+
+static void push(Disk *disk, struct bucket *bucket, uint32_t link) {
+    struct entry *entry = entry_of(disk, link);
+    uint32_t *chain = chain_of(bucket, entry->more_hash);
+    entry->next = *chain;
+    *chain = link;
+}
+
+static bool add_chain(Disk *disk, struct bucket *bucket) {
+    uint32_t n = bucket->chain_count;
+    if (!(n & (n - 1))) {
+        uint32_t *grown = disk_need(disk, realloc(bucket->chains, max(2 * n, 1) * sizeof *grown));
+        if (grown == NULL)
+            return false;
+        bucket->chains = grown;
+    }
+    bucket->chains[n] = 0;
+    uint32_t *split = n ? chain_of(bucket, n) : bucket->chains, link = *split;
+    *split = 0;
+    bucket->chain_count++;
+    for (uint32_t next; link; link = next) {
+        next = entry_of(disk, link)->next;
+        push(disk, bucket, link);
+    }
+    return true;
+}
+
+/* NULL unless it is in the index. */
+struct entry *disk_live_entry(const Disk *disk, uint64_t position) {
+    const struct segment *segment = segment_of(disk, serial_of(position));
+    if (!is_on(disk) || segment->serial != serial_of(position) ||
+        ordinal_of(position) >= segment->count)
+        return NULL;
+    struct entry *entry = &segment->entries[ordinal_of(position)];
+    return entry->live && position >= disk->buckets[entry->bucket].record.floor ? entry : NULL;
+}
+
+/* The position of a key's block, be it expired or under a range mark; or 0. */
+uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size_t length) {
+    const struct bucket *bucket = &disk->buckets[number];
+    if (!bucket->blocks || !is_on(disk))
+        return 0;
+    uint32_t hash = more_hash(disk, key, length), ordinal;
+    for (uint32_t link = *chain_of(bucket, hash); link;) {
+        const struct segment *segment = follow(disk, link, &ordinal);
+        const struct entry *entry = &segment->entries[ordinal];
+        if (entry->more_hash == hash && entry->hash == p2pkv_hash(key, length))
+            return first_position(segment->serial) + ordinal;
+        link = entry->next;
+    }
+    return 0;
+}
+
+/* An earlier block of the key must be the same write. So it may come back for as long as this one
+ * is not voided, and the bucket stays clean. */
+void disk_enter(Disk *disk, uint64_t position, const struct description *block) {
+    struct bucket *bucket = &disk->buckets[block->bucket];
+    uint64_t earlier = disk_lookup(disk, block->bucket, block->key, block->key_length);
+    if (earlier) {
+        disk_unlink(disk, earlier);
+        disk_save_live(disk, earlier);
+    }
+    uint32_t link = link_to(disk, position);
+    *entry_of(disk, link) = (struct entry){
+        .hash = p2pkv_hash(block->key, block->key_length),
+        .more_hash = more_hash(disk, block->key, block->key_length),
+        .stamp = block->stamp,
+        .ends = block->ends,
+        .flags = block->flags,
+        .size = block->size,
+        .line = block->offset / LINE,
+        .bucket = block->bucket,
+        .live = true,
+    };
+    if (2 * bucket->blocks >= 3ull * bucket->chain_count && !add_chain(disk, bucket))
+        return;
+    push(disk, bucket, link);
+    bucket->blocks++;
+    bucket->bytes += block->size;
+    disk->has_ends |= block->ends != 0;
+}
+
+void disk_unlink(Disk *disk, uint64_t position) {
+    uint32_t link = link_to(disk, position);
+    struct entry *entry = entry_of(disk, link);
+    struct bucket *bucket = &disk->buckets[entry->bucket];
+    uint32_t *from = chain_of(bucket, entry->more_hash);
+    while (*from != link)
+        from = &entry_of(disk, *from)->next;
+    *from = entry->next;
+    entry->live = false;
+    bucket->blocks--;
+    bucket->doubted -= entry->doubted;
+    bucket->bytes -= entry->size;
+}
+
+/* Given key and position, fills in the rest; whether it may be served. */
+bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now) {
+    const struct entry *entry = disk_live_entry(disk, block->position);
+    if (entry == NULL || entry->doubted)
+        return false;
+    uint64_t ends = entry->ends * MILLISECOND;
+    block->bucket = entry->bucket;
+    block->stamp = entry->stamp;
+    block->size = entry->size;
+    block->flags = entry->flags;
+    block->expires_at = ends ? ends - disk->wall_offset : 0;
+    return (!ends || ends > now + disk->wall_offset) && !disk_is_covered(disk, block);
+}
+
+bool p2pkv_disk_find(Disk *disk, struct p2pkv_block *block, uint64_t now) {
+    lock(disk);
+    block->position = disk_lookup(disk, block->bucket, block->key, block->key_length);
+    bool found = block->position && disk_describe(disk, block, now);
+    unlock(disk);
+    return found;
+}
+
+/* Of all its blocks, in no order; to be freed. */
+uint64_t *disk_positions(Disk *disk, uint32_t number, uint64_t *count) {
+    const struct bucket *bucket = &disk->buckets[number];
+    uint64_t *positions = disk_need(disk, malloc((bucket->blocks + 1) * sizeof *positions));
+    *count = 0;
+    for (uint32_t i = 0, ordinal; i < bucket->chain_count && is_on(disk); i++)
+        for (uint32_t link = bucket->chains[i]; link; link = entry_of(disk, link)->next) {
+            const struct segment *segment = follow(disk, link, &ordinal);
+            positions[(*count)++] = first_position(segment->serial) + ordinal;
+        }
+    return positions;
+}

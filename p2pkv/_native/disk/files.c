@@ -1,0 +1,166 @@
+/* Transfers and syncs, and what happens when one fails. */
+
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include "private.h"
+
+static int64_t or_error(int64_t result) {
+    return result < 0 ? -errno : result;
+}
+
+static int64_t system_read(int file, void *bytes, uint64_t length, uint64_t at) {
+    return or_error(pread(file, bytes, length, (off_t)at));
+}
+
+static int64_t system_write(int file, const void *bytes, uint64_t length, uint64_t at) {
+    return or_error(pwrite(file, bytes, length, (off_t)at));
+}
+
+static int64_t system_sync(int file) {
+    return or_error(TEMP_FAILURE_RETRY(fdatasync(file)));
+}
+
+const struct p2pkv_device disk_system = {system_read, system_write, system_sync};
+
+/* 0 or an errno. Behind its end a file reads as zeroes. */
+int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at) {
+    const struct p2pkv_device *device = disk->options.device;
+    for (uint8_t *rest = bytes; n > 0;) {
+        int64_t done = writes ? device->write(file, rest, n, at) : device->read(file, rest, n, at);
+        if (done == -EINTR)
+            continue;
+        if (done < 0 || (done == 0 && writes))
+            return done ? (int)-done : EIO;
+        if (done == 0)
+            memset(rest, 0, done = n);
+        rest += done, at += done, n -= done;
+    }
+    return 0;
+}
+
+static bool transfer(Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at) {
+    if (!is_on(disk))
+        return false;
+    unlock(disk);
+    int error = disk_transfer(disk, writes, file, bytes, n, at);
+    lock(disk);
+    return disk_check(disk, error);
+}
+
+bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
+    return transfer(disk, false, file, bytes, n, at);
+}
+
+bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
+    return transfer(disk, true, file, bytes, n, at);
+}
+
+/* -- failing */
+
+/* Whether one of the two files has taken it. */
+static bool write_tombstones(const Disk *disk, bool synced) {
+    const int files[] = {disk->options.witness, disk->options.marks};
+    uint64_t tombstone = UINT64_MAX;
+    bool taken = false;
+    for (int i = files[0] < 0; i < 2; i++)
+        taken |= !disk_transfer(disk, true, files[i], &tombstone, 8, TOMBSTONE_AT) &&
+                 !(synced && disk->options.device->sync(files[i]));
+    return taken;
+}
+
+/* Turns the disk off unless `error` is 0; whether it is on. */
+bool disk_check(Disk *disk, int error) {
+    if (error && is_on(disk)) {
+        disk->figures.error = error;
+        disk->figures.unrecorded = !write_tombstones(disk, false);
+        disk->syncs_asked++;
+        pthread_cond_broadcast(&disk->progress);
+    }
+    return is_on(disk);
+}
+
+void *disk_need(Disk *disk, void *memory) {
+    disk_check(disk, memory ? 0 : ENOMEM);
+    return memory;
+}
+
+/* -- syncing */
+
+static bool sync_file(Disk *disk, int file) {
+    if (!is_on(disk))
+        return false;
+    disk->figures.syncs++;
+    unlock(disk);
+    int error = (int)-disk->options.device->sync(file);
+    lock(disk);
+    return disk_check(disk, error);
+}
+
+/* One at a time, since the kernel tells a lost write to only one who syncs. Unless `needed` is
+ * UINT64_MAX, the sync of another thread may do. */
+static void sync_marks(Disk *disk, uint64_t needed) {
+    pthread_mutex_lock(&disk->sync_lock);
+    lock(disk);
+    uint64_t asked = disk->syncs_asked;
+    if (disk->syncs_done < needed) {
+        if (!sync_file(disk, disk->options.marks)) {
+            unlock(disk);
+            bool taken = write_tombstones(disk, true);
+            lock(disk);
+            disk->figures.unrecorded = !taken;
+            asked = disk->syncs_asked;
+        }
+        disk->syncs_done = asked;
+    }
+    unlock(disk);
+    pthread_mutex_unlock(&disk->sync_lock);
+}
+
+bool disk_sync(Disk *disk, int file) {
+    if (file != disk->options.marks || !is_on(disk))
+        return sync_file(disk, file);
+    unlock(disk);
+    sync_marks(disk, UINT64_MAX);
+    lock(disk);
+    return is_on(disk);
+}
+
+bool p2pkv_disk_is_settled(const Disk *disk) {
+    uint64_t asked = disk->syncs_asked;
+    return disk->syncs_done >= asked;
+}
+
+void p2pkv_disk_settle(Disk *disk) {
+    if (!p2pkv_disk_is_settled(disk))
+        sync_marks(disk, disk->syncs_asked);
+}
+
+/* -- the system's other services */
+
+/* For direct I/O, which has less to pin and to tell the device if the pages are huge. */
+void *disk_pages(uint64_t bytes) {
+    uint64_t unit = bytes < HUGE_PAGE ? PAGE : HUGE_PAGE;
+    void *pages = aligned_alloc(unit, round_up(bytes, unit));
+    if (pages != NULL && unit == HUGE_PAGE)
+        madvise(pages, bytes, MADV_HUGEPAGE);
+    return pages;
+}
+
+/* Whether it was woken. */
+bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns) {
+    struct timespec time;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    ns += time.tv_nsec;
+    time = (struct timespec){time.tv_sec + ns / SECOND, ns % SECOND};
+    return !pthread_cond_timedwait(signal, &disk->lock, &time);
+}
+
+/* Gives the checksum. Large values go around the caches, which are for what is being served. */
+uint64_t disk_copy(void *target, const void *source, uint64_t size) {
+    struct p2pkv_pieces to = {1, size, NULL, &(struct iovec){target, size}};
+    struct p2pkv_pieces from = {1, size, NULL, &(struct iovec){(void *)source, size}};
+    uint64_t checksum = 0;
+    p2pkv_copy_checksums((uintptr_t)&to, (uintptr_t)&from, &size, 1, &checksum, 64 << 10);
+    return checksum;
+}

@@ -1,0 +1,68 @@
+/* A segment's footer describes all its blocks. */
+
+#include "private.h"
+
+void disk_begin_footer(struct buffer *buffer) {
+    buffer->used = buffer->written = buffer->footer.length = 0;
+    p2pkv_add_packed(&buffer->footer, &(uint64_t){0}, 8);
+}
+
+/* It counts once the row has its length, and by then the whole segment is synced. */
+void disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer) {
+    uint32_t at = footer_offset(disk, buffer->footer.length), n = disk->shape.segment_bytes - at;
+    uint8_t *footer = buffer->bytes + at;
+    unlock(disk);
+    memset(footer + n - PAGE, 0, PAGE);
+    memcpy(footer, buffer->footer.bytes, buffer->footer.length);
+    *(uint64_t *)footer = sum_of(disk, footer, buffer->footer.length, first_position(serial));
+    lock(disk);
+    disk_put(disk, file_of(disk, serial), footer, n, start_of(disk, serial) + at);
+    disk_sync(disk, file_of(disk, serial));
+    disk->figures.written_bytes += n;
+    segment_of(disk, serial)->footer_bytes = buffer->footer.length;
+    disk_save_footer_bytes(disk, serial);
+}
+
+static bool copy_footer(const Disk *disk, Read *read, const uint8_t *bytes) {
+    memcpy(read->target, bytes, read->length);
+    return *(const uint64_t *)bytes == sum_of(disk, bytes, read->length, read->block.position);
+}
+
+/* As reads without a key. Their targets are to be freed. */
+void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers) {
+    for (size_t i = 0; i < n; i++) {
+        uint64_t serial = serials[i];
+        const struct buffer *buffer = serial >= disk->writing ? buffer_of(disk, serial) : NULL;
+        uint32_t length = buffer ? buffer->footer.length : segment_of(disk, serial)->footer_bytes;
+        Read *read = &footers[i];
+        *read = (Read){.block.position = first_position(serial), .status = P2PKV_READ_GONE,
+                       .offset = footer_offset(disk, length), .length = length, .copy = copy_footer};
+        if (serial < disk->oldest || !length || !(read->target = disk_need(disk, malloc(length))))
+            continue;
+        read->status = P2PKV_READ_OK;
+        if (buffer != NULL)
+            memcpy(read->target, buffer->footer.bytes, length);
+        else
+            disk_enqueue(disk, read);
+    }
+    disk_await(disk, footers, n);
+}
+
+/* The first if `last` is NULL. NULL at the end, and where it makes no sense. */
+const struct description *disk_next_description(const Disk *disk, const Read *footer,
+                                                const struct description *last) {
+    const uint8_t *bytes = footer->target;
+    uint64_t at = last ? last->key + last->key_length - bytes : 8;
+    if (footer->status != P2PKV_READ_OK || at + sizeof *last > footer->length)
+        return NULL;
+    const struct description *next = (const void *)(bytes + at);
+    bool sound = at + described_bytes(next->key_length) <= footer->length &&
+                 next->bucket < disk->shape.buckets && next->key_length <= P2PKV_KEY_MAX &&
+                 next->offset + block_bytes(next->key_length, next->size) <= footer->offset;
+    return sound ? next : NULL;
+}
+
+struct p2pkv_block disk_block_of(const struct description *block, uint64_t position) {
+    return (struct p2pkv_block){block->key, block->key_length, block->bucket, block->stamp,
+                                .position = position};
+}

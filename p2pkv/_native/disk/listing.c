@@ -1,0 +1,165 @@
+/* The index has no keys, so a listing reads them: from footers, or from the heads of blocks. */
+
+#include "private.h"
+
+enum { HEADS_AT_ONCE = 256 };
+enum { SEEN_MAX = 16384 }; /* entries after which others may have the lock */
+
+static bool has_wanted(Disk *disk, uint64_t serial, const uint8_t *wanted) {
+    const struct segment *segment = segment_of(disk, serial);
+    for (uint32_t i = 0; i < segment->count; i++)
+        if (wanted[segment->entries[i].bucket] && disk_live_entry(disk, first_position(serial) + i))
+            return true;
+    return false;
+}
+
+static void add_block(struct p2pkv_items *found, const struct p2pkv_block *block) {
+    const uint64_t fields[] = {block->bucket, block->stamp,      block->size,
+                               block->flags,  block->expires_at, block->position};
+    p2pkv_add_array(&found->packed, 1 + sizeof fields / sizeof *fields);
+    p2pkv_add_bytes(&found->packed, block->key, block->key_length);
+    for (size_t i = 0; i < sizeof fields / sizeof *fields; i++)
+        p2pkv_add_uint(&found->packed, fields[i]);
+    found->count++;
+}
+
+/* Without the lock. */
+static void visit(Disk *disk, struct p2pkv_block block, const struct p2pkv_disk_range *range,
+                  struct p2pkv_items *found) {
+    lock(disk);
+    if (disk_is_covered(disk, &block))
+        disk_void_at(disk, block.position);
+    bool counts = found != NULL && disk_describe(disk, &block, disk->now);
+    unlock(disk);
+    if (counts && disk_in_range(range, block.key, block.key_length))
+        add_block(found, &block);
+}
+
+static struct p2pkv_disk_listing listing_of(Disk *disk, struct p2pkv_items *found) {
+    struct p2pkv_packer out = {.failed = found->packed.failed};
+    p2pkv_add_items(&out, found);
+    disk_check(disk, out.failed ? ENOMEM : 0);
+    return (struct p2pkv_disk_listing){out.bytes, out.failed ? 0 : out.length};
+}
+
+/* -- by footers */
+
+/* Through some segments from `cursor` on: voids what range marks cover, and adds the rest of the
+ * range to `found`, if that is given. Where to go on, or 0. */
+uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
+                   const struct p2pkv_disk_range *range, struct p2pkv_items *found) {
+    uint64_t serials[FOOTERS_AT_ONCE] = {0};
+    Read footers[FOOTERS_AT_ONCE];
+    size_t n = 0;
+    cursor = max(cursor, disk->oldest);
+    for (uint64_t seen = 0; cursor < disk->next && n < FOOTERS_AT_ONCE && seen < SEEN_MAX; cursor++) {
+        seen += 1 + segment_of(disk, cursor)->count;
+        if (has_wanted(disk, cursor, wanted))
+            serials[n++] = cursor;
+    }
+    disk_read_footers(disk, serials, n, footers);
+    /* No sweep would find the blocks of a damaged footer. */
+    for (size_t i = 0; i < n; i++)
+        if (footers[i].status == P2PKV_READ_CORRUPT)
+            for (uint32_t ordinal = 0; ordinal < disk->shape.segment_blocks; ordinal++)
+                disk->figures.corrupt += disk_void_at(disk, first_position(serials[i]) + ordinal);
+    unlock(disk);
+    for (size_t i = 0; i < n; i++) {
+        const struct description *at = NULL;
+        for (uint32_t ordinal = 0; (at = disk_next_description(disk, &footers[i], at)); ordinal++)
+            if (wanted[at->bucket])
+                visit(disk, disk_block_of(at, first_position(serials[i]) + ordinal), range, found);
+        free(footers[i].target);
+    }
+    lock(disk);
+    return cursor < disk->next && is_on(disk) ? cursor : 0;
+}
+
+struct p2pkv_disk_listing p2pkv_disk_list(Disk *disk, const uint8_t *wanted,
+                                          const struct p2pkv_disk_range *range, uint64_t *cursor,
+                                          uint64_t now) {
+    struct p2pkv_items found = {0};
+    lock(disk);
+    disk->now = max(disk->now, now);
+    *cursor = disk_walk(disk, wanted, *cursor, range, &found);
+    struct p2pkv_disk_listing listing = listing_of(disk, &found);
+    unlock(disk);
+    return listing;
+}
+
+/* -- by heads */
+
+struct heads {
+    Read reads[HEADS_AT_ONCE];
+    uint8_t keys[HEADS_AT_ONCE][P2PKV_KEY_MAX];
+};
+
+static bool copy_key(const Disk *disk, Read *read, const uint8_t *bytes) {
+    const struct description *found =
+        disk_parse_block(disk, bytes, disk->shape.segment_bytes - read->offset, read->block.position);
+    if (found != NULL)
+        memcpy(read->target, found->key, read->block.key_length = found->key_length);
+    return found;
+}
+
+static void read_heads(Disk *disk, const uint64_t *positions, size_t n, struct heads *heads) {
+    for (size_t i = 0; i < n; i++) {
+        const struct entry *entry = disk_live_entry(disk, positions[i]);
+        Read *read = &heads->reads[i];
+        *read = (Read){{heads->keys[i], .position = positions[i]}, heads->keys[i], .copy = copy_key};
+        if (entry != NULL && !entry->doubted) {
+            read->offset = entry->line * LINE;
+            read->length = value_offset(P2PKV_KEY_MAX); /* the footer's page follows at least */
+        }
+        disk_enqueue(disk, read);
+    }
+    disk_await(disk, heads->reads, n);
+}
+
+static int rising(const void *a, const void *b) {
+    return (*(uint64_t *)a > *(uint64_t *)b) - (*(uint64_t *)a < *(uint64_t *)b);
+}
+
+/* Those from a position on. Whether one has gone meanwhile, and may have been written again. */
+static bool list_heads(Disk *disk, uint32_t bucket, uint64_t from,
+                       const struct p2pkv_disk_range *range, struct p2pkv_items *found) {
+    struct heads *heads = disk_need(disk, malloc(sizeof *heads));
+    uint64_t count, at = 0, *positions = disk_positions(disk, bucket, &count);
+    bool gone = false;
+    unlock(disk);
+    if (count)
+        qsort(positions, count, sizeof *positions, rising);
+    while (at < count && positions[at] < from)
+        at++;
+    lock(disk);
+    for (uint64_t n; (n = min(count - at, HEADS_AT_ONCE)); at += n) {
+        read_heads(disk, positions + at, n, heads);
+        for (const Read *read = heads->reads; read < heads->reads + n; read++) {
+            if (read->status != P2PKV_READ_OK)
+                gone = true;
+            else if (disk_in_range(range, read->block.key, read->block.key_length))
+                add_block(found, &read->block);
+        }
+    }
+    free(positions);
+    free(heads);
+    return gone;
+}
+
+struct p2pkv_disk_listing p2pkv_disk_list_bucket(Disk *disk, uint32_t bucket,
+                                                 const struct p2pkv_disk_range *range,
+                                                 uint64_t now) {
+    struct p2pkv_items found = {0};
+    lock(disk);
+    disk->now = max(disk->now, now);
+    uint64_t later = next_position(disk);
+    if (disk->buckets[bucket].blocks && list_heads(disk, bucket, 0, range, &found))
+        list_heads(disk, bucket, later, range, &found);
+    struct p2pkv_disk_listing listing = listing_of(disk, &found);
+    unlock(disk);
+    return listing;
+}
+
+void p2pkv_disk_free(struct p2pkv_disk_listing listing) {
+    free(listing.bytes);
+}

@@ -1,0 +1,134 @@
+/* Builds the index from marks and footers. A crash at any step leaves the next opening no more. */
+
+#include "private.h"
+
+static void load_buckets(Disk *disk) {
+    bool host_restarted = disk->header.host_boot != disk->options.host_boot;
+    for (uint32_t i = 0; i < disk->shape.buckets; i++) {
+        struct bucket_record *record = &disk->buckets[i].record;
+        if (!disk_load_bucket(disk, i) || (record->dirty && host_restarted)) {
+            disk->figures.dirty_dropped += record->dirty != 0;
+            *record = (struct bucket_record){record->sum, .floor = UINT64_MAX};
+        }
+    }
+}
+
+/* Once the live bits say it all. */
+static void reset_buckets(Disk *disk) {
+    for (uint32_t i = 0; i < disk->shape.buckets; i++) {
+        struct bucket_record *record = &disk->buckets[i].record;
+        bool changes = record->floor || record->dirty || record->range_bytes;
+        record->floor = record->dirty = record->range_bytes = 0;
+        if (changes && record->sum)
+            disk_save_bucket(disk, i);
+    }
+}
+
+static bool recover_block(Disk *disk, struct buffer *buffer, uint32_t at, uint64_t position) {
+    const uint8_t *bytes = buffer->bytes + at;
+    const struct description *block =
+        disk_parse_block(disk, bytes, disk->shape.segment_bytes - at, position);
+    if (block == NULL)
+        return false;
+    uint64_t end = at + block_bytes(block->key_length, block->size);
+    if (!fits(disk, end, buffer->footer.length + described_bytes(block->key_length)) ||
+        p2pkv_hash(bytes + value_offset(block->key_length), block->size) !=
+            ((const struct block_head *)bytes)->checksum)
+        return false;
+    p2pkv_add_packed(&buffer->footer, block, described_bytes(block->key_length));
+    buffer->used = end;
+    return true;
+}
+
+/* Gives an unfinished segment a footer, for its blocks up to the first that is not whole. */
+static void recover(Disk *disk, uint64_t serial) {
+    struct buffer *buffer = &disk->buffers[0];
+    if (!disk_get(disk, file_of(disk, serial), buffer->bytes, disk->shape.segment_bytes,
+                  start_of(disk, serial)))
+        return;
+    disk_begin_footer(buffer);
+    uint64_t position = first_position(serial);
+    while (recover_block(disk, buffer, buffer->used, position) ||
+           recover_block(disk, buffer, round_up(buffer->used, PAGE), position))
+        position++;
+    if (disk_check(disk, buffer->footer.failed ? ENOMEM : 0))
+        disk_write_footer(disk, serial, buffer);
+}
+
+/* Leaves `footer_bytes` 0 if no block is live. */
+static void find_footer(Disk *disk, uint64_t serial, uint64_t *row) {
+    uint64_t live = 0;
+    disk_load_row(disk, serial, row);
+    for (uint32_t i = 1; i < row_words(disk); i++)
+        live |= row[i];
+    segment_of(disk, serial)->serial = serial;
+    if (live && row[0] >= 8 && fits(disk, 0, row[0]))
+        segment_of(disk, serial)->footer_bytes = row[0];
+    else if (live)
+        recover(disk, serial);
+}
+
+/* A clock that went back cannot tell how long the node was away. */
+static bool is_valid(const Disk *disk, const struct description *described, uint64_t position) {
+    struct p2pkv_block block = disk_block_of(described, position);
+    uint64_t ends = described->ends * MILLISECOND, wall = disk->options.wall;
+    return position >= disk->buckets[block.bucket].record.floor && !disk_is_covered(disk, &block) &&
+           (!ends || (ends > wall && wall >= disk->header.wall));
+}
+
+static void load_segment(Disk *disk, const Read *footer, const uint64_t *live) {
+    uint64_t first = footer->block.position;
+    struct segment *segment = segment_of(disk, serial_of(first));
+    const struct description *at = NULL;
+    uint32_t count = 0;
+    while (count < disk->shape.segment_blocks && (at = disk_next_description(disk, footer, at)))
+        count++;
+    if (count && !(segment->entries = disk_need(disk, calloc(count, sizeof(struct entry)))))
+        return;
+    segment->count = segment->written = count;
+    for (uint32_t i = 0; i < count; i++) {
+        at = disk_next_description(disk, footer, i ? at : NULL);
+        if (live[i / WORD_BLOCKS] >> i % WORD_BLOCKS & 1 && is_valid(disk, at, first + i))
+            disk_enter(disk, first + i, at);
+    }
+    for (uint32_t i = 0; i < disk->shape.segment_blocks; i += WORD_BLOCKS, live++) {
+        if (*live && *live != disk_live_bits(disk, first + i))
+            disk_save_live(disk, first + i);
+        if (footer->status == P2PKV_READ_CORRUPT)
+            disk->figures.corrupt += __builtin_popcountll(*live);
+    }
+}
+
+static void load_segments(Disk *disk) {
+    uint64_t serials[FOOTERS_AT_ONCE], words = row_words(disk);
+    uint64_t *rows = disk_need(disk, malloc(FOOTERS_AT_ONCE * words * sizeof *rows));
+    Read footers[FOOTERS_AT_ONCE];
+    for (uint64_t serial = disk->oldest; serial < disk->next && is_on(disk);) {
+        size_t n = min(disk->next - serial, FOOTERS_AT_ONCE);
+        for (size_t i = 0; i < n; i++)
+            find_footer(disk, serials[i] = serial++, rows + i * words);
+        disk_read_footers(disk, serials, n, footers);
+        for (size_t i = 0; i < n; i++) {
+            load_segment(disk, &footers[i], rows + i * words + 1);
+            free(footers[i].target);
+        }
+    }
+    free(rows);
+}
+
+void disk_load(Disk *disk) {
+    struct header *header = &disk->header;
+    disk_load_header(disk);
+    disk->writing = disk->next = header->newest + 1;
+    disk->oldest = disk->next - min(header->newest, disk->shape.segments);
+    disk->flushed_to = next_position(disk);
+    load_buckets(disk);
+    load_segments(disk);
+    disk_sync(disk, disk->options.marks);
+    reset_buckets(disk);
+    header->host_boot = disk->options.host_boot;
+    header->worn_until =
+        disk->options.bytes_per_day ? min(header->worn_until, disk->options.wall + DAY) : 0;
+    disk_save_header(disk);
+    disk_sync(disk, disk->options.marks);
+}

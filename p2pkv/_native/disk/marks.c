@@ -1,0 +1,183 @@
+/*
+ * The file that says which blocks count: a header, a page for each bucket, and a row of words for
+ * each segment. It is written through the page cache, which outlives the process as a mapping
+ * would, but answers a failure with an error instead of SIGBUS.
+ */
+
+#include "private.h"
+
+/* Writes land in the order in which they were made under the lock, even if they let go of it. */
+static void save(Disk *disk, void *bytes, uint64_t n, uint64_t at, bool let_go) {
+    if (!is_on(disk))
+        return;
+    pthread_mutex_lock(&disk->marks_lock);
+    if (let_go)
+        unlock(disk);
+    int error = disk_transfer(disk, true, disk->options.marks, bytes, n, at);
+    pthread_mutex_unlock(&disk->marks_lock);
+    if (let_go)
+        lock(disk);
+    disk_check(disk, error);
+}
+
+/* -- the header */
+
+static uint64_t header_sum(const Disk *disk) {
+    uint64_t shape = p2pkv_hash((const void *)&disk->shape, sizeof disk->shape);
+    return sum_of(disk, &disk->header, sizeof disk->header, shape);
+}
+
+void disk_save_header(Disk *disk) {
+    disk->header.wall = disk->now + disk->wall_offset;
+    disk->header.sum = header_sum(disk);
+    struct header header = disk->header;
+    save(disk, &header, sizeof header, 0, true);
+}
+
+/* If it is damaged or has a tombstone, a new salt makes all that is stored fail its checksums. */
+void disk_load_header(Disk *disk) {
+    const int files[] = {disk->options.witness, disk->options.marks};
+    struct header *header = &disk->header;
+    uint64_t tombstones[2] = {0}, none = 0;
+    for (int i = files[0] < 0; i < 2; i++)
+        disk_get(disk, files[i], &tombstones[i], 8, TOMBSTONE_AT);
+    disk_get(disk, disk->options.marks, header, sizeof *header, 0);
+    if (tombstones[0] || tombstones[1] || header->magic != MAGIC || header->sum != header_sum(disk)) {
+        uint64_t salt = sum_of(disk, header, sizeof *header, disk->options.random);
+        *header = (struct header){.magic = MAGIC, .salt = salt};
+        disk_save_header(disk);
+        disk_sync(disk, disk->options.marks);
+    }
+    /* Also takes the room for a tombstone while there is some. */
+    for (int i = files[0] < 0; i < 2; i++)
+        if (disk_put(disk, files[i], &none, 8, TOMBSTONE_AT) && tombstones[i])
+            disk_sync(disk, files[i]);
+}
+
+/* -- buckets */
+
+struct bucket_page {
+    struct bucket_record record;
+    uint8_t ranges[PAGE - sizeof(struct bucket_record)];
+};
+
+static uint64_t page_at(uint32_t bucket) {
+    return (1 + (uint64_t)bucket) * PAGE;
+}
+
+/* False: it was never saved, or is damaged. */
+bool disk_load_bucket(Disk *disk, uint32_t number) {
+    struct bucket *bucket = &disk->buckets[number];
+    struct bucket_page page;
+    if (!disk_get(disk, disk->options.marks, &page, PAGE, page_at(number)))
+        return false;
+    uint32_t n = page.record.range_bytes;
+    if (n > sizeof page.ranges ||
+        page.record.sum != sum_of(disk, &page, sizeof page.record + n, number))
+        return false;
+    if (n && (bucket->ranges = disk_need(disk, malloc(n))))
+        memcpy(bucket->ranges, page.ranges, n);
+    bucket->record = page.record;
+    return is_on(disk);
+}
+
+static void save_bucket(Disk *disk, uint32_t number, bool let_go) {
+    struct bucket *bucket = &disk->buckets[number];
+    struct bucket_page page = {bucket->record};
+    uint64_t length = sizeof page.record + page.record.range_bytes;
+    if (page.record.range_bytes)
+        memcpy(page.ranges, bucket->ranges, page.record.range_bytes);
+    bucket->record.sum = page.record.sum = sum_of(disk, &page, length, number);
+    save(disk, &page, length, page_at(number), let_go);
+}
+
+void disk_save_bucket(Disk *disk, uint32_t number) {
+    save_bucket(disk, number, false);
+}
+
+/* Makes it dirty; whether that is news, and its record was saved. */
+bool disk_soil(Disk *disk, uint32_t number) {
+    struct bucket *bucket = &disk->buckets[number];
+    bucket->changed_at = disk->now;
+    if (bucket->record.dirty || !is_on(disk))
+        return false;
+    bucket->record.dirty = true;
+    disk_save_bucket(disk, number);
+    disk->syncs_asked++;
+    return true;
+}
+
+/* Of buckets that have not changed since a time, which is past unless the disk is closing. */
+void disk_clean(Disk *disk, uint64_t before) {
+    bool synced = false;
+    for (uint32_t number = 0; number < disk->shape.buckets; number++) {
+        struct bucket *bucket = &disk->buckets[number];
+        if (!bucket->record.dirty || bucket->changed_at >= before)
+            continue;
+        synced = synced || disk_sync(disk, disk->options.marks);
+        if (synced && bucket->changed_at < before) {
+            bucket->record.dirty = false;
+            save_bucket(disk, number, true);
+        }
+    }
+}
+
+/* -- rows: the length of the footer, then the live bits. Half of each word checks the other. */
+
+static uint64_t word_at(const Disk *disk, uint64_t serial, uint32_t word) {
+    return page_at(disk->shape.buckets) +
+           8 * (serial % disk->shape.segments * row_words(disk) + word);
+}
+
+static uint64_t checked(const Disk *disk, uint64_t serial, uint32_t word, uint32_t value) {
+    const uint64_t bytes[] = {0, value, word};
+    return sum_of(disk, bytes, sizeof bytes, first_position(serial)) << 32 | value;
+}
+
+/* Words that are damaged, or left by an earlier segment, come as 0. */
+void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row) {
+    uint32_t words = row_words(disk);
+    bool read = disk_get(disk, disk->options.marks, row, 8 * words, word_at(disk, serial, 0));
+    for (uint32_t i = 0; i < words; i++) {
+        uint32_t value = read ? (uint32_t)row[i] : 0;
+        row[i] = value && row[i] == checked(disk, serial, i, value) ? value : 0;
+    }
+}
+
+static void save_word(Disk *disk, uint64_t serial, uint32_t word, uint32_t value, bool let_go) {
+    uint64_t bytes = checked(disk, serial, word, value);
+    save(disk, &bytes, 8, word_at(disk, serial, word), let_go);
+}
+
+void disk_save_footer_bytes(Disk *disk, uint64_t serial) {
+    save_word(disk, serial, 0, segment_of(disk, serial)->footer_bytes, true);
+}
+
+/* Of the word that has this position's bit. */
+uint32_t disk_live_bits(const Disk *disk, uint64_t position) {
+    const struct segment *segment = segment_of(disk, serial_of(position));
+    uint32_t first = ordinal_of(position) & -WORD_BLOCKS, bits = 0;
+    for (uint32_t i = first; i < min(first + WORD_BLOCKS, segment->written); i++)
+        bits |= (uint32_t)segment->entries[i].live << (i - first);
+    return bits;
+}
+
+static void save_live(Disk *disk, uint64_t position, bool let_go) {
+    /* Until the header names a segment, its row is that of the oldest. */
+    if (serial_of(position) < disk->oldest + disk->shape.segments)
+        save_word(disk, serial_of(position), 1 + ordinal_of(position) / WORD_BLOCKS,
+                  disk_live_bits(disk, position), let_go);
+}
+
+void disk_save_live(Disk *disk, uint64_t position) {
+    save_live(disk, position, false);
+}
+
+/* The segment's first blocks, so many, are written. */
+void disk_publish(Disk *disk, uint64_t serial, uint32_t count) {
+    struct segment *segment = segment_of(disk, serial);
+    uint32_t first = segment->written & -WORD_BLOCKS;
+    segment->written = count;
+    for (; first < count; first += WORD_BLOCKS)
+        save_live(disk, first_position(serial) + first, true);
+}

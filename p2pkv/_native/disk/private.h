@@ -1,0 +1,265 @@
+#ifndef P2PKV_DISK_PRIVATE_H
+#define P2PKV_DISK_PRIVATE_H
+
+/*
+ * Segments have serial numbers, which never come back and seed all their checksums.
+ *
+ *     oldest ... finished ... | writing ... in buffers ... | next
+ *
+ * Why nothing void comes back
+ *
+ * A key that is not in the index is not voided. So a block leaves the index only when no later
+ * opening can load it:
+ *
+ * - It is loaded only if its live bit is set, which happens after it is written, if it is still in
+ *   the index. A void clears the bit, or leaves a mark in the bucket's record, before it returns.
+ * - A power cut may undo that. But the bucket was made dirty first, which is synced before anybody
+ *   is told, and it is clean again only after a later sync.
+ * - The oldest segment leaves only when a synced header says that its place is taken.
+ * - Opening clears and syncs the bits of all that it does not load, whatever the reason.
+ * - When any of this fails, a tombstone is written before the index counts as empty.
+ */
+
+#include <errno.h>
+#include <string.h>
+
+#include "clock.h"
+#include "disk_api.h"
+#include "index.h"
+#include "packer.h"
+
+typedef struct p2pkv_disk Disk;
+typedef struct p2pkv_disk_read Read;
+
+enum { PAGE = 4096, LINE = 64, HUGE_PAGE = 2 << 20, SEGMENT_MAX = 64 << 20 };
+enum { BUFFERS_MAX = 16, READERS_MAX = 16, FOOTERS_AT_ONCE = 32 };
+enum { ORDINAL_BITS = 16, WORD_BLOCKS = 32, TOMBSTONE_AT = 512 };
+
+#define MILLISECOND 1000000ull
+#define SECOND (1000 * MILLISECOND)
+#define DAY (86400 * SECOND)
+#define MAGIC 0x316b736964766b70ull /* "pkvdisk1" */
+
+/* -- what is stored; a `sum` covers what follows it */
+
+_Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "numbers are stored as they are");
+
+struct __attribute__((packed)) description {
+    uint64_t stamp, ends : 48, flags : 16; /* milliseconds of the wall clock */
+    uint32_t offset, size;
+    uint16_t bucket, key_length;
+    uint8_t key[];
+};
+
+struct block_head {
+    uint64_t sum, checksum;
+    uint8_t description[];
+};
+
+struct header {
+    uint64_t sum, magic, salt, host_boot, newest, wall, worn_until;
+};
+
+struct bucket_record {
+    uint64_t sum;
+    uint64_t floor; /* blocks before this position are void */
+    uint32_t dirty, range_bytes;
+    uint8_t note[P2PKV_DISK_NOTE];
+};
+
+struct __attribute__((packed)) range_mark {
+    uint64_t before, stamp;
+    uint16_t prefix_length, last_length;
+    uint8_t keys[];
+};
+
+/* -- what is in memory */
+
+struct entry {
+    uint64_t hash, stamp;
+    uint64_t ends : 47, doubted : 1, flags : 16;
+    uint64_t size : 26, line : 20, bucket : 16, live : 1, filled : 1;
+    uint32_t more_hash, next;
+};
+_Static_assert(sizeof(struct entry) == 40, "with its share of chains, under 48 bytes");
+
+struct segment {
+    uint64_t serial;
+    struct entry *entries;
+    uint32_t count, written, footer_bytes;
+};
+
+struct buffer {
+    uint8_t *bytes;
+    struct p2pkv_packer footer;
+    uint32_t used, written, readers;
+};
+
+struct bucket {
+    struct bucket_record record; /* `sum` is 0 until it is saved */
+    uint8_t *ranges;
+    uint32_t *chains, chain_count;
+    uint32_t sweeping; /* bytes of ranges that the sweep under way will do away with */
+    uint64_t blocks, doubted, bytes, changed_at;
+};
+
+struct p2pkv_disk {
+    struct p2pkv_disk_options options;
+    struct p2pkv_disk_shape shape;
+    uint64_t wall_offset; /* fixed, so that no step of the wall clock changes a running life */
+    uint32_t rows, buffer_count, thread_count;
+    pthread_t threads[READERS_MAX + 2];
+
+    /* In this order. `lock` covers all below, and is never held while a device is waited for. */
+    pthread_mutex_t sync_lock, lock, marks_lock;
+    pthread_cond_t to_read, to_write, to_keep, progress;
+    _Atomic uint64_t syncs_asked, syncs_done;
+
+    struct header header;
+    struct bucket *buckets;
+    struct segment *segments;
+    struct buffer buffers[BUFFERS_MAX];
+    uint64_t oldest, writing, next;
+    uint64_t now, paced_until, flush_to, flushed_to;
+    bool appending, unsynced, has_ends, closing;
+
+    Read *this_pass, *next_pass;
+    uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;
+    struct p2pkv_disk_figures figures;
+};
+
+static inline uint64_t min(uint64_t a, uint64_t b) { return a < b ? a : b; }
+static inline uint64_t max(uint64_t a, uint64_t b) { return a > b ? a : b; }
+static inline uint64_t round_up(uint64_t n, uint64_t unit) { return (n + unit - 1) & -unit; }
+
+static inline void lock(Disk *disk) { pthread_mutex_lock(&disk->lock); }
+static inline void unlock(Disk *disk) { pthread_mutex_unlock(&disk->lock); }
+static inline bool is_on(const Disk *disk) { return !disk->figures.error; }
+
+static inline uint64_t first_position(uint64_t serial) { return serial << ORDINAL_BITS; }
+static inline uint64_t serial_of(uint64_t position) { return position >> ORDINAL_BITS; }
+static inline uint32_t ordinal_of(uint64_t position) { return (uint16_t)position; }
+
+static inline struct segment *segment_of(const Disk *disk, uint64_t serial) {
+    return &disk->segments[serial % disk->rows];
+}
+
+static inline struct buffer *buffer_of(Disk *disk, uint64_t serial) {
+    return &disk->buffers[serial % disk->buffer_count];
+}
+
+static inline uint64_t next_position(const Disk *disk) {
+    uint64_t last = disk->next - 1;
+    return disk->appending ? first_position(last) + segment_of(disk, last)->count
+                           : first_position(disk->next);
+}
+
+static inline int file_of(const Disk *disk, uint64_t serial) {
+    return disk->options.files[serial % disk->shape.segments % disk->shape.devices];
+}
+
+static inline uint64_t start_of(const Disk *disk, uint64_t serial) {
+    return serial % disk->shape.segments / disk->shape.devices * disk->shape.segment_bytes;
+}
+
+static inline uint32_t footer_offset(const Disk *disk, uint64_t footer_bytes) {
+    return disk->shape.segment_bytes - round_up(footer_bytes, PAGE);
+}
+
+static inline uint64_t described_bytes(uint64_t key_length) {
+    return sizeof(struct description) + key_length;
+}
+
+static inline uint64_t value_offset(uint64_t key_length) {
+    return round_up(sizeof(struct block_head) + described_bytes(key_length), LINE);
+}
+
+static inline uint64_t block_bytes(uint64_t key_length, uint64_t size) {
+    return value_offset(key_length) + round_up(size, LINE);
+}
+
+static inline bool fits(const Disk *disk, uint64_t used, uint64_t footer_bytes) {
+    return used + round_up(footer_bytes, PAGE) <= disk->shape.segment_bytes;
+}
+
+static inline uint32_t row_words(const Disk *disk) {
+    return 1 + disk->shape.segment_blocks / WORD_BLOCKS;
+}
+
+/* What the first 8 of these bytes must be. */
+static inline uint64_t sum_of(const Disk *disk, const void *bytes, size_t length, uint64_t place) {
+    return p2pkv_hash_seeded((const uint8_t *)bytes + 8, length - 8, disk->header.salt + place);
+}
+
+/* All functions want the lock. Those marked * let go of it meanwhile; those marked - ignore it. */
+
+/* files.c. Transfers answer whether the disk is still on. */
+extern const struct p2pkv_device disk_system;
+int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at); /* - */
+bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
+bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
+bool disk_sync(Disk *disk, int file); /* * */
+bool disk_check(Disk *disk, int error);
+void *disk_need(Disk *disk, void *memory);
+void *disk_pages(uint64_t bytes); /* - */
+uint64_t disk_copy(void *target, const void *source, uint64_t size); /* - */
+bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns); /* * */
+
+/* marks.c */
+void disk_load_header(Disk *disk); /* * */
+void disk_save_header(Disk *disk); /* * */
+bool disk_load_bucket(Disk *disk, uint32_t bucket); /* * */
+void disk_save_bucket(Disk *disk, uint32_t bucket);
+void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row); /* * */
+void disk_save_footer_bytes(Disk *disk, uint64_t serial); /* * */
+uint32_t disk_live_bits(const Disk *disk, uint64_t position);
+void disk_save_live(Disk *disk, uint64_t position);
+void disk_publish(Disk *disk, uint64_t serial, uint32_t count); /* * */
+bool disk_soil(Disk *disk, uint32_t bucket);
+void disk_clean(Disk *disk, uint64_t before); /* * */
+
+/* entries.c */
+struct entry *disk_live_entry(const Disk *disk, uint64_t position);
+uint64_t disk_lookup(const Disk *disk, uint32_t bucket, const uint8_t *key, size_t length);
+uint64_t *disk_positions(Disk *disk, uint32_t bucket, uint64_t *count);
+void disk_enter(Disk *disk, uint64_t position, const struct description *described);
+void disk_unlink(Disk *disk, uint64_t position);
+bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
+
+/* voids.c */
+bool disk_void_at(Disk *disk, uint64_t position);
+bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, size_t length); /* - */
+bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block);
+void disk_sweep(Disk *disk); /* * */
+
+/* footers.c */
+void disk_begin_footer(struct buffer *buffer); /* - */
+void disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer); /* * */
+void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers); /* * */
+const struct description *disk_next_description(const Disk *disk, const Read *footer,
+                                                const struct description *last); /* - */
+struct p2pkv_block disk_block_of(const struct description *described, uint64_t position); /* - */
+
+/* listing.c */
+uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
+                   const struct p2pkv_disk_range *range, struct p2pkv_items *found); /* * */
+
+/* writes.c */
+void disk_close_segment(Disk *disk);
+bool disk_await_fill(Disk *disk, uint64_t position); /* * */
+bool disk_write_some(Disk *disk); /* * */
+void disk_sync_blocks(Disk *disk); /* * */
+void *disk_writer(void *disk); /* - */
+
+/* reads.c */
+const struct description *disk_parse_block(const Disk *disk, const uint8_t *bytes, uint64_t room,
+                                           uint64_t position); /* - */
+void disk_enqueue(Disk *disk, Read *read);
+void disk_await(Disk *disk, Read *reads, size_t n); /* * */
+void disk_read_all(Disk *disk); /* * */
+void *disk_reader(void *disk); /* - */
+
+/* loading.c */
+void disk_load(Disk *disk); /* * */
+
+#endif

@@ -1,0 +1,305 @@
+/*
+ * Reads are served in passes, each in the order of the disk; what comes meanwhile waits for the
+ * next, so none starves. Neighbours become one *run*. Direct I/O wants whole pages, so a run lands
+ * in a buffer, and each value is copied to its target in the pass that checks it.
+ */
+
+#include "private.h"
+#include "uring.h"
+
+enum { RUN_BYTES = HUGE_PAGE, GAP_MAX = 32 << 10, DEPTH = 8 };
+enum { SEEK_BYTES = 64 << 10 }; /* what beginning a run is taken to cost */
+enum { GUESSED = 1 << 20 };     /* bytes that count as read at 1 GB/s */
+
+struct run {
+    Read *reads; /* by `right`; NULL: the run is free */
+    uint64_t serial;
+    uint32_t start;
+    struct iovec pages;
+    size_t room;
+};
+
+/* -- the queue: skew heaps */
+
+static uint64_t place_of(const Read *read) {
+    return serial_of(read->block.position) * SEGMENT_MAX + read->offset;
+}
+
+static Read *merge(Read *a, Read *b) {
+    Read *root, **to = &root;
+    while (a != NULL && b != NULL) {
+        Read *first = place_of(a) <= place_of(b) ? a : b;
+        b = first == a ? b : a;
+        a = first->right;
+        first->right = first->left;
+        *to = first;
+        to = &first->left;
+    }
+    *to = a ? a : b;
+    return root;
+}
+
+static Read *pop(Disk *disk) {
+    Read *read = disk->this_pass;
+    disk->this_pass = merge(read->left, read->right);
+    read->right = NULL;
+    return read;
+}
+
+static bool has_queue(const Disk *disk) {
+    return disk->this_pass || disk->next_pass;
+}
+
+void disk_enqueue(Disk *disk, Read *read) {
+    if (!has_queue(disk))
+        pthread_cond_signal(&disk->to_read);
+    read->status = P2PKV_READ_QUEUED;
+    read->left = read->right = NULL;
+    read->context = read->done ? read->context : NULL;
+    disk->next_pass = merge(disk->next_pass, read);
+    disk->figures.queued_bytes += read->length;
+}
+
+/* -- how long it takes */
+
+static uint64_t busy_for(const Disk *disk) {
+    return disk->runs_under_way && disk->options.threads ? p2pkv_now_ns() - disk->busy_since : 0;
+}
+
+static void count_begin(Disk *disk) {
+    if (disk->runs_under_way++ == 0)
+        disk->busy_since = p2pkv_now_ns();
+}
+
+static void count_end(Disk *disk, uint64_t bytes) {
+    uint64_t ns = busy_for(disk);
+    disk->busy_since += ns;
+    disk->busy_ns += ns;
+    disk->busy_bytes += disk->options.threads ? bytes + SEEK_BYTES : 0;
+    disk->runs_under_way--;
+    disk->figures.reads++;
+    disk->figures.read_bytes += bytes;
+}
+
+/* A device that has been silent for some time is expected to stay so for as long again. */
+uint64_t p2pkv_disk_estimate(Disk *disk, uint64_t bytes) {
+    lock(disk);
+    double per_byte = (double)(disk->busy_ns + GUESSED) / (disk->busy_bytes + GUESSED);
+    uint64_t ns = per_byte * (disk->figures.queued_bytes + bytes + SEEK_BYTES) + busy_for(disk);
+    unlock(disk);
+    return ns;
+}
+
+/* -- delivering */
+
+/* NULL unless the block of this position begins here, and is within so many bytes. */
+const struct description *disk_parse_block(const Disk *disk, const uint8_t *bytes, uint64_t room,
+                                           uint64_t position) {
+    const struct block_head *head = (const void *)bytes;
+    const struct description *block = (const void *)(bytes + sizeof *head);
+    bool sound = room >= LINE && block->key_length <= P2PKV_KEY_MAX &&
+                 block_bytes(block->key_length, block->size) <= room &&
+                 head->sum == sum_of(disk, head, value_offset(block->key_length), position);
+    return sound ? block : NULL;
+}
+
+static bool copy_block(const Disk *disk, Read *read, const uint8_t *bytes) {
+    struct p2pkv_block *wanted = &read->block;
+    const struct description *found = disk_parse_block(disk, bytes, read->length, wanted->position);
+    if (found == NULL || found->size != wanted->size || found->key_length != wanted->key_length ||
+        memcmp(found->key, wanted->key, wanted->key_length))
+        return false;
+    wanted->checksum = disk_copy(read->target, bytes + value_offset(found->key_length), found->size);
+    return wanted->checksum == ((const struct block_head *)bytes)->checksum;
+}
+
+static enum p2pkv_read_status copy(Disk *disk, Read *read, const uint8_t *bytes) {
+    unlock(disk);
+    bool whole = read->copy(disk, read, bytes);
+    lock(disk);
+    if (read->block.key == NULL)
+        return whole ? P2PKV_READ_OK : P2PKV_READ_CORRUPT;
+    if (!disk_describe(disk, &read->block, disk->now))
+        return P2PKV_READ_GONE;
+    disk->figures.read_blocks += whole && read->copy == copy_block;
+    disk->figures.corrupt += !whole && disk_void_at(disk, read->block.position);
+    return whole ? P2PKV_READ_OK : P2PKV_READ_CORRUPT;
+}
+
+static void end_read(Disk *disk, Read *read, enum p2pkv_read_status status) {
+    disk->figures.queued_bytes -= read->length;
+    read->status = status;
+    if (read->done != NULL) {
+        unlock(disk);
+        read->done(read);
+        lock(disk);
+    } else if (read->context != NULL) {
+        pthread_cond_signal(read->context);
+    }
+}
+
+static enum p2pkv_read_status copy_from_buffer(Disk *disk, Read *read) {
+    struct buffer *buffer = buffer_of(disk, serial_of(read->block.position));
+    enum p2pkv_read_status status = P2PKV_READ_GONE;
+    buffer->readers++;
+    if (disk_await_fill(disk, read->block.position))
+        status = copy(disk, read, buffer->bytes + read->offset);
+    buffer->readers--;
+    return status;
+}
+
+/* -- runs */
+
+static void join(Disk *disk, struct run *run, Read *last) {
+    uint64_t end = last->offset + last->length;
+    run->reads = last;
+    run->serial = serial_of(last->block.position);
+    run->start = last->offset & -PAGE;
+    for (const Read *next; (next = disk->this_pass); last = last->right = pop(disk)) {
+        if (serial_of(next->block.position) != run->serial || !next->length ||
+            next->offset > end + GAP_MAX ||
+            next->offset + next->length > max(run->start + RUN_BYTES, end))
+            break;
+        end = max(end, next->offset + next->length);
+    }
+    run->pages.iov_len = round_up(end, PAGE) - run->start;
+    count_begin(disk);
+}
+
+/* Of the queue's first reads; false if the first needed no device, and is done. */
+static bool take_run(Disk *disk, struct run *run) {
+    if (disk->this_pass == NULL)
+        disk->this_pass = disk->next_pass, disk->next_pass = NULL;
+    Read *read = pop(disk);
+    if (!read->length || !is_on(disk))
+        end_read(disk, read, P2PKV_READ_GONE);
+    else if (serial_of(read->block.position) >= disk->writing)
+        end_read(disk, read, copy_from_buffer(disk, read));
+    else
+        join(disk, run, read);
+    if (has_queue(disk))
+        pthread_cond_signal(&disk->to_read);
+    return run->reads;
+}
+
+static void free_pages(struct run *run) {
+    free(run->pages.iov_base);
+    run->pages.iov_base = NULL;
+    run->room = 0;
+}
+
+/* Whether the ring has taken it. */
+static bool start_run(Disk *disk, struct run *run, struct p2pkv_uring *ring) {
+    unlock(disk);
+    if (run->room < run->pages.iov_len) {
+        free_pages(run);
+        run->room = max(run->pages.iov_len, min(RUN_BYTES, disk->shape.segment_bytes));
+        run->pages.iov_base = disk_pages(run->room);
+    }
+    bool taken = ring != NULL && run->pages.iov_base != NULL &&
+                 p2pkv_uring_read(ring, file_of(disk, run->serial), &run->pages,
+                                  start_of(disk, run->serial) + run->start, run);
+    lock(disk);
+    return taken;
+}
+
+/* Unless all has `arrived` by the ring, it is read in the plain way, which also judges errors. */
+static void end_run(Disk *disk, struct run *run, bool arrived) {
+    uint8_t *pages = disk_need(disk, run->pages.iov_base);
+    arrived = arrived || disk_get(disk, file_of(disk, run->serial), pages, run->pages.iov_len,
+                                  start_of(disk, run->serial) + run->start);
+    for (Read *read; (read = run->reads);) {
+        run->reads = read->right;
+        end_read(disk, read,
+                 arrived ? copy(disk, read, pages + (read->offset - run->start)) : P2PKV_READ_GONE);
+    }
+    count_end(disk, run->pages.iov_len);
+}
+
+/* Until nothing is queued, or under way in these runs. Without a ring the first is enough. */
+static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
+    for (uint64_t under_way = 0; under_way || has_queue(disk);) {
+        struct run *run = runs;
+        if (has_queue(disk) && under_way <= (DEPTH - 1) * RUN_BYTES) {
+            while (run->reads != NULL)
+                run++;
+            if (!take_run(disk, run))
+                continue;
+            if (start_run(disk, run, ring))
+                under_way += max(run->pages.iov_len, RUN_BYTES);
+            else
+                end_run(disk, run, false);
+        } else {
+            int result;
+            unlock(disk);
+            run = p2pkv_uring_wait(ring, &result);
+            lock(disk);
+            under_way -= max(run->pages.iov_len, RUN_BYTES);
+            end_run(disk, run, result == (int)run->pages.iov_len);
+        }
+    }
+}
+
+void disk_read_all(Disk *disk) {
+    struct run run = {0};
+    serve(disk, &run, NULL);
+    free_pages(&run);
+}
+
+void *disk_reader(void *argument) {
+    Disk *disk = argument;
+    struct p2pkv_uring *ring = disk->options.uring ? p2pkv_uring_open(DEPTH) : NULL;
+    struct run runs[DEPTH] = {0};
+    lock(disk);
+    while (has_queue(disk) || !disk->closing) {
+        serve(disk, runs, ring);
+        if (!disk->closing && !disk_sleep(disk, &disk->to_read, 10 * SECOND))
+            for (int i = 0; i < DEPTH; i++)
+                free_pages(&runs[i]);
+    }
+    unlock(disk);
+    for (int i = 0; i < DEPTH; i++)
+        free_pages(&runs[i]);
+    if (ring != NULL)
+        p2pkv_uring_close(ring);
+    return NULL;
+}
+
+/* -- asking */
+
+void p2pkv_disk_read(Disk *disk, Read *reads, size_t n) {
+    lock(disk);
+    for (Read *read = reads; read < reads + n; read++) {
+        const struct entry *entry = disk_live_entry(disk, read->block.position);
+        uint64_t length = block_bytes(read->block.key_length, read->block.size);
+        read->offset = entry ? entry->line * LINE : 0;
+        bool there = entry && entry->size == read->block.size && fits(disk, read->offset + length, 0);
+        read->length = there ? length : 0;
+        read->copy = copy_block;
+        disk_enqueue(disk, read);
+    }
+    unlock(disk);
+}
+
+void disk_await(Disk *disk, Read *reads, size_t n) {
+    pthread_cond_t done = PTHREAD_COND_INITIALIZER;
+    if (!disk->options.threads || disk->closing)
+        disk_read_all(disk);
+    while (n-- > 0) /* the last first, to be woken less often */
+        while (reads[n].status == P2PKV_READ_QUEUED) {
+            reads[n].context = &done;
+            pthread_cond_wait(&done, &disk->lock);
+        }
+    pthread_cond_destroy(&done);
+}
+
+void p2pkv_disk_wait(Disk *disk, Read *reads, size_t n) {
+    lock(disk);
+    disk_await(disk, reads, n);
+    unlock(disk);
+}
+
+void p2pkv_disk_read_now(Disk *disk, Read *reads, size_t n) {
+    p2pkv_disk_read(disk, reads, n);
+    p2pkv_disk_wait(disk, reads, n);
+}

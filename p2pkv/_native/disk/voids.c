@@ -1,0 +1,191 @@
+/* Voiding blocks, ranges and buckets. */
+
+#include "private.h"
+
+bool disk_void_at(Disk *disk, uint64_t position) {
+    const struct entry *entry = disk_live_entry(disk, position);
+    if (entry != NULL) {
+        disk_soil(disk, entry->bucket);
+        disk_unlink(disk, position);
+        disk_save_live(disk, position);
+        disk->figures.voided++;
+    }
+    return entry;
+}
+
+bool p2pkv_disk_void(Disk *disk, uint32_t bucket, const uint8_t *key, uint32_t key_length) {
+    lock(disk);
+    uint64_t position = disk_lookup(disk, bucket, key, key_length);
+    bool found = position && disk_void_at(disk, position);
+    unlock(disk);
+    return found;
+}
+
+/* -- buckets */
+
+static void save_change(Disk *disk, uint32_t number) {
+    if (!disk_soil(disk, number))
+        disk_save_bucket(disk, number);
+}
+
+static void empty(Disk *disk, struct bucket *bucket) {
+    disk->figures.voided += bucket->blocks;
+    free(bucket->chains);
+    free(bucket->ranges);
+    *bucket = (struct bucket){bucket->record};
+    bucket->record.floor = next_position(disk);
+    bucket->record.range_bytes = 0;
+}
+
+static void change(Disk *disk, uint32_t number, const uint8_t *note, bool emptied) {
+    struct bucket *bucket = &disk->buckets[number];
+    lock(disk);
+    if ((emptied && bucket->blocks) || memcmp(bucket->record.note, note, P2PKV_DISK_NOTE)) {
+        if (emptied)
+            empty(disk, bucket);
+        memcpy(bucket->record.note, note, P2PKV_DISK_NOTE);
+        save_change(disk, number);
+    }
+    unlock(disk);
+}
+
+void p2pkv_disk_drop(Disk *disk, uint32_t number) {
+    change(disk, number, (uint8_t[P2PKV_DISK_NOTE]){0}, true);
+}
+
+void p2pkv_disk_set_note(Disk *disk, uint32_t number, const uint8_t note[P2PKV_DISK_NOTE]) {
+    change(disk, number, note, false);
+}
+
+struct p2pkv_disk_bucket p2pkv_disk_bucket(Disk *disk, uint32_t number) {
+    const struct bucket *bucket = &disk->buckets[number];
+    struct p2pkv_disk_bucket told = {0};
+    lock(disk);
+    if (is_on(disk)) {
+        told = (struct p2pkv_disk_bucket){bucket->blocks - bucket->doubted, bucket->bytes};
+        memcpy(told.note, bucket->record.note, sizeof told.note);
+    }
+    unlock(disk);
+    return told;
+}
+
+/* -- doubts */
+
+void p2pkv_disk_doubt(Disk *disk, uint32_t number) {
+    lock(disk);
+    uint64_t count, *positions = disk_positions(disk, number, &count);
+    for (uint64_t i = 0; i < count; i++)
+        disk_live_entry(disk, positions[i])->doubted = true;
+    disk->buckets[number].doubted = count;
+    unlock(disk);
+    free(positions);
+}
+
+bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
+    struct p2pkv_block old = *block;
+    lock(disk);
+    old.position = disk_lookup(disk, block->bucket, block->key, block->key_length);
+    struct entry *entry = disk_live_entry(disk, old.position);
+    bool same = entry && entry->stamp == block->stamp && !entry->ends && !disk_is_covered(disk, &old);
+    if (same) {
+        disk->buckets[block->bucket].doubted -= entry->doubted;
+        entry->doubted = false;
+    }
+    unlock(disk);
+    return same;
+}
+
+void p2pkv_disk_drop_doubted(Disk *disk, uint32_t number) {
+    struct bucket *bucket = &disk->buckets[number];
+    lock(disk);
+    if (bucket->doubted && bucket->doubted == bucket->blocks) {
+        empty(disk, bucket);
+        save_change(disk, number);
+    } else if (bucket->doubted) {
+        uint64_t count, *positions = disk_positions(disk, number, &count);
+        for (uint64_t i = 0; i < count && is_on(disk); i++)
+            if (disk_live_entry(disk, positions[i])->doubted)
+                disk_void_at(disk, positions[i]);
+        free(positions);
+    }
+    unlock(disk);
+}
+
+/* -- ranges */
+
+bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, size_t length) {
+    if (range->prefix_length &&
+        (length < range->prefix_length || memcmp(key, range->prefix, range->prefix_length)))
+        return false;
+    int order = range->last_length ? memcmp(key, range->last, min(length, range->last_length)) : -1;
+    return order < 0 || (order == 0 && length <= range->last_length);
+}
+
+/* Whether a range mark voids it. One that makes no sense voids all. */
+bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block) {
+    const struct bucket *bucket = &disk->buckets[block->bucket];
+    for (uint32_t at = 0, end = bucket->record.range_bytes; at < end;) {
+        const struct range_mark *mark = (const void *)(bucket->ranges + at);
+        if ((at += sizeof *mark) > end || (at += mark->prefix_length + mark->last_length) > end)
+            return true;
+        struct p2pkv_disk_range range = {mark->keys, mark->keys + mark->prefix_length,
+                                         mark->prefix_length, mark->last_length};
+        if (block->position < mark->before && block->stamp <= mark->stamp &&
+            disk_in_range(&range, block->key, block->key_length))
+            return true;
+    }
+    return false;
+}
+
+static bool add_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
+                     uint64_t stamp) {
+    uint64_t at = bucket->record.range_bytes;
+    uint64_t end = at + sizeof(struct range_mark) + range->prefix_length + range->last_length;
+    uint8_t *grown = end + sizeof bucket->record <= PAGE ? realloc(bucket->ranges, end) : NULL;
+    if (grown == NULL)
+        return false;
+    struct range_mark *mark = (void *)(grown + at);
+    *mark = (struct range_mark){next_position(disk), stamp, range->prefix_length, range->last_length};
+    if (range->prefix_length)
+        memcpy(mark->keys, range->prefix, range->prefix_length);
+    if (range->last_length)
+        memcpy(mark->keys + range->prefix_length, range->last, range->last_length);
+    bucket->ranges = grown;
+    bucket->record.range_bytes = end;
+    return true;
+}
+
+void p2pkv_disk_void_range(Disk *disk, uint32_t number, const struct p2pkv_disk_range *range,
+                           uint64_t stamp) {
+    struct bucket *bucket = &disk->buckets[number];
+    lock(disk);
+    if (bucket->blocks) {
+        if (!add_mark(disk, bucket, range, stamp))
+            empty(disk, bucket);
+        save_change(disk, number);
+        if (bucket->record.range_bytes > PAGE / 8)
+            pthread_cond_signal(&disk->to_keep);
+    }
+    unlock(disk);
+}
+
+/* Voids one by one what range marks cover, and removes those. */
+void disk_sweep(Disk *disk) {
+    uint8_t *wanted = disk_need(disk, malloc(disk->shape.buckets));
+    uint64_t cursor = 0, end = disk->next;
+    for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk); i++) {
+        disk->buckets[i].sweeping = disk->buckets[i].record.range_bytes;
+        cursor |= wanted[i] = disk->buckets[i].sweeping > 0;
+    }
+    while (cursor && cursor < end && !disk->closing)
+        cursor = disk_walk(disk, wanted, cursor, NULL, NULL);
+    for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk) && !disk->closing; i++) {
+        struct bucket *bucket = &disk->buckets[i];
+        if (bucket->sweeping) {
+            bucket->record.range_bytes -= bucket->sweeping;
+            memmove(bucket->ranges, bucket->ranges + bucket->sweeping, bucket->record.range_bytes);
+            save_change(disk, i);
+        }
+    }
+    free(wanted);
+}

@@ -1,0 +1,278 @@
+/* Blocks gather in a segment's buffer, and one thread writes them out in order. */
+
+#include "private.h"
+
+enum { WRITE_BYTES = 4 << 20, RETIRED_AT_ONCE = 1024 };
+#define GATHER (50 * MILLISECOND)
+
+/* -- budgets: each byte moves a time ahead, which may lead the clock by one period */
+
+static bool has_budget(const Disk *disk) {
+    return disk->paced_until < disk->now + SECOND &&
+           disk->header.worn_until < disk->now + disk->wall_offset + DAY;
+}
+
+static void spend(uint64_t *until, uint64_t now, uint64_t bytes, uint64_t budget, uint64_t period) {
+    double ahead = budget ? (double)bytes * period / budget : 0;
+    *until = max(*until, now) + (uint64_t)(ahead < 1e18 ? ahead : 1e18);
+}
+
+static void charge(Disk *disk, uint64_t bytes) {
+    spend(&disk->paced_until, disk->now, bytes, disk->options.bytes_per_s, SECOND);
+    spend(&disk->header.worn_until, disk->now + disk->wall_offset, bytes,
+          disk->options.bytes_per_day, DAY);
+}
+
+/* -- gathering */
+
+static bool open_segment(Disk *disk) {
+    struct buffer *buffer = buffer_of(disk, disk->next);
+    if (disk->next - disk->writing == disk->buffer_count || buffer->readers)
+        return false;
+    struct entry *entries = disk_need(disk, malloc(disk->shape.segment_blocks * sizeof *entries));
+    if (entries == NULL)
+        return false;
+    *segment_of(disk, disk->next) = (struct segment){disk->next, entries};
+    disk_begin_footer(buffer);
+    disk->next++;
+    return disk->appending = true;
+}
+
+void disk_close_segment(Disk *disk) {
+    disk->appending = false;
+    pthread_cond_signal(&disk->to_write);
+}
+
+static bool make_room(Disk *disk, uint64_t bytes, uint64_t described) {
+    const struct buffer *buffer = buffer_of(disk, disk->next - 1);
+    if (disk->appending && (segment_of(disk, disk->next - 1)->count == disk->shape.segment_blocks ||
+                            !fits(disk, buffer->used + bytes, buffer->footer.length + described)))
+        disk_close_segment(disk);
+    return disk->appending || open_segment(disk);
+}
+
+static uint64_t ends_of(const Disk *disk, const struct p2pkv_block *block) {
+    uint64_t wall = min(block->expires_at, INT64_MAX) + disk->wall_offset;
+    return block->expires_at ? max(wall / MILLISECOND, 1) : 0;
+}
+
+static void append(Disk *disk, struct p2pkv_block *block) {
+    struct buffer *buffer = buffer_of(disk, disk->next - 1);
+    struct block_head *head = memset(buffer->bytes + buffer->used, 0, value_offset(block->key_length));
+    struct description *described = (void *)head->description;
+    *described = (struct description){block->stamp, ends_of(disk, block), block->flags, buffer->used,
+                                      block->size,  block->bucket,        block->key_length};
+    memcpy(described->key, block->key, block->key_length);
+    p2pkv_add_packed(&buffer->footer, described, described_bytes(block->key_length));
+    disk_check(disk, buffer->footer.failed ? ENOMEM : 0);
+    if (!disk->buckets[block->bucket].record.sum)
+        disk_save_bucket(disk, block->bucket);
+    block->position = next_position(disk);
+    disk_enter(disk, block->position, described);
+    segment_of(disk, disk->next - 1)->count++;
+
+    bool first = buffer->used == buffer->written;
+    buffer->used += block_bytes(block->key_length, block->size);
+    if (first || buffer->used - buffer->written >= WRITE_BYTES)
+        pthread_cond_signal(&disk->to_write);
+    disk->figures.written_blocks++;
+}
+
+/* The position of the key's block if it is the same write; any other is voided. */
+static uint64_t keep_same(Disk *disk, const struct p2pkv_block *block) {
+    struct p2pkv_block old = *block;
+    old.position = disk_lookup(disk, block->bucket, block->key, block->key_length);
+    if (disk_describe(disk, &old, disk->now) && old.stamp == block->stamp &&
+        old.size == block->size && old.flags == block->flags &&
+        ends_of(disk, &old) == ends_of(disk, block))
+        return old.position;
+    disk_void_at(disk, old.position);
+    return 0;
+}
+
+static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
+    uint64_t same = block->position = keep_same(disk, block);
+    uint64_t described = described_bytes(block->key_length);
+    uint64_t bytes = block_bytes(block->key_length, min(block->size, SEGMENT_MAX));
+    if (!is_on(disk))
+        return P2PKV_DISK_OFF;
+    if (same && disk->next - serial_of(same) <= (disk->shape.segments + 1) / 2)
+        return P2PKV_DISK_PRESENT;
+    if (block->key_length > P2PKV_KEY_MAX || !fits(disk, bytes, 8 + described))
+        return P2PKV_DISK_TOO_LARGE;
+    if (!has_budget(disk))
+        return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_OVER_BUDGET;
+    if (!make_room(disk, bytes, described))
+        return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_BUSY;
+    charge(disk, bytes + described);
+    append(disk, block);
+    disk->figures.rewritten += same != 0;
+    return P2PKV_DISK_BEGUN;
+}
+
+enum p2pkv_disk_answer p2pkv_disk_begin(Disk *disk, struct p2pkv_block *block, uint64_t now) {
+    lock(disk);
+    disk->now = max(disk->now, now);
+    enum p2pkv_disk_answer answer = begin(disk, block);
+    disk->figures.refused_busy += answer == P2PKV_DISK_BUSY;
+    disk->figures.refused_budget += answer == P2PKV_DISK_OVER_BUDGET;
+    disk->figures.refused_size += answer == P2PKV_DISK_TOO_LARGE;
+    unlock(disk);
+    return answer;
+}
+
+void p2pkv_disk_fill(Disk *disk, const struct p2pkv_block *block, const void *value) {
+    uint64_t serial = serial_of(block->position);
+    lock(disk);
+    struct entry *entry = &segment_of(disk, serial)->entries[ordinal_of(block->position)];
+    struct block_head *head = (void *)(buffer_of(disk, serial)->bytes + entry->line * LINE);
+    unlock(disk);
+
+    const struct description *described = (void *)head->description;
+    uint64_t at = value_offset(described->key_length), size = described->size;
+    head->checksum = disk_copy((uint8_t *)head + at, value, size);
+    head->sum = sum_of(disk, head, at, block->position);
+    memset((uint8_t *)head + at + size, 0, -size % LINE);
+
+    lock(disk);
+    entry->filled = true;
+    if (block->checksum && block->checksum != head->checksum)
+        disk->figures.corrupt += disk_void_at(disk, block->position);
+    pthread_cond_broadcast(&disk->progress);
+    unlock(disk);
+}
+
+/* Of a block in a buffer that stays. Without threads nobody would fill it meanwhile. */
+bool disk_await_fill(Disk *disk, uint64_t position) {
+    const struct segment *segment = segment_of(disk, serial_of(position));
+    while (serial_of(position) >= disk->writing && !segment->entries[ordinal_of(position)].filled) {
+        if (!disk->options.threads)
+            return false;
+        pthread_cond_wait(&disk->progress, &disk->lock);
+    }
+    return true;
+}
+
+/* -- writing */
+
+static void retire_oldest(Disk *disk) {
+    struct segment *segment = segment_of(disk, disk->oldest);
+    for (uint32_t i = 0; i < segment->count; i++) {
+        if (disk_live_entry(disk, first_position(disk->oldest) + i)) {
+            disk_unlink(disk, first_position(disk->oldest) + i);
+            disk->figures.evicted++;
+        }
+        if ((i + 1) % RETIRED_AT_ONCE == 0) {
+            unlock(disk);
+            sched_yield();
+            lock(disk);
+        }
+    }
+    free(segment->entries);
+    *segment = (struct segment){0};
+    disk->oldest++;
+}
+
+static void take_place(Disk *disk, uint64_t serial) {
+    disk->header.newest = serial;
+    disk_save_header(disk);
+    if (disk_sync(disk, disk->options.marks) && serial - disk->oldest == disk->shape.segments)
+        retire_oldest(disk);
+}
+
+/* Up to a page's end: no page is written twice, so a torn write harms no earlier block. */
+static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buffer) {
+    uint64_t serial = segment->serial;
+    uint32_t count = segment->count, end = round_up(buffer->used, PAGE);
+    memset(buffer->bytes + buffer->used, 0, end - buffer->used);
+    charge(disk, end - buffer->used);
+    buffer->used = end;
+    for (uint32_t i = segment->written; i < count; i++)
+        if (!disk_await_fill(disk, first_position(serial) + i))
+            return false;
+    for (uint32_t at = buffer->written, n; (n = min(end - at, WRITE_BYTES)); at += n) {
+        if (!disk_put(disk, file_of(disk, serial), buffer->bytes + at, n, start_of(disk, serial) + at))
+            return false;
+        disk->figures.written_bytes += n;
+    }
+    buffer->written = end;
+    disk_publish(disk, serial, count);
+    disk->flushed_to = first_position(serial) + count;
+    return disk->unsynced = true;
+}
+
+static void finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
+    disk_write_footer(disk, segment->serial, buffer);
+    /* Not by realloc, which would keep whole pages. */
+    struct entry *exact = malloc(segment->count * sizeof *exact);
+    if (exact != NULL) {
+        memcpy(exact, segment->entries, segment->count * sizeof *exact);
+        free(segment->entries);
+        segment->entries = exact;
+    }
+    disk->flushed_to = first_position(++disk->writing);
+}
+
+static bool has_work(const Disk *disk) {
+    return is_on(disk) && disk->flushed_to < next_position(disk);
+}
+
+static bool has_closed_segment(const Disk *disk) {
+    return is_on(disk) && disk->writing + disk->appending < disk->next;
+}
+
+/* One step; false if none can be made. */
+bool disk_write_some(Disk *disk) {
+    struct segment *segment = segment_of(disk, disk->writing);
+    if (!has_work(disk) && !has_closed_segment(disk))
+        return false;
+    if (disk->header.newest < disk->writing)
+        take_place(disk, disk->writing);
+    else if (segment->written == segment->count)
+        finish(disk, segment, buffer_of(disk, disk->writing));
+    else if (!write_blocks(disk, segment, buffer_of(disk, disk->writing)))
+        return false;
+    pthread_cond_broadcast(&disk->progress);
+    return true;
+}
+
+/* So that a power cut does not take a segment that fills slowly. */
+void disk_sync_blocks(Disk *disk) {
+    if (disk->unsynced) {
+        disk->unsynced = false;
+        disk_sync(disk, file_of(disk, disk->writing));
+        disk_sync(disk, disk->options.marks);
+    }
+}
+
+static bool may_gather(Disk *disk) {
+    const struct buffer *buffer = buffer_of(disk, disk->writing);
+    return !has_closed_segment(disk) && disk->header.newest == disk->writing &&
+           disk->flush_to <= disk->flushed_to && buffer->used - buffer->written < WRITE_BYTES;
+}
+
+void *disk_writer(void *argument) {
+    Disk *disk = argument;
+    lock(disk);
+    while (!disk->closing) {
+        if (has_work(disk) && may_gather(disk))
+            disk_sleep(disk, &disk->to_write, GATHER);
+        if (!disk_write_some(disk) && !disk->closing)
+            pthread_cond_wait(&disk->to_write, &disk->lock);
+    }
+    unlock(disk);
+    return NULL;
+}
+
+void p2pkv_disk_flush(Disk *disk) {
+    lock(disk);
+    uint64_t end = disk->flush_to = next_position(disk);
+    pthread_cond_signal(&disk->to_write);
+    while (is_on(disk) && disk->flushed_to < end) {
+        if (disk->options.threads)
+            pthread_cond_wait(&disk->progress, &disk->lock);
+        else if (!disk_write_some(disk))
+            break;
+    }
+    unlock(disk);
+}

@@ -1,0 +1,1 @@
+"""The disk below a node's memory."""

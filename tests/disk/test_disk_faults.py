@@ -1,0 +1,116 @@
+"""Faults at every write and sync: a block may be lost, but none that is void comes back."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import get_args
+
+import pytest
+
+from p2pkv.disk.blocks import Block
+from p2pkv.testing.memory_device import Fault, MemoryDevice
+
+BUCKETS, SECOND, WALL = 3, 10**9, 18 * 10**17
+KEYS = [(bucket, b"%c%d" % (c, n)) for bucket in range(BUCKETS) for c in b"ab" for n in range(2)]
+
+
+def value_of(stamp):
+    return stamp.to_bytes(4, "little") * (stamp * 337 % 700)
+
+
+class Life:
+    """Random calls, and what was acknowledged: stamps by (bucket, key), notes by bucket."""
+
+    def __init__(self, seed):
+        self.rng = Random(seed)
+        self.device = MemoryDevice(Random(seed), segments=4, segment_bytes=12 << 10)
+        self.told, self.tried = {}, {}
+        self.stamp = self.now = self.found = 0
+
+    def run(self, calls, power_cut=None):
+        """From an opening to a crash."""
+        self.disk = self.device.open(BUCKETS, self.now, WALL + self.now)
+        if not self.device.killed:
+            self.told = self.tried = self.check()
+        for _ in range(calls):
+            if self.device.killed:
+                break
+            self.tried = dict(self.told)
+            self.call()
+            self.disk.settle()
+            if not self.device.killed:
+                self.told = self.tried
+        if not self.device.killed:
+            self.check()
+        if self.rng.random() < 0.2:
+            self.disk.close()
+        self.device.kill() if power_cut is None else self.device.power_cut(power_cut)
+        self.disk.close()
+
+    def call(self):
+        self.stamp += 1
+        bucket, key = name = self.rng.choice(KEYS)
+        kinds = {"put": 8, "again": 4, "void": 2, "range": 1, "drop": 0.4, "note": 1, "work": 4}
+        match self.rng.choices(list(kinds), list(kinds.values()))[0]:
+            case "put" | "again" as kind:
+                stamp = self.told.get(name, self.stamp) if kind == "again" else self.stamp
+                self.tried[name], value = stamp, value_of(stamp)
+                self.disk.write(Block(key, bucket, stamp, len(value)), value, self.now)
+            case "void":
+                self.forget([name])
+                self.disk.void(bucket, key)
+            case "range":
+                self.forget((bucket, other) for _, other in KEYS if other[0] == key[0])
+                self.disk.void_range(bucket, key[:1])
+            case "drop":
+                self.forget([bucket, *((bucket, other) for _, other in KEYS)])
+                self.disk.drop(bucket)
+            case "note":
+                self.tried[bucket] = b"%d" % self.stamp
+                self.disk.set_note(bucket, self.tried[bucket])
+            case "work":
+                self.now += self.rng.choice([0, 40]) * SECOND
+                self.disk.work(self.now) if self.rng.random() < 0.7 else self.disk.flush()
+
+    def forget(self, names):
+        for name in names:
+            self.tried.pop(name, None)
+
+    def check(self):
+        seen = {b: note for b in range(BUCKETS) if (note := self.disk.note(b).rstrip(b"\0"))}
+        for name in KEYS:
+            if block := self.disk.find(*name, self.now):
+                seen[name], target = block.stamp, bytearray(block.size)
+                assert self.disk.read([block], [target]) != [None]
+                assert target == value_of(block.stamp)
+                self.found += 1
+        for name, what in seen.items():
+            assert what in (self.told.get(name), self.tried.get(name)), name
+        return seen
+
+
+@pytest.mark.parametrize("power_cut", [None, 0, 0.5])
+@pytest.mark.parametrize("fault", get_args(Fault))
+def test_a_fault_at_each_write_and_sync(fault, power_cut):
+    def live(step):
+        life = Life(f"{fault} {power_cut}")
+        life.device.fail(step, fault)
+        for calls in (30, 15, 0):
+            life.run(calls, power_cut)
+        return life
+
+    unharmed = live(10**9)
+    assert unharmed.found
+    assert unharmed.device.steps > 50
+    for step in range(unharmed.device.steps):
+        live(step)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_many_crashes_in_a_row(seed):
+    life = Life(seed)
+    for _ in range(400):
+        fault = life.rng.choice(["kill"] * 10 + list(get_args(Fault)))
+        life.device.fail(life.rng.randrange(60), fault)
+        life.run(life.rng.randrange(30), life.rng.choice([None, None, 0, 0.5]))
+    assert life.found > 400
