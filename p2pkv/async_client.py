@@ -46,8 +46,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.put``: the number of copies; 0: not stored, as with ``if_absent`` where the
         key is there, or on a key that was put with ``write_once`` when this put does not say so."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        if self._near is not None:
-            self._forget((key,))
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
         done = self._direct.put([key], [value], options, timeout)
@@ -67,8 +65,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.get``."""
         if zero_copy:
             return await self._driver.run(self._ops.get_view(key, timeout))
-        if self._near is not None:
-            return (await self.batch_get((key,), timeout=timeout))[0]
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, [key], None, timeout)
@@ -82,7 +78,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                        min_replicas: int = 0, timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put_from``."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        self._forget((key,))
         return await self._driver.run(self._ops.put_from(key, parts, options, timeout))
 
     async def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
@@ -113,7 +108,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.delete``."""
-        self._forget((key,))
         return await self._driver.run(self._ops.delete(key, timeout))
 
     async def expire(self, key: Key, ttl: float | None, *, timeout: float | None = None) -> None:
@@ -130,7 +124,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.batch_put``."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
         keys, values = pairs_of(items)
-        self._forget(keys)
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(keys, values, options, timeout)
@@ -154,10 +147,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.batch_get``."""
         if zero_copy:
             return await self._driver.run(self._ops.batch_get_views(keys, timeout))
-        if self._near is not None:
-            return await self._driver.run(
-                near_batch_get(self._ops, self._near, list(keys), timeout)
-            )
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, None, timeout)
@@ -173,9 +162,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                              timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put_from``."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        if self._near is not None:
-            keys = list(keys)
-            self._forget(keys)
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(keys, values, options, timeout)
@@ -219,8 +205,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self, keys: Iterable[Key], *, timeout: float | None = None
     ) -> list[bool]:
         """See ``Client.batch_delete``."""
-        keys = list(keys)
-        self._forget(keys)
         return await self._driver.run(self._ops.batch_delete(keys, timeout))
 
     async def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
@@ -264,8 +248,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def delete_range(self, prefix: Key, *, timeout: float | None = None) -> int:
         """See ``Client.delete_range``."""
-        if self._near is not None:
-            self._near.clear()
         return await self._driver.run(self._ops.delete_range(prefix, timeout))
 
     # -- keeping and looking

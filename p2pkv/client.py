@@ -82,6 +82,11 @@ def client_config(
     return config
 
 
+def _router(config: ClientConfig, near_cache_bytes: int) -> Router:
+    age_ns = clock.seconds(config.near_cache_s)
+    return Router(NearCache(near_cache_bytes, age_ns) if near_cache_bytes else None)
+
+
 class BaseClient:
     """What both clients do without waiting."""
 
@@ -106,14 +111,14 @@ class BaseClient:
             etcd_endpoints, seeds, etcd, timeout,
             cluster=cluster, path=path, checksums=checksums, **fields,
         )  # fmt: skip
-        self._setup(config, Router(), near_cache_bytes)
+        self._setup(config, _router(config, near_cache_bytes))
         self._connect()
 
     @classmethod
     def from_config(cls, config: ClientConfig, *, near_cache_bytes: int = 0) -> Self:
         """A client with all that a ClientConfig holds, e.g. limits other than the defaults."""
         client = cls.__new__(cls)
-        client._setup(config, Router(), near_cache_bytes)
+        client._setup(config, _router(config, near_cache_bytes))
         client._connect()
         return client
 
@@ -121,14 +126,13 @@ class BaseClient:
     def _hosted(cls, config: ClientConfig, router: Router, driver: Any) -> Self:
         """One that uses the sockets of a node in this process."""
         client = cls.__new__(cls)
-        client._setup(config, router, 0)
+        client._setup(config, router)
         client._driver, client._direct = driver, Direct.none(config, router)
         return client
 
-    def _setup(self, config: ClientConfig, router: Router, near_cache_bytes: int) -> None:
+    def _setup(self, config: ClientConfig, router: Router) -> None:
         self._config = config
         self._ops = Operations(config, clock.monotonic, Random(), copy, router)
-        self._near = NearCache(near_cache_bytes) if near_cache_bytes else None
 
     def _connect(self) -> None:
         """Be a client with sockets of its own."""
@@ -157,11 +161,6 @@ class BaseClient:
         """
         self._ops.memory.unregister(memory)
 
-    def _forget(self, keys: Iterable[Key]) -> None:
-        if self._near is not None:
-            limits = self._config.limits
-            self._near.discard([encode_key(key, limits) for key in keys])
-
     def __reduce__(self) -> Any:
         kind = type(self).__name__
         raise TypeError(f"{kind} holds sockets and cannot be pickled; make one in each process")
@@ -189,8 +188,9 @@ class Client(BaseClient, TensorCalls):
     hold each key's outcome.
 
     ``path``: how bytes travel; ``checksums``: when values are compared with their checksums (see
-    ``ClientConfig``), which raises CorruptValue. ``near_cache_bytes`` keeps values that were
-    put with ``write_once`` in this process.
+    ``ClientConfig``), which raises CorruptValue. ``near_cache_bytes`` keeps in this process what
+    ``get``, ``batch_get`` and reads of ranges fetch of ``write_once`` values, which are then up to
+    ``near_cache_s`` behind another client's delete.
     """
 
     _driver: Driver
@@ -225,8 +225,6 @@ class Client(BaseClient, TensorCalls):
         ``kv[key] = value`` is the same, and raises Conflict where nothing was stored.
         """
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        if self._near is not None:
-            self._forget((key,))
         done = self._direct.put([key], [value], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -244,8 +242,6 @@ class Client(BaseClient, TensorCalls):
         """The value, or None if the key is not there. ``zero_copy``: see ``batch_get``."""
         if zero_copy:
             return self._driver.run(self._ops.get_view(key, timeout))
-        if self._near is not None:
-            return self.batch_get((key,), timeout=timeout)[0]
         done = self._direct.read(GET, [key], None, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -259,7 +255,6 @@ class Client(BaseClient, TensorCalls):
         ``parts``: a sequence of contiguous buffers or ``(address, length)`` pairs, or one of them.
         """
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        self._forget((key,))
         return self._driver.run(self._ops.put_from(key, parts, options, timeout))
 
     def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
@@ -295,7 +290,6 @@ class Client(BaseClient, TensorCalls):
 
     def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete the key; whether it was there."""
-        self._forget((key,))
         return self._driver.run(self._ops.delete(key, timeout))
 
     def expire(self, key: Key, ttl: float | None, *, timeout: float | None = None) -> None:
@@ -328,7 +322,6 @@ class Client(BaseClient, TensorCalls):
         """``put`` of many (a mapping, or pairs). Returns what ``put`` does for each, in order."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
         keys, values = pairs_of(items)
-        self._forget(keys)
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
             return done
@@ -356,8 +349,6 @@ class Client(BaseClient, TensorCalls):
         """
         if zero_copy:
             return self._driver.run(self._ops.batch_get_views(keys, timeout))
-        if self._near is not None:
-            return self._driver.run(near_batch_get(self._ops, self._near, list(keys), timeout))
         done = self._direct.read(GET, keys, None, timeout)
         if isinstance(done, list):
             return done
@@ -370,9 +361,6 @@ class Client(BaseClient, TensorCalls):
                        timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put_from`` of many: the parts of each value. Returns the copies of each, in order."""
         options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
-        if self._near is not None:
-            keys = list(keys)
-            self._forget(keys)
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
             return done
@@ -412,8 +400,6 @@ class Client(BaseClient, TensorCalls):
 
     def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """``delete`` of many."""
-        keys = list(keys)
-        self._forget(keys)
         return self._driver.run(self._ops.batch_delete(keys, timeout))
 
     def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
@@ -460,8 +446,6 @@ class Client(BaseClient, TensorCalls):
 
         It goes in steps, and ``timeout`` is that of each.
         """
-        if self._near is not None:
-            self._near.clear()
         return self._driver.run(self._ops.delete_range(prefix, timeout))
 
     # -- keeping and looking

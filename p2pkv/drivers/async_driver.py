@@ -29,6 +29,7 @@ from p2pkv.protocol.requests import (
     Effect,
     Exchange,
     Found,
+    Hedge,
     Operation,
     Pause,
     Peer,
@@ -193,7 +194,7 @@ class AsyncDriver:
 
     def _carry_out(self, effect: Effect) -> Awaitable[Any]:
         if isinstance(effect, Exchange):
-            return self.exchange(effect.requests, effect.deadline_ns)
+            return self.exchange(effect.requests, effect.deadline_ns, effect.hedge)
         if isinstance(effect, Pause):
             return asyncio.sleep(effect.duration_ns / SECOND_NS)
         return self._search(effect.deadline_ns)
@@ -210,22 +211,27 @@ class AsyncDriver:
             return finding.result()
         return discovery.too_late(self._config)
 
-    async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
+    async def exchange(self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None = None) -> list[Answer]:
         """Send all requests, credit permitting, and wait for the answers. Raises ClosedClient."""
-        done = self._be_here().create_future()
+        loop = self._be_here()
         channel, deadlines = self._channel, self._deadlines
-        countdown = Countdown(len(requests), done)
+        countdown = Countdown(len(requests))
         calls = [Call(request, countdown.count, deadline_ns) for request in requests]
         self._submit(calls)
-        if countdown.left:
-            deadlines.watch(countdown, deadline_ns)
+        while countdown.left:
+            countdown.done = loop.create_future()
+            deadlines.watch(countdown, channel.next_look(hedge, deadline_ns))
             try:
-                await done
+                await countdown.done
+            except BaseException:
+                hedge = None
+                raise
             finally:
                 del deadlines[countdown]
                 if countdown.left:
-                    channel.give_up(calls)
-                    await _copies_ended(calls)
+                    channel.look(calls, hedge, deadline_ns)
+                    if not countdown.left:
+                        await _copies_ended(calls)
         return outcomes(calls)
 
     def _submit(self, calls: list[Call]) -> None:

@@ -27,6 +27,7 @@ from p2pkv.protocol.requests import (
     Effect,
     Exchange,
     Found,
+    Hedge,
     Operation,
     Pause,
     Peer,
@@ -51,7 +52,7 @@ class BlockingChannel(Channel):
         self._reactor = Reactor()
         super().__init__(shared, self._reactor, former=former)
 
-    def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
+    def exchange(self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None) -> list[Answer]:
         """Send all requests, and wait for the answers."""
         turn, countdown = self._reactor.turn, Countdown(len(requests))
         calls = [Call(request, countdown.count, deadline_ns) for request in requests]
@@ -59,11 +60,14 @@ class BlockingChannel(Channel):
             turn()  # of a write on a connection that ended meanwhile nobody could tell if it ran
         self.submit(calls)
         while countdown.left:
-            turn(deadline_ns)
-            if countdown.left and monotonic() >= deadline_ns:
-                self.give_up(calls)
-                while any(call.awaits for call in calls):  # until UCX has let go
-                    turn(monotonic() + SECOND_NS)
+            look_ns = self.next_look(hedge, deadline_ns)
+            turn(look_ns)
+            while countdown.left and monotonic() < look_ns:
+                turn(look_ns)
+            if countdown.left:
+                self.look(calls, hedge, deadline_ns)
+                while not countdown.left and any(call.awaits for call in calls):
+                    turn(monotonic() + SECOND_NS)  # until UCX has let go
         return outcomes(calls)
 
     def anew(self) -> BlockingChannel:
@@ -140,7 +144,7 @@ class SocketDriver:
 
     def _carry_out(self, channel: BlockingChannel, effect: Effect) -> Any:
         if isinstance(effect, Exchange):
-            return channel.exchange(effect.requests, effect.deadline_ns)
+            return channel.exchange(effect.requests, effect.deadline_ns, effect.hedge)
         if isinstance(effect, Pause):
             return time.sleep(effect.duration_ns / SECOND_NS)
         return self._search(effect.deadline_ns)

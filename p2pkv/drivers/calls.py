@@ -57,11 +57,11 @@ class Call:
 class Countdown:
     """Counts the answers that an exchange waits for. ``done`` is completed with the last."""
 
-    __slots__ = ("_done", "left")
+    __slots__ = ("done", "left")
 
-    def __init__(self, left: int, done: Future[None] | None = None) -> None:
+    def __init__(self, left: int) -> None:
         self.left = left
-        self._done = done
+        self.done: Future[None] | None = None
 
     def count(self, _: Answer) -> None:
         self.left -= 1
@@ -69,7 +69,7 @@ class Countdown:
             self.end()
 
     def end(self) -> None:
-        done = self._done
+        done = self.done
         if done is not None and not done.done() and not done.get_loop().is_closed():
             done.set_result(None)
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 from asyncio import AbstractEventLoop
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Executor
 from typing import Any
 
 import zmq
 
+from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
@@ -26,7 +27,7 @@ from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachabl
 from p2pkv.operations.abandoned_writes import Abandoned
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Lost, Peer
+from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
 from p2pkv.transport import ucx_library
 from p2pkv.transport.zeromq import (
     NODE,
@@ -40,6 +41,8 @@ from p2pkv.types import Member
 from p2pkv.ucx_transfer import UcxConfig, UcxEngine
 
 SLOTS, BLOCKING_SLOTS = 8, 4
+NOTES_EVERY = 16
+"""Direct calls after which hedging hears of them, at the latest."""
 
 
 class Shared:
@@ -100,6 +103,8 @@ class Channel:
         self._table = shared.router.table
         self._routes: Routes | None = None
         self._slots: Slots | None = None
+        self._hedges = False
+        self._overdue: set[Peer] = set()
 
     # -- calls
 
@@ -112,8 +117,13 @@ class Channel:
             routes = self._new_routes()
             if routes is None:
                 return None
+        if self._overdue:
+            self._follow_overdue()
+            routes.compare_notes(self._router)
         number = self.session.used = self.session.used + 1
         outcome = native_call(routes.address, kind, keys, buffers, options, number, wait_ns)
+        if self._hedges and (type(outcome) is not list or not number % NOTES_EVERY):
+            routes.compare_notes(self._router)
         return routes.adopt(number, *outcome) if type(outcome) is tuple else outcome
 
     def poll_again(self) -> None:
@@ -126,6 +136,8 @@ class Channel:
         """Send them, credit permitting. Raises TooManyOpenFiles, and then nothing was sent."""
         if self._table is not self._router.table:
             self._follow_ring()
+        if self._overdue:
+            self._follow_overdue()
         for call in calls:
             peer = self.peers.get(call.request.to)
             if peer is None or peer.connection is None:
@@ -134,12 +146,42 @@ class Channel:
             if not call.ended:
                 self.peers[call.request.to].submit(call)
 
-    def give_up(self, calls: Sequence[Call]) -> None:
+    def give_up(self, calls: Sequence[Call], why: Lost = LATE) -> None:
         """End those that have no answer."""
         for to in {call.request.to for call in calls if not call.ended} & self.peers.keys():
-            self.peers[to].give_up([c for c in calls if c.request.to == to and not c.ended])
+            self.peers[to].give_up([c for c in calls if c.request.to == to and not c.ended], why)
         for call in calls:
             call.answer(LATE)
+
+    # -- late nodes
+
+    def next_look(self, hedge: Hedge | None, deadline_ns: int) -> int:
+        """When an exchange is to ``look`` at its calls."""
+        if hedge is None:
+            return deadline_ns
+        return min(monotonic() + self._router.hedging.delay_ns // 3, deadline_ns)
+
+    def look(self, calls: Sequence[Call], hedge: Hedge | None, deadline_ns: int) -> None:
+        """End those without an answer at the deadline, or if all are overdue and hedged."""
+        if hedge is None or monotonic() >= deadline_ns:
+            self.give_up(calls)
+            return
+        left = [call for call in calls if not call.ended]
+        peers = {call.request.to for call in left}
+        self._follow_overdue(peers)
+        waiting = all(call.message.kind == wire.Kind.GET and not call.awaits for call in left)
+        if waiting and peers <= self._overdue and hedge([call.request for call in left]):
+            self.give_up(left, OVERDUE)
+
+    def _follow_overdue(self, more: Iterable[Peer] = ()) -> None:
+        """Tell hedging for how long nodes are silent, also once nobody waits for them."""
+        hedging, now = self._router.hedging, monotonic()
+        peers, self._overdue, delay_ns = self._overdue.union(more), set(), hedging.delay_ns
+        for to in peers & self.peers.keys():
+            connection = self.peers[to].connection
+            if connection and (silence_ns := connection.silence_ns(now)) >= delay_ns:
+                hedging.overdue(to, silence_ns, now)
+                self._overdue.add(to)
 
     # -- peers
 
@@ -184,6 +226,9 @@ class Channel:
             connections = {to: peer.connection for to, peer in self.peers.items()}
             limits = self._router.welcomes.within(self.config.limits)
             self._routes = Routes(self._table, connections, limits, self.blocking, self._shared.pid)
+            self._hedges = bool(self._table.backups) and self.config.read == "any"
+            if self._hedges:
+                self._routes.compare_notes(self._router)
         return self._routes
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:

@@ -7,6 +7,7 @@ holds for it is given back.
 
 from __future__ import annotations
 
+import select
 import socket
 from asyncio import AbstractEventLoop, Future, Handle
 from contextlib import suppress
@@ -120,6 +121,15 @@ class DataConnection(Stream):
     def under_way(self) -> int:
         return len(self._protocol.awaited) + self._working
 
+    def silence_ns(self, now: int) -> int:
+        """How long the node has owed an answer and sent nothing. That this process was too busy
+        to look is not held against it."""
+        if not self._protocol.awaited:
+            return 0
+        unread = select.poll()
+        unread.register(self._fd, select.POLLIN)
+        return 0 if unread.poll(0) else now - max(self.heard_ns, self._asked_ns)
+
     def hold_open(self) -> socket.socket:
         return self._sock.dup()
 
@@ -133,9 +143,9 @@ class DataConnection(Stream):
         else:
             self._go_on(call, None)
 
-    def adopt(self, id: int, unsent: bytes, unread: bytes) -> None:
+    def adopt(self, id: int, unsent: bytes, unread: bytes, began_ns: int) -> None:
         """Go on with the request of a direct call. Its answer is nobody's until it is claimed."""
-        self._asked_ns = monotonic()
+        self._asked_ns = monotonic() if unsent or unread else began_ns
         self._protocol.adopt(id, unread)
         if unsent:
             self._queue(Outgoing(unsent))

@@ -9,6 +9,7 @@ call's operation, which goes on from where this has come (``Begun``).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -22,6 +23,7 @@ from p2pkv.drivers.shared_index import ANY_BYTES, Published
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.operations.abandoned_writes import Abandoned
 from p2pkv.operations.arguments import nanoseconds
+from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, Table, known_flags
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Begun, Peer
@@ -63,7 +65,7 @@ class Direct:
         self._router = router
         self._published = published
         self._abandoned = abandoned
-        self._ask = ask
+        self._ask = ask if router.near is None else partial(_ask_beside, router.near, ask)
         self._wait_ns = _wait_ns(config.timeout_s)
         self._checksums = config.checksums in READING
 
@@ -110,6 +112,16 @@ class Direct:
         return _merged(results, left, rest)
 
 
+def _ask_beside(
+    near: NearCache, ask: Ask, kind: int, keys: list[Any], buffers: Any, *more: Any
+) -> Outcome:
+    """Gets that the near cache serves are left to operations, and it hears of puts."""
+    outcome = None if kind == GET and buffers is None else ask(kind, keys, buffers, *more)
+    if kind == PUT and type(outcome) is list:
+        near.discard([key.encode() if isinstance(key, str) else key for key in keys])
+    return outcome
+
+
 def _wait_ns(timeout: float) -> int:
     return nanoseconds("timeout", timeout) // TIME_PARTS
 
@@ -139,12 +151,14 @@ class Routes:
         blocking: bool,
         process: int,
     ) -> None:
+        self._rests: object = None
         self._members = table.members
         self._connections = [connections.get(member) for member in table.members]
         natives = [each.native if each else ffi.NULL for each in self._connections]
         self._fields = (BLOCKING if blocking else ON_A_LOOP) | {
             "owners": ffi.new("int32_t[]", table.owners),
             "connections": ffi.new("p2pkv_client_connection *[]", natives),
+            "rests_until": ffi.new("int64_t[]", len(natives)),
             "buckets": table.bucket_count,
             "members": len(natives),
             "key_bytes_max": limits.key_bytes_max,
@@ -156,6 +170,17 @@ class Routes:
         }
         self._native = ffi.new("p2pkv_client_routes *", self._fields)
         self.address = int(ffi.cast("uintptr_t", self._native))
+
+    def compare_notes(self, router: Router) -> None:
+        """For hedging: take what direct calls have counted, and tell them who is late, and when."""
+        native, hedging = self._native, router.hedging
+        hedging.asked(native.gets)
+        router.revision_heard = max(router.revision_heard, native.revision)
+        native.gets, native.revision, native.overdue_ns = 0, 0, hedging.delay_ns
+        if self._rests is not hedging.rests:
+            rests = self._rests = hedging.rests
+            for i, member in enumerate(self._members):
+                native.rests_until[i] = rests[member].until_ns if member in rests else 0
 
     def adopt(
         self,
@@ -170,6 +195,6 @@ class Routes:
         for member, items, unsent, unread in under_way:
             connection = self._connections[member]
             assert connection is not None
-            connection.adopt(number, unsent, unread)
+            connection.adopt(number, unsent, unread, began_ns)
             sent.append((self._members[member], items))
         return Begun(results, left, sent, number, began_ns)

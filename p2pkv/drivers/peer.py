@@ -357,18 +357,19 @@ class NodePeer:
 
     # -- ending
 
-    def give_up(self, calls: list[Call]) -> None:
+    def give_up(self, calls: list[Call], why: Lost = LATE) -> None:
         """They end without their answers, and their memory is their callers' again."""
         sent = [call for call in calls if self.waiting.get(call.request.id) is call]
         by_link = bool(sent) or self.connection is None
-        silence = self.link.silence() if by_link else LATE
+        silence = self.link.silence() if by_link and why is LATE else why
         self._poke()
         for call in sent:
             del self.waiting[call.request.id]
         for call in calls:
             call.answer(silence)
         self.backlog = deque(call for call in self.backlog if not call.ended)
-        blocking = self._home.blocking  # then nobody would take what comes late
+        # Nobody takes what comes late to a blocking client; after a hedge its next call does.
+        blocking = self._home.blocking and why is LATE
         if any(call.request.payload for call in sent) or (blocking and by_link):
             self._lose_link(Lost("a request with a payload ended early"))
         if blocking and self.connection is not None and self.connection.under_way:

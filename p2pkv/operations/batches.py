@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2pkv.errors import OutOfRange, ProtocolError, QuotaExceeded, TooLarge
+from p2pkv.operations.near_cache import WHOLE, Span
 from p2pkv.operations.outcomes import name_of, over_own_limit
 from p2pkv.operations.retries import Keyed
 from p2pkv.protocol import wire
@@ -54,7 +55,6 @@ class GetBatch(Keyed):
         buckets: Sequence[int],
         copy: Copy,
         targets: Sequence[Parts] | None = None,
-        tell_once: bool = False,
         checksums: Checksums = Checksums.NONE,
     ) -> None:
         super().__init__(keys, buckets)
@@ -63,10 +63,13 @@ class GetBatch(Keyed):
         self.targets = targets
         self.rooms: Sequence[int] = () if targets is None else sizes_of(targets)
         """Bytes of each target."""
-        self.tell_once = tell_once
+        self.tell_once = False
         self.large: list[int] = []
         self.once: list[int] = []
         self.suspects: list[int] = []
+
+    def span(self, item: int) -> Span:
+        return WHOLE
 
     def body(self, items: Sequence[int]) -> wire.Get:
         keys = self.keys_of(items)
@@ -200,9 +203,12 @@ class GetRanges(GetBatch):
         self.totals: dict[int, int] = {}
         """Sizes of the values that are too small."""
 
+    def span(self, item: int) -> Span:
+        return self.starts[item], self.lengths[item]
+
     def body(self, items: Sequence[int]) -> wire.Get:
         starts, lengths = [self.starts[i] for i in items], [self.lengths[i] for i in items]
-        return wire.Get(self.keys_of(items), False, False, starts, lengths, self.any_copy)
+        return wire.Get(self.keys_of(items), self.tell_once, False, starts, lengths, self.any_copy)
 
     def check(self, items: Sequence[int], body: wire.Values) -> None:
         totals = body.totals

@@ -43,6 +43,7 @@ from p2pkv.operations.batches import (
     matched,
 )
 from p2pkv.operations.corrupt_values import recheck
+from p2pkv.operations.near_cache import WHOLE, NearCache
 from p2pkv.operations.outcomes import all_of, name_of, only
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.retries import keyed
@@ -52,6 +53,7 @@ from p2pkv.operations.routing import (
     Place,
     Router,
     known_flags,
+    unknown,
 )
 from p2pkv.operations.scans import ScanCursor
 from p2pkv.protocol import wire
@@ -214,16 +216,6 @@ class Operations:
         values = yield from self._run_get(ctx, ViewBatch(keys, buckets, self.copy))
         return [memoryview(value) if isinstance(value, bytes) else value for value in values]
 
-    def batch_get_once(
-        self, keys: list[bytes], timeout: float | None
-    ) -> Operation[tuple[list[int], list[Any]]]:
-        """Values, and which of them are write-once (indices)."""
-        ctx = self.context(timeout)
-        buckets = yield from self._buckets(ctx, keys)
-        op = GetBatch(keys, buckets, self.copy, tell_once=True, checksums=self._reading)
-        values = yield from self._run_get(ctx, op)
-        return op.once, all_of(values)
-
     def _get(
         self,
         keys: list[bytes],
@@ -241,6 +233,8 @@ class Operations:
             return []
         buckets = yield from self._buckets(ctx, keys)
         op = GetBatch(keys, buckets, self.copy, targets, checksums=self._reading)
+        if self.router.near and targets is None:
+            return (yield from self._get_near(ctx, op, self.router.near, begun))
         return (yield from self._run_get(ctx, op, begun))
 
     def _get_ranges(
@@ -254,7 +248,31 @@ class Operations:
         ctx = self.context(timeout)
         buckets = yield from self._buckets(ctx, keys)
         op = GetRanges(keys, buckets, self.copy, targets, starts, lengths)
-        return (yield from self._run_get(ctx, op))
+        if self.router.near is None:
+            return (yield from self._run_get(ctx, op))
+        # Nothing is kept from the caller's memory, where targets may overlap.
+        own = GetRanges(keys, buckets, self.copy, None, starts, lengths)
+        values = op.results = yield from self._get_near(ctx, own, self.router.near)
+        if targets is not None:
+            found = [i for i, value in enumerate(values) if isinstance(value, bytes)]
+            op.take_views(found, [memoryview(values[i]) for i in found])
+        return op.results
+
+    def _get_near(
+        self, ctx: Context, op: GetBatch, near: NearCache, begun: Begun | None = None
+    ) -> Operation[list[Any]]:
+        """Asks the near cache first, and feeds it."""
+        keys, op.tell_once = op.keys, True
+        results, left = (begun.results, begun.left) if begun else unknown(len(keys))
+        for i in left:
+            results[i] = near.get(keys[i], op.span(i), ctx.began)
+        if left := [i for i in left if results[i] is None]:
+            with near.fetching(keys) as fetch:
+                results = yield from self._run_get(ctx, op, Begun(results, left))
+                for i in op.once:
+                    if isinstance(results[i], bytes):
+                        near.put(fetch, keys[i], op.span(i), results[i], ctx.began)
+        return results
 
     def _run_get(
         self, ctx: Context, op: GetBatch, begun: Begun | None = None, make: Make | None = None
@@ -265,7 +283,7 @@ class Operations:
             yield from recheck(ctx, op)
         for i in op.large:
             key, target = op.keys[i], op.targets[i] if op.targets else None
-            part = (op.starts[i], op.lengths[i]) if isinstance(op, GetRanges) else (0, -1)
+            part = op.span(i)
             op.results[i] = yield from _caught(
                 large_values.get_large(
                     ctx, self.copy, key, op.buckets[i], target, *part, make, bool(self._reading)
@@ -460,7 +478,8 @@ class Operations:
     def delete_range(self, prefix: Key, timeout: float | None = None) -> Operation[int]:
         """Delete every key with the prefix; how many were there."""
         cursor = ScanCursor(encode_prefix(prefix, self.limits), self.limits.scan_keys_max)
-        return (yield from scans.delete_range(self.context(timeout), cursor))
+        delete, near = scans.delete_range(self.context(timeout), cursor), self.router.near
+        return (yield from near.after(delete, None) if near else delete)
 
     # -- looking at the cluster
 
@@ -470,9 +489,9 @@ class Operations:
         yield from ctx.refresh()
         table = yield from ctx.table()
         chosen = [m for m in table.reachable() if not nodes or str(m.node) in nodes]
-        unknown = set(nodes).difference(str(m.node) for m in chosen)
-        if unknown:
-            raise InvalidArgument(f"node: {', '.join(sorted(unknown))}: no node of this name is up")
+        down = set(nodes).difference(str(m.node) for m in chosen)
+        if down:
+            raise InvalidArgument(f"node: {', '.join(sorted(down))}: no node of this name is up")
         return chosen
 
     def drain(self, node: str, draining: bool, timeout: float | None = None) -> Operation[None]:

@@ -1,76 +1,101 @@
-"""A client's own copies of values that cannot change."""
+"""A client's own copies of write-once values, and of ranges of them. No I/O; for any thread.
+
+Such a value cannot change, but it can end. A copy is served for ``age_max_ns`` from when it was
+asked for, which bounds how far it is behind another client's delete. This client's own writes take
+effect here before they return, also against gets that are under way.
+"""
 
 from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeVar
 
-from p2pkv import clock
-from p2pkv.operations.calls import Key, Operations, encode_key
 from p2pkv.protocol.requests import Operation
+
+T = TypeVar("T")
+Span = tuple[int, int]
+"""First byte and length; -1: up to the end."""
+WHOLE: Span = (0, -1)
+ENTRY_BYTES = 640
+"""What Python takes for an entry besides key and value, at most."""
 
 
 class NearCache:
-    """A bounded cache of write-once values, which cannot change while they exist.
+    """The least recently read go first. A range is served from itself, or from the whole value."""
 
-    A key that is deleted or expires elsewhere may be served for ``age_max_ns`` more.
-    """
-
-    def __init__(self, bytes_max: int, age_max_ns: int = 60 * clock.SECOND_NS) -> None:
+    def __init__(self, bytes_max: int, age_max_ns: int) -> None:
+        self.bytes = 0
         self._bytes_max = bytes_max
         self._age_max = age_max_ns
-        self._values: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
-        self._bytes = 0
-        self._lock = threading.Lock()
+        self._entries: OrderedDict[tuple[bytes, Span], tuple[bytes, int]] = OrderedDict()
+        self._spans: dict[bytes, set[Span]] = {}
+        self._fetches: dict[int, set[bytes]] = {}
+        self._lock = threading.RLock()  # the collector may end a write at any moment
 
-    def get(self, key: bytes, now: int) -> bytes | None:
+    def get(self, key: bytes, span: Span, now: int) -> bytes | None:
         with self._lock:
-            entry = self._values.get(key)
-            if entry is None:
+            if (value := self._young(key, span, now)) is not None:
+                return value
+            if (value := self._young(key, WHOLE, now)) is None:
                 return None
-            if now - entry[1] > self._age_max:
-                self._drop(key)
-                return None
-            self._values.move_to_end(key)
-            return entry[0]
+        start, length = span
+        end = len(value) if length < 0 else start + length
+        return value[start:end] if start <= end <= len(value) else None
 
-    def put(self, key: bytes, value: bytes, now: int) -> None:
+    @contextmanager
+    def fetching(self, keys: Iterable[bytes]) -> Iterator[set[bytes]]:
+        """Around a get. Gives what ``put`` needs: the keys that were not written meanwhile."""
+        fetch = set(keys)
+        self._fetches[id(fetch)] = fetch
+        try:
+            yield fetch
+        finally:
+            del self._fetches[id(fetch)]
+
+    def put(self, fetch: set[bytes], key: bytes, span: Span, value: bytes, asked_ns: int) -> None:
         with self._lock:
-            self._drop(key)
-            self._values[key] = (value, now)
-            self._bytes += len(key) + len(value)
-            while self._bytes > self._bytes_max:
-                self._drop(next(iter(self._values)))
+            if key not in fetch or _size(key, value) > self._bytes_max:
+                return
+            self._drop(key, span)
+            self._entries[key, span] = value, asked_ns
+            self._spans.setdefault(key, set()).add(span)
+            self.bytes += _size(key, value)
+            while self.bytes > self._bytes_max:
+                self._drop(*next(iter(self._entries)))
 
-    def discard(self, keys: Iterable[bytes]) -> None:
+    def after(self, write: Operation[T], keys: Sequence[bytes] | None) -> Operation[T]:
+        """The write, and then ``discard``."""
+        try:
+            return (yield from write)
+        finally:
+            self.discard(keys)
+
+    def discard(self, keys: Sequence[bytes] | None) -> None:
+        """After a write of these keys, whatever came of it. None: of any."""
         with self._lock:
-            for key in keys:
-                self._drop(key)
+            for fetch in list(self._fetches.values()):
+                fetch.difference_update(fetch if keys is None else keys)
+            for key in list(self._spans) if keys is None else keys:
+                for span in list(self._spans.get(key, ())):
+                    self._drop(key, span)
 
-    def clear(self) -> None:
-        with self._lock:
-            self._values.clear()
-            self._bytes = 0
+    def _young(self, key: bytes, span: Span, now: int) -> bytes | None:
+        entry = self._entries.get((key, span))
+        if entry is None or now - entry[1] > self._age_max:
+            return None
+        self._entries.move_to_end((key, span))
+        return entry[0]
 
-    def _drop(self, key: bytes) -> None:
-        entry = self._values.pop(key, None)
-        if entry is not None:
-            self._bytes -= len(key) + len(entry[0])
+    def _drop(self, key: bytes, span: Span) -> None:
+        if (entry := self._entries.pop((key, span), None)) is not None:
+            self.bytes -= _size(key, entry[0])
+            self._spans[key].remove(span)
+            if not self._spans[key]:
+                del self._spans[key]
 
 
-def near_batch_get(
-    ops: Operations, near: NearCache, keys: list[Key], timeout: float | None
-) -> Operation[list[bytes | None]]:
-    """``batch_get`` that asks the near cache first, and feeds it."""
-    encoded = [encode_key(key, ops.limits) for key in keys]
-    now = ops.clock()
-    results = [near.get(key, now) for key in encoded]
-    missing = [i for i, value in enumerate(results) if value is None]
-    if missing:
-        once, values = yield from ops.batch_get_once([encoded[i] for i in missing], timeout)
-        for i, value in zip(missing, values, strict=True):
-            results[i] = value
-        for j in once:
-            near.put(encoded[missing[j]], values[j], now)
-    return results
+def _size(key: bytes, value: bytes) -> int:
+    return len(key) + len(value) + ENTRY_BYTES

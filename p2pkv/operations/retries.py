@@ -2,7 +2,7 @@
 
 Rules of retrying, for each request that got no answer:
 
-* A read may be sent again, to anyone.
+* A read may be sent again, to anyone; a get also if its node is only late (``hedging``).
 * A write is sent again *as the same request* to the same member: the member keeps its recent
   answers and does not run it twice. If it no longer keeps them, or has begun the session anew, the
   outcome is Indeterminate.
@@ -21,11 +21,13 @@ Rules of retrying, for each request that got no answer:
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
+from p2pkv.operations.hedging import which_copy
 from p2pkv.operations.outcomes import (
     DEADLINE,
     DEFERRED,
@@ -40,7 +42,7 @@ from p2pkv.operations.outcomes import (
 from p2pkv.operations.routing import Context, Table, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import limit_of
-from p2pkv.protocol.requests import Answer, Begun, Lost, Operation, Peer, Reply, Request
+from p2pkv.protocol.requests import OVERDUE, Answer, Begun, Lost, Operation, Peer, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import Member
 
@@ -135,6 +137,13 @@ def keyed(
 
     ``begun``: what was done before; ``items`` are among those that it has left.
     """
+    rounds, near = _rounds(ctx, op, items, begun), ctx.router.near
+    return near.after(rounds, op.keys) if near and op.mutating else rounds
+
+
+def _rounds(
+    ctx: Context, op: Keyed, items: Sequence[int] | None, begun: Begun | None
+) -> Operation[None]:
     table = ctx.router.table
     under_way = begun is not None and bool(begun.sent)  # their answers are claimed at once
     if table is None or (ctx.router.silent and not under_way and not _copies_first(ctx, op, table)):
@@ -149,14 +158,18 @@ def keyed(
     if begun is not None:
         run.resume(begun, table)
     if op.any_copy and table.backups:
-        ctx.hedge()
+        ctx.be_brief()
+        run.may_hedge = op.kind == Kind.GET
         if ctx.router.absences and not under_way:
             run.lost = dict.fromkeys(ctx.router.resting(ctx.clock()), 1)
     while True:
         answers: list[Answer] = []
+        if run.may_hedge and ctx.router.hedging.rests:
+            table = yield from run.find_late(table)
         if sent := run.requests(table):
-            began, run.hedged = ctx.clock(), ctx.hedged
-            answers = yield from ctx.exchange([s.request for s in sent])
+            began, run.brief = ctx.clock(), ctx.is_brief
+            hedge = partial(run.hedge, table, sent) if run.may_hedge else None
+            answers = yield from ctx.exchange([s.request for s in sent], hedge)
             run.at_once = ctx.clock() - began < AT_ONCE_NS
         run.take(sent, answers)
         if not (run.pending or run.unanswered):
@@ -168,9 +181,7 @@ def keyed(
             except P2PKVError as e:
                 run.end(e)
                 return
-            table, former = ctx.router.table or table, table
-            if table.bucket_count != former.bucket_count:
-                run.sort_anew(table)
+            table = run.follow_ring(table)
             run.reconsider(table)
             yield from run.leave_cut_off(table)
         if ctx.expired():
@@ -202,8 +213,12 @@ class _Run:
         """Who gave no answer to a read, and how often copies are still asked instead."""
         self.freshly_lost = False
         self.at_once = True
-        self.hedged = False
+        self.brief = False
         """Whether those that were asked last had only the usual time of an answer."""
+        self.may_hedge = False
+        self.late: set[Peer] = set()
+        self.detoured = False
+        """Whether copies were asked last in place of the late."""
 
     def resume(self, begun: Begun, table: Table) -> None:
         self.op.resume(begun.results)
@@ -219,15 +234,9 @@ class _Run:
             self.lost = {peer: times - 1 for peer, times in self.lost.items() if times}
         self.pending = sorted(self.pending)  # so that as many items as keys are all in order
         homeless: Sequence[int] = ()
-        around = op.any_copy and self.lost and table.backups
-        if around or (self.disturbed and op.any_copy and table.backups):
+        if (self.lost or self.disturbed) and op.any_copy and table.backups:
             op.of_copies = True
-        groups = (
-            table.split_around(op.buckets, self.pending, self.lost)
-            if around
-            else table.split(op.buckets, self.pending)
-        )
-        for owner, items in groups.items():
+        for owner, items in self._groups(table).items():
             if owner < 0:
                 homeless = items
                 self.why.update(dict.fromkeys(items, "no owner"))
@@ -236,6 +245,55 @@ class _Run:
                 sent.append(Sent(op.request(table.members[owner], part), part, table))
         self.pending, self.unanswered, self.disturbed = list(homeless), [], bool(homeless)
         return sent
+
+    def _groups(self, table: Table) -> dict[int, list[int]]:
+        """The pending items, by whom they are asked of."""
+        groups, hedging = self._split(table, self.pending, set()), self.ctx.router.hedging
+        detoured, self.detoured = self.detoured, False
+        if not self.may_hedge:
+            if detoured:
+                hedging.in_vain(len(groups))
+            return groups
+        if not self.why:  # none is a repeat
+            hedging.asked(len(groups))
+        if self.late and table.revision >= self.ctx.router.revision_heard:
+            detours = self._split(table, self.pending, self.late)
+            if detours != groups and hedging.spend(len(detours) - len(groups)):
+                self.detoured = True
+                return detours
+        return groups
+
+    def _split(self, table: Table, items: Sequence[int], late: set[Peer]) -> dict[int, list[int]]:
+        if not ((late or self.lost) and self.op.any_copy and table.backups):
+            return table.split(self.op.buckets, items)
+        choose = partial(which_copy, lost=self.lost, late=late, fit=self.ctx.router.welcomes.able)
+        return table.split_among_copies(self.op.buckets, items, choose)
+
+    def find_late(self, table: Table) -> Operation[Table]:
+        """Returns the ring to go around them by: an old one may name copies that miss deletes."""
+        router = self.ctx.router
+        self.late |= router.hedging.late(self.ctx.clock())
+        old = table.revision < router.revision_heard
+        if self.late and old and not self.unanswered and router.hedging.spend(1):
+            yield from self.ctx.refresh(dict.fromkeys(self.late, False))
+        return self.follow_ring(table)
+
+    def hedge(self, table: Table, sent: Sequence[Sent], overdue: Sequence[Request]) -> bool:
+        """Whether others have all that these ask for, and may be asked."""
+        router, late = self.ctx.router, self.late | {request.to for request in overdue}
+        items = [i for one in sent if one.request in overdue for i in one.items]
+        others = [table.members[index] for index in self._split(table, items, late)]
+        needed = len(others) + (table.revision < router.revision_heard)
+        if not late.isdisjoint(others) or needed > router.hedging.credit:
+            return False
+        self.late = late
+        return router.hedging.spend(len(overdue))  # and the rest as they leave
+
+    def follow_ring(self, former: Table) -> Table:
+        table = self.ctx.router.table or former
+        if table.bucket_count != former.bucket_count:
+            self.sort_anew(table)
+        return table
 
     def sort_anew(self, table: Table) -> None:
         """The cluster was made anew, with another number of buckets."""
@@ -251,7 +309,9 @@ class _Run:
 
     def take(self, sent: Sequence[Sent], answers: Sequence[Answer]) -> None:
         for one, answer in zip(sent, answers, strict=True):
-            if isinstance(answer, Lost):
+            if answer is OVERDUE:
+                self._again(one.items, DEADLINE)
+            elif isinstance(answer, Lost):
                 self._lost(one, answer)
             elif answer.kind == Kind.ERROR:
                 self._refused(one, answer.body)
@@ -275,7 +335,7 @@ class _Run:
                 self.unanswered.append(one)
         else:
             self.freshly_lost |= one.request.to not in self.lost
-            soon = self.hedged or (self.at_once and not answer.deadline)
+            soon = self.brief or (self.at_once and not answer.deadline)
             self.lost[one.request.to] = ROUNDS_WITHOUT if soon else ROUNDS_WITHOUT_SILENT
             self._again(one.items, reason_of(answer))
 
@@ -334,7 +394,10 @@ class _Run:
         if Status.OK not in statuses and Status.DEFERRED in statuses:
             self.disturbed = True
         for i, status in zip(items, statuses, strict=True):
-            if status in RETRY:
+            if status in RETRY and self.detoured:
+                self.may_hedge = False
+                self._again((i,), DEADLINE)
+            elif status in RETRY:
                 self.disturbed = True
                 self._again((i,), Status(status).name.lower())
             elif status == Status.DEFERRED:

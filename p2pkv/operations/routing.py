@@ -21,6 +21,8 @@ from p2pkv.operations.backoff import (
     backoff_ns,
     read_patience,
 )
+from p2pkv.operations.hedging import Hedging
+from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
 from p2pkv.protocol import wire
@@ -29,6 +31,8 @@ from p2pkv.protocol.requests import (
     Answer,
     Exchange,
     Found,
+    Hedge,
+    OVERDUE,
     Lost,
     Nowhere,
     Operation,
@@ -144,21 +148,18 @@ class Table:
                 group.append(item)
         return groups
 
-    def split_around(
-        self, buckets: Sequence[int], items: Sequence[int], avoided: Container[Peer]
+    def split_among_copies(
+        self, buckets: Sequence[int], items: Sequence[int], choose: Callable[[list[Member]], Member]
     ) -> dict[int, list[int]]:
-        """As ``split``, but what an avoided member owns goes to a backup that is not, if any."""
-        members = self.members
+        """As ``split``, by the copy that is chosen."""
         groups: dict[int, list[int]] = {}
-        for owner, group in self.split(buckets, items).items():
-            if owner < 0 or members[owner] not in avoided:
-                groups.setdefault(owner, []).extend(group)
-                continue
-            for item in group:
-                others = [i for i in self.backups[buckets[item]] if members[i] not in avoided]
-                groups.setdefault(others[0] if others else owner, []).append(item)
-        for group in groups.values():
-            group.sort()
+        chosen: dict[tuple[int, ...], int] = {}
+        for item in items:
+            indices = self.owners[buckets[item]], *self.backups[buckets[item]]
+            if indices not in chosen and indices[0] >= 0:
+                copies = [self.members[i] for i in indices]
+                chosen[indices] = indices[copies.index(choose(copies))]
+            groups.setdefault(chosen.get(indices, -1), []).append(item)
         return groups
 
 
@@ -212,7 +213,11 @@ class Reads(Protocol):
 class Router:
     """The newest table that was seen. Shared by all operations of a client."""
 
-    def __init__(self) -> None:
+    def __init__(self, near: NearCache | None = None) -> None:
+        self.near = near
+        self.hedging = Hedging()
+        self.revision_heard = 0
+        """The highest of the ring that an answer has carried."""
         self.published: Reads | None = None
         """What can be read without asking."""
         self.table: Table | None = None
@@ -289,6 +294,7 @@ class Router:
             return False
         if old and old.fingerprint != table.fingerprint:
             log.warning("the cluster was made anew: what the former one held is gone")
+            self.revision_heard = 0
         self.table = table
         return True
 
@@ -347,7 +353,7 @@ class Context:
             left = max(0, self.deadline - self.clock())
             self.patience = min(self.patience, left // part)
 
-    def hedge(self) -> None:
+    def be_brief(self) -> None:
         """A copy could answer: at first the owner has only the usual time of an answer."""
         table = self.router.table
         if self.brief is None and table is not None and table.backups:
@@ -387,7 +393,7 @@ class Context:
     def expired(self) -> bool:
         return self.clock() >= self.deadline
 
-    def exchange(self, requests: Sequence[Request]) -> Operation[list[Answer]]:
+    def exchange(self, requests: Sequence[Request], hedge: Hedge | None = None) -> Operation[list[Answer]]:
         """Ask all at once. Who has not answered after a while is given up for this attempt."""
         spared = self._spared(requests) if self.router.absences else None
         asked = [r for r in requests if r.to not in spared] if spared else requests
@@ -395,7 +401,7 @@ class Context:
         until = min(self.deadline, began + (self.brief or self.patience))
         if failover := bool(self.router.absences) and self._await_failover(asked, began):
             until = min(until, began + PATIENCE_IN_FAILOVER_NS)
-        answers: list[Answer] = yield Exchange(asked, until)
+        answers: list[Answer] = yield Exchange(asked, until, hedge)
         self._note(asked, answers, began, cut_short=failover)
         if not spared:
             return answers
@@ -428,12 +434,18 @@ class Context:
         began: int,
         cut_short: bool = False,
     ) -> None:
-        lost = Lost in map(type, answers)
+        lost = False
+        for answer in answers:
+            if isinstance(answer, Lost):
+                lost |= answer is not OVERDUE
+            elif answer.revision > self.router.revision_heard:
+                self.router.revision_heard = answer.revision
         if lost or self.router.absences:
             now = self.clock()
             for peer, answer in {r.to: a for r, a in zip(requests, answers, strict=True)}.items():
-                self.router.note(peer, answer, began, now)
-        if lost and not (self.hedged or cut_short):
+                if answer is not OVERDUE:
+                    self.router.note(peer, answer, began, now)
+        if lost and not (self.is_brief or cut_short):
             self.patience *= 2
         if self.brief is not None:
             self.brief = 0
@@ -441,7 +453,7 @@ class Context:
                 self.router.usual.note(began, self.clock())
 
     @property
-    def hedged(self) -> bool:
+    def is_brief(self) -> bool:
         """Whether the next exchange is given less time than an owner has."""
         return 0 < (self.brief or 0) < self.patience
 

@@ -107,6 +107,9 @@ class Lost(msgspec.Struct, frozen=True):
 
 
 Answer = Reply | Lost
+OVERDUE = Lost("no answer in the usual time", deadline=True)
+Hedge = Callable[[Sequence[Request]], bool]
+"""Is told when only overdue requests are left, and says whether they end as OVERDUE."""
 
 
 def note_lost(requests: Sequence[Request], answers: Sequence[Answer]) -> None:
@@ -136,6 +139,7 @@ class Exchange(msgspec.Struct, frozen=True):
 
     requests: Sequence[Request]
     deadline_ns: int
+    hedge: Hedge | None = None
 
 
 class Pause(msgspec.Struct, frozen=True):

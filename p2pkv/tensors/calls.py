@@ -220,9 +220,6 @@ class TensorCalls:
     _ops: Operations
     _driver: Driver
 
-    def _forget(self, keys: Iterable[Key]) -> None:
-        raise NotImplementedError
-
     def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                    write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
                    ttl: float | None = None, timeout: float | None = None) -> int:  # fmt: skip
@@ -255,7 +252,6 @@ class TensorCalls:
     ) -> list[Any]:
         encoded = encode_keys(keys, self._ops.limits)
         puts = _Puts(self._ops, encoded, tensors)
-        self._forget(encoded)
         if puts.direct:
             puts.take(puts.direct, self._driver.run(puts.put_direct(options, timeout)))
         try:
@@ -344,9 +340,6 @@ class AsyncTensorCalls:
     _ops: Operations
     _driver: AsyncDriver
 
-    def _forget(self, keys: Iterable[Key]) -> None:
-        raise NotImplementedError
-
     async def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                          write_once: bool = False, soft_pin: bool = False,
                          hard_pin: bool = False, ttl: float | None = None,
@@ -370,7 +363,6 @@ class AsyncTensorCalls:
     ) -> list[Any]:
         encoded = encode_keys(keys, self._ops.limits)
         puts = _Puts(self._ops, encoded, tensors)
-        self._forget(encoded)
         if puts.direct:
             puts.take(puts.direct, await self._driver.run(puts.put_direct(options, timeout)))
         try:

@@ -181,7 +181,6 @@ def test_a_bad_timeout_is_refused_by_every_call(desk: Desk, bad: Any) -> None:
         ops.get("k", bad), ops.get_into("k", bytearray(1), bad), ops.put("k", b"", PLAIN, bad),
         ops.batch_exists(["k"], bad), ops.delete("k", bad), ops.match_prefix(["k"], bad),
         ops.scan_page(ScanCursor(b"", 1), bad), ops.delete_range("", bad), ops.stats(bad),
-        ops.batch_get_once([b"k"], bad),
     ]  # fmt: skip
     for call in calls:
         assert refuses(call) == (
@@ -330,13 +329,6 @@ def test_a_driver_may_make_the_values_itself(desk: Desk) -> None:
     body = wire.Values(bytes([0, Status.MISS]), [2, 0], [])
     script.answer(Reply(Kind.VALUES, body, [], values=[b"ab", None]))
     assert script.result == [b"ab", None]
-
-
-def test_write_once_objects_are_told(desk: Desk) -> None:
-    script = desk.start(desk.ops.batch_get_once([K0, K1, K2], None))
-    assert script.request.body.tell_once
-    script.answer(reply(wire.Values(b"\0\1\0", [1, 0, 1], [], b"\0\0\1"), b"ac"))
-    assert script.result == ([2], [b"a", None, b"c"])
 
 
 # --- put

@@ -28,6 +28,7 @@ static struct share *share_of(struct call *call, const struct item *item) {
     const p2pkv_client_routes *routes = call->routes;
     int32_t member = routes->owners[p2pkv_bucket_of(item->key, item->key_bytes, routes->buckets)];
     p2pkv_client_connection *connection = member < 0 ? NULL : routes->connections[member];
+    call->meets_late |= member >= 0 && call->began < routes->rests_until[member];
     /* Where the node's memory is within reach, values are read from there. */
     if (!connection || connection->busy || (call->kind == CALL_GET && connection->arena_bytes))
         return NULL;
@@ -104,13 +105,14 @@ static int begin_put(struct call *call, struct share *share) {
 int call_route(struct call *call) {
     int any = 0;
     divide(call);
-    if (!call->shares || !lay_out(call))
+    if (!call->shares || (call->meets_late && call->kind == CALL_GET) || !lay_out(call))
         return 0;
     for (struct share *share = call->share; share < call->share + call->shares; share++) {
         if (share->count > call->routes->keys_max ||
             (call->kind == CALL_PUT && !begin_put(call, share)))
             continue;
         call_write_request(call, share);
+        call->routes->gets += call->kind == CALL_GET;
         share->stage = SENDING;
         share->connection->used_ns = call->began;
         share->connection->busy = any = 1;
@@ -122,7 +124,10 @@ int call_route(struct call *call) {
 
 /* Whether the socket became ready. Once one has not, or a signal has come, none is waited for. */
 static int wait_for(struct call *call, int fd, short events, int64_t spin_ns) {
-    int64_t now = p2pkv_now_ns(), until = now + spin_ns + call->routes->sleep_ns;
+    int64_t sleep_ns = call->routes->sleep_ns, overdue_ns = call->routes->overdue_ns;
+    if (call->kind == CALL_GET && overdue_ns && overdue_ns < sleep_ns)
+        sleep_ns = overdue_ns;
+    int64_t until = p2pkv_now_ns() + spin_ns + sleep_ns;
     if (p2pkv_wait(fd, events, until < call->until ? until : call->until, spin_ns) == 0)
         return 1;
     call->until = 0;

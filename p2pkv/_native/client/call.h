@@ -41,8 +41,9 @@ struct share {
 };
 
 struct call {
-    const p2pkv_client_routes *routes;
+    p2pkv_client_routes *routes;
     int kind;
+    int meets_late; /* the owner of some key rests */
     uint64_t request;
     struct iovec options; /* of a put, packed */
     int64_t began, until;

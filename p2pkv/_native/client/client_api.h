@@ -31,6 +31,11 @@ typedef struct {
     uint64_t streaming_min;        /* see p2pkv_copy */
     int64_t spin_ns, sleep_ns;     /* so long a call polls, and then sleeps, while nothing moves */
     int process;
+    /* For hedging (operations/hedging.py), which is Python's to do. */
+    int64_t overdue_ns;   /* not 0: a get sleeps no longer */
+    int64_t *rests_until; /* by member; until then no get with a key of its begins */
+    uint64_t gets;        /* requests that were sent */
+    uint64_t revision;    /* the highest of the ring that answers carried */
 } p2pkv_client_routes;
 
 /* How a put leaves. */

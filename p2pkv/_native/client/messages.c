@@ -4,7 +4,7 @@
 
 enum { VERSION = 1, FILLED = 29, VALUES = 50, STATUSES = 51, MATCHED = 52 };
 enum { OK = 0, MISS = 1, EXISTS = 5 };
-enum { HEAD_AT = 12, KIND_AT = 13, REQUEST_AT = 16, BODY_AT = 32 };
+enum { HEAD_AT = 12, KIND_AT = 13, REQUEST_AT = 16, REVISION_AT = 24, BODY_AT = 32 };
 enum { FIELDS_BYTES = 128, READ_AHEAD = 16 << 10 };
 
 static void put_number(uint8_t *to, uint64_t value, int bytes) {
@@ -140,6 +140,9 @@ int call_read_answer(const struct call *call, struct share *share) {
         unpack_body(&in, call->kind, begin[KIND_AT], share) != payload || in.failed ||
         share->moved > head + payload)
         return -1;
+    uint64_t revision = number_at(begin + REVISION_AT, 8);
+    if (revision > call->routes->revision)
+        call->routes->revision = revision;
     share->iov[0].iov_len = head;
     share->message = (struct p2pkv_pieces){1 + share->count, head + payload, NULL, share->iov};
     return 1;

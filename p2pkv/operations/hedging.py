@@ -1,0 +1,89 @@
+"""Slow is not dead: which copy a get asks, and when it turns from a late node to another. Pure.
+
+A node is *overdue* when it owes an answer and has sent no byte for ``delay_ns``. Silence, unlike
+the time of an answer, does not depend on how much was asked for. Its keys are then asked of other
+copies, a *hedge*, and it *rests*: for a while gets go to those from the start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from typing import NamedTuple
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.protocol.requests import Peer
+from p2pkv.types import Member
+
+EXTRA_SHARE = 0.02
+"""Requests that hedges and rests may add to each one that is needed."""
+CREDIT_MAX = 64
+
+DELAY_MIN_NS = 5 * MILLISECOND_NS
+"""A healthy thread may wait about so long for a core."""
+DELAY_MAX_NS = 250 * MILLISECOND_NS
+DELAY_RISE, DELAY_HALF_LIFE = 1.5, 400
+"""The delay rises with each overdue answer and halves in so many requests. It settles at the
+silence that one request in 230 exceeds."""
+REST_MAX_NS = 10 * SECOND_NS
+
+
+def which_copy(
+    copies: Sequence[Member], lost: Container[Peer], late: Container[Peer], fit: Container[Peer]
+) -> Member:
+    """Whom to ask, of ``copies``, the first of which is the primary.
+
+    Any copy stands in for a ``lost`` node, but only a ``fit`` one for a node that is ``late``.
+    """
+    return min(copies, key=lambda m: (m in lost, m in late or (m != copies[0] and m not in fit)))
+
+
+class Rest(NamedTuple):
+    until_ns: int
+    length_ns: int
+
+
+class Hedging:
+    """Of one client. For any thread: a race only loses an update."""
+
+    def __init__(self) -> None:
+        self.delay_ns = DELAY_MIN_NS
+        self.credit = 0.0
+        """Extra requests that may be sent."""
+        self.rests: dict[Peer, Rest] = {}
+        """Replaced, never changed."""
+        self._last_overdue: Peer | None = None
+
+    def asked(self, requests: int) -> None:
+        self.credit = min(self.credit + EXTRA_SHARE * requests, CREDIT_MAX)
+        self.delay_ns = max(int(self.delay_ns * 0.5 ** (requests / DELAY_HALF_LIFE)), DELAY_MIN_NS)
+
+    def overdue(self, peer: Peer, silence_ns: int, now: int) -> None:
+        """To be told again while the silence lasts. A hiccup earns a moment's rest, a stop
+        seconds, and being late again soon after a rest twice that rest."""
+        rests = {p: r for p, r in self.rests.items() if now < r.until_ns + r.length_ns}
+        until, length = rests.get(peer, (0, 0))
+        earned = silence_ns**2 // self.delay_ns
+        if now >= until:
+            length *= 2
+            if peer != self._last_overdue:  # one sick node must not come to seem usual
+                self.delay_ns = min(int(self.delay_ns * DELAY_RISE), DELAY_MAX_NS)
+            self._last_overdue = peer
+        length = min(max(length, earned), REST_MAX_NS)
+        self.rests = rests | {peer: Rest(now + length, length)}
+
+    def late(self, now: int) -> set[Peer]:
+        """Those that rest."""
+        return {peer for peer, rest in self.rests.items() if now < rest.until_ns}
+
+    def spend(self, extra: int) -> bool:
+        """Whether so many extra requests may be sent; then they count as sent."""
+        if self.credit < max(extra, 0):
+            return False
+        self.credit -= max(extra, 0)
+        return True
+
+    def in_vain(self, requests: int) -> None:
+        """Copies could not answer, so owners are asked after all. Rests end with the credit."""
+        self.credit -= requests
+        if self.credit < 0:
+            self.rests = {}
