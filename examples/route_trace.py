@@ -112,7 +112,12 @@ class Engine:
 
 
 def simulate(
-    trace: list[Request], engines: list[Engine], policy: str, namespace: bytes, args: Any
+    trace: list[Request],
+    kv: Client,
+    engines: list[Engine],
+    policy: str,
+    namespace: bytes,
+    args: Any,
 ) -> Iterator[tuple[int, int, int, float]]:
     """For each request: blocks that were its engine's own, loaded, computed; its time."""
     feeds, free_at = [engine.feed for engine in engines], [0.0] * len(engines)
@@ -125,7 +130,9 @@ def simulate(
         else:  # of idle engines, the one that has been so for longest
             order = sorted(range(len(engines)), key=free_at.__getitem__)
             queued = [max(0.0, free_at[i] - now) * blocks_per_s for i in order]
-            i = order[choose(prefixes(blocks, 1), [feeds[i] for i in order], queued)]
+            keys = [b"%s%d" % (namespace, block) for block in blocks]
+            located = kv.locate_prefix(keys) if namespace else None
+            i = order[choose(prefixes(blocks, 1), [feeds[i] for i in order], queued, located)]
         own = engines[i].use_own(blocks)
         found = max(own, engines[i].use_store(blocks, namespace, value) if namespace else 0)
         engines[i].publish()
@@ -141,7 +148,7 @@ def measure(trace: list[Request], kv: Client, policy: str, shared: bool, args: A
     namespace = f"route/{uuid.uuid4().hex}/".encode() if shared else b""
     try:
         engines = [Engine(context, kv, args.own_blocks) for _ in range(args.engines)]
-        *blocks, times = zip(*simulate(trace, engines, policy, namespace, args), strict=True)
+        *blocks, times = zip(*simulate(trace, kv, engines, policy, namespace, args), strict=True)
     finally:
         context.destroy(linger=0)
         if namespace:

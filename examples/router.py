@@ -5,6 +5,8 @@
         feed.read()
     engine = choose(prefixes(token_ids, block_size=16), feeds, queued_blocks)
 
+Who knows the blocks' keys also gives `choose` what `kv.locate_prefix(keys)` says.
+
 It knows text prompts of one model: no images, salts or adapters. route_trace.py runs it.
 """
 
@@ -17,6 +19,8 @@ from typing import Any
 
 import msgspec
 import zmq
+
+from p2pkv import Prefix
 
 OWN, SHARED = "GPU", "CPU"
 """The media of an engine's own cache, and of p2pkv (``events_medium``)."""
@@ -106,21 +110,41 @@ class Feed:
         return next((i for i, prefix in enumerate(chain) if prefix not in held), len(chain))
 
 
-def work(blocks: int, own: int, shared: int) -> float:
+def work(blocks: int, own: int, shared: int, cost: float = LOAD_COST) -> float:
     """What a prompt costs an engine that has ``own`` of its blocks, when p2pkv has ``shared``."""
     found = max(own, shared)
-    return blocks - found + LOAD_COST * (found - own)
+    return blocks - found + cost * (found - own)
 
 
-def choose(chain: Sequence[int], feeds: Sequence[Feed], queued: Sequence[float]) -> int:
+def load_cost(stored: Prefix | None, beside: str | None) -> float:
+    """Of a block, for an engine beside this node. Other nodes serve it with the capacity that they
+    have left, and an engine computes what would cost more than that."""
+    if stored is None or not stored.blocks:
+        return LOAD_COST
+    slowed = sum(
+        blocks if node == beside else blocks / max(1 - (load or 0), LOAD_COST)
+        for node, (blocks, load) in stored.nodes.items()
+    )
+    return LOAD_COST * slowed / stored.blocks
+
+
+def choose(
+    chain: Sequence[int],
+    feeds: Sequence[Feed],
+    queued: Sequence[float],
+    stored: Prefix | None = None,
+    nodes: Sequence[str] = (),
+) -> int:
     """The engine with most of the prefix that is not overloaded. ``queued``: its waiting work.
 
     It is overloaded if it would answer later than the idlest engine. What any engine has in p2pkv
-    is credited to all, so a shared prefix is worth only a short wait.
+    is credited to all, so a shared prefix is worth only a short wait, unless its nodes are busy.
+    ``stored``: what ``locate_prefix`` says. ``nodes``: the one on each engine's host.
     """
     own = [feed.matches(chain, OWN) for feed in feeds]
-    shared = max(feed.matches(chain, SHARED) for feed in feeds)
+    shared = stored.blocks if stored else max(feed.matches(chain, SHARED) for feed in feeds)
     engines = range(len(feeds))
-    done = [queued[i] + work(len(chain), own[i], shared) for i in engines]
+    costs = [load_cost(stored, nodes[i] if nodes else None) for i in engines]
+    done = [queued[i] + work(len(chain), own[i], shared, costs[i]) for i in engines]
     limit = done[min(engines, key=queued.__getitem__)]
-    return max((i for i in engines if done[i] <= limit), key=lambda i: (own[i], -queued[i]))
+    return max((i for i in engines if done[i] <= limit), key=lambda i: (own[i], -done[i]))

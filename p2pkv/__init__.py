@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from p2pkv.config import ClientConfig, EtcdConfig, Limits, NodeConfig
     from p2pkv.node import Node
     from p2pkv.node_thread import NodeThread
+    from p2pkv.operations.prefixes import Prefix
 
 __all__ = [
     "AsyncClient",
@@ -64,6 +65,7 @@ __all__ = [
     "OutOfMemory",
     "OutOfRange",
     "P2PKVError",
+    "Prefix",
     "ProtocolError",
     "QuotaExceeded",
     "Stalled",
@@ -78,6 +80,7 @@ _HOMES = {
     "AsyncClient": "p2pkv.async_client",
     "Client": "p2pkv.client",
     "ClientConfig": "p2pkv.config",
+    "Prefix": "p2pkv.operations.prefixes",
     "EtcdConfig": "p2pkv.config",
     "Limits": "p2pkv.config",
     "Node": "p2pkv.node",

@@ -13,10 +13,10 @@ from p2pkv.client import PIN_TTL_S, BaseClient, scan_cursor
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH
 from p2pkv.host.finalizers import watch
-from p2pkv.operations.arguments import pairs_of, put_options
+from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of, put_options
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key
-from p2pkv.operations.near_cache import near_batch_get
+from p2pkv.operations.prefixes import Prefix
 from p2pkv.protocol import wire
 from p2pkv.tensors.calls import AsyncTensorCalls
 
@@ -42,10 +42,20 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def put(self, key: Key, value: Any, *, if_absent: bool = False, write_once: bool = False,
                   soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
-                  min_replicas: int = 0, timeout: float | None = None) -> int:  # fmt: skip
+                  min_replicas: int = 0, batch: bool = False, cost: float | None = None,
+                  timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put``: the number of copies; 0: not stored, as with ``if_absent`` where the
         key is there, or on a key that was put with ``write_once`` when this put does not say so."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
         done = self._direct.put([key], [value], options, timeout)
@@ -74,10 +84,19 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def put_from(self, key: Key, parts: Any, *, if_absent: bool = False,
                        write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
-                       ttl: float | None = None,
-                       min_replicas: int = 0, timeout: float | None = None) -> int:  # fmt: skip
+                       ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
+                       cost: float | None = None, timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put_from``."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         return await self._driver.run(self._ops.put_from(key, parts, options, timeout))
 
     async def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
@@ -118,11 +137,20 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def batch_put(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
                         if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
-                        hard_pin: bool = False, ttl: float | None = None,
-                        min_replicas: int = 0,
+                        hard_pin: bool = False, ttl: float | None = None, min_replicas: int = 0,
+                        batch: bool = False, cost: float | None = None,
                         timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put``."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         keys, values = pairs_of(items)
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
@@ -134,7 +162,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     @overload
     async def batch_get(
-        self, keys: Iterable[Key], *, timeout: float | None = None
+        self, keys: Iterable[Key], *, timeout: float | None = None, within: float | None = None
     ) -> list[bytes | None]: ...
 
     @overload
@@ -142,26 +170,41 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                         zero_copy: bool) -> Sequence[bytes | memoryview | None]: ...  # fmt: skip
 
     async def batch_get(
-        self, keys: Iterable[Key], *, timeout: float | None = None, zero_copy: bool = False
+        self,
+        keys: Iterable[Key],
+        *,
+        timeout: float | None = None,
+        zero_copy: bool = False,
+        within: float | None = None,
     ) -> Sequence[bytes | memoryview | None]:
         """See ``Client.batch_get``."""
+        hints = get_hints(within)
         if zero_copy:
-            return await self._driver.run(self._ops.batch_get_views(keys, timeout))
+            return await self._driver.run(self._ops.batch_get_views(keys, timeout, hints))
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, None, timeout)
+        done = self._direct.read(GET, keys, None, timeout, hints)
         if isinstance(done, list):
             return done
-        return await self._driver.run(self._ops.batch_get(keys, timeout, done))
+        return await self._driver.run(self._ops.batch_get(keys, timeout, done, hints))
 
     async def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *,
                              if_absent: bool = False, write_once: bool = False,
                              soft_pin: bool = False, hard_pin: bool = False,
-                             ttl: float | None = None,
-                             min_replicas: int = 0,
+                             ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
+                             cost: float | None = None,
                              timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put_from``."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(keys, values, options, timeout)
@@ -173,16 +216,22 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def batch_get_into(self, keys: Iterable[Key], targets: Iterable[Any], *,
                              ranges: Iterable[tuple[int, int | None]] | None = None,
+                             within: float | None = None,
                              timeout: float | None = None) -> list[int | None]:  # fmt: skip
         """See ``Client.batch_get_into``."""
+        hints = get_hints(within)
         if ranges is not None or type(targets) is not list:
-            return await self._driver.run(self._ops.batch_get_into(keys, targets, timeout, ranges))
+            return await self._driver.run(
+                self._ops.batch_get_into(keys, targets, timeout, ranges, None, hints)
+            )
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, targets, timeout)
+        done = self._direct.read(GET, keys, targets, timeout, hints)
         if isinstance(done, list):
             return done
-        return await self._driver.run(self._ops.batch_get_into(keys, targets, timeout, begun=done))
+        return await self._driver.run(
+            self._ops.batch_get_into(keys, targets, timeout, None, done, hints)
+        )
 
     async def batch_get_range(self, keys: Iterable[Key],
                               ranges: Iterable[tuple[int, int | None]], *,
@@ -191,15 +240,21 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         return await self._driver.run(self._ops.batch_get_range(keys, ranges, timeout))
 
     async def batch_exists(
-        self, keys: Iterable[Key], *, timeout: float | None = None
+        self,
+        keys: Iterable[Key],
+        *,
+        prefetch: bool = False,
+        within: float | None = None,
+        timeout: float | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(EXISTS, keys, None, timeout)
+        hints = lookup_hints(prefetch, within)
+        done = self._direct.read(EXISTS, keys, None, timeout, hints)
         if isinstance(done, list):
             return done
-        return await self._driver.run(self._ops.batch_exists(keys, timeout, begun=done))
+        return await self._driver.run(self._ops.batch_exists(keys, timeout, done, hints))
 
     async def batch_delete(
         self, keys: Iterable[Key], *, timeout: float | None = None
@@ -207,18 +262,30 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.batch_delete``."""
         return await self._driver.run(self._ops.batch_delete(keys, timeout))
 
-    async def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
+    async def match_prefix(
+        self,
+        keys: Sequence[Key],
+        *,
+        prefetch: bool = False,
+        within: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """See ``Client.match_prefix``."""
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(MATCH, keys, None, timeout)
+        hints = lookup_hints(prefetch, within)
+        done = self._direct.read(MATCH, keys, None, timeout, hints)
         if isinstance(done, list):
             return matched(done)
-        return await self._driver.run(self._ops.match_prefix(keys, timeout, done))
+        return await self._driver.run(self._ops.match_prefix(keys, timeout, done, hints))
+
+    async def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
+        """See ``Client.locate_prefix``."""
+        return await self._driver.run(self._ops.locate_prefix(keys, timeout))
 
     async def prefetch(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
         """See ``Client.prefetch``."""
-        return sum(await self._driver.run(self._ops.batch_exists(keys, timeout, touch=True)))
+        return await self._driver.run(self._ops.prefetch(keys, timeout))
 
     # -- ranges
 

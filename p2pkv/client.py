@@ -21,10 +21,11 @@ from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, InvalidArgument, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import pairs_of, put_options
+from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of, put_options
 from p2pkv.operations.batches import matched
-from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_key, encode_prefix
-from p2pkv.operations.near_cache import NearCache, near_batch_get
+from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
+from p2pkv.operations.near_cache import NearCache
+from p2pkv.operations.prefixes import Prefix
 from p2pkv.operations.removals import RemovalCursor, Removals, follow
 from p2pkv.operations.routing import Location, Router
 from p2pkv.placement.discovery import require_address
@@ -211,7 +212,8 @@ class Client(BaseClient, TensorCalls):
 
     def put(self, key: Key, value: Any, *, if_absent: bool = False, write_once: bool = False,
             soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
-            min_replicas: int = 0, timeout: float | None = None) -> int:  # fmt: skip
+            min_replicas: int = 0, batch: bool = False, cost: float | None = None,
+            timeout: float | None = None) -> int:  # fmt: skip
         """Store a value, replacing the old one. Returns the number of copies: 0 means not stored.
 
         ``if_absent``: store only if the key is not there (else 0). ``write_once``: promise that
@@ -220,11 +222,22 @@ class Client(BaseClient, TensorCalls):
         answered with 0 (delete the key first to replace them). ``soft_pin``: evicted last.
         ``hard_pin``: never evicted, within the node's quota. ``ttl``: seconds until it expires.
         ``min_replicas``: so many members in sync must have it (0: what the cluster's
-        ``min_in_sync`` says). Raises OutOfMemory, QuotaExceeded, NotEnoughReplicas.
+        ``min_in_sync`` says). ``batch``: of an offline job, whose values keep to a tenth of the
+        memory while others need it. ``cost``: seconds that it took to compute, for eviction.
+        Raises OutOfMemory, QuotaExceeded, NotEnoughReplicas.
 
         ``kv[key] = value`` is the same, and raises Conflict where nothing was stored.
         """
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         done = self._direct.put([key], [value], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -249,12 +262,22 @@ class Client(BaseClient, TensorCalls):
 
     def put_from(self, key: Key, parts: Any, *, if_absent: bool = False, write_once: bool = False,
                  soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
-                 min_replicas: int = 0, timeout: float | None = None) -> int:  # fmt: skip
+                 min_replicas: int = 0, batch: bool = False, cost: float | None = None,
+                 timeout: float | None = None) -> int:  # fmt: skip
         """``put`` of a value that lies in several buffers, one after the other: they are gathered.
 
         ``parts``: a sequence of contiguous buffers or ``(address, length)`` pairs, or one of them.
         """
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         return self._driver.run(self._ops.put_from(key, parts, options, timeout))
 
     def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
@@ -317,10 +340,20 @@ class Client(BaseClient, TensorCalls):
 
     def batch_put(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
                   if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
-                  hard_pin: bool = False, ttl: float | None = None,
-                  min_replicas: int = 0, timeout: float | None = None) -> list[int]:  # fmt: skip
+                  hard_pin: bool = False, ttl: float | None = None, min_replicas: int = 0,
+                  batch: bool = False, cost: float | None = None,
+                  timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put`` of many (a mapping, or pairs). Returns what ``put`` does for each, in order."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         keys, values = pairs_of(items)
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
@@ -330,16 +363,25 @@ class Client(BaseClient, TensorCalls):
 
     @overload
     def batch_get(
-        self, keys: Iterable[Key], *, timeout: float | None = None
+        self, keys: Iterable[Key], *, timeout: float | None = None, within: float | None = None
     ) -> list[bytes | None]: ...
 
     @overload
     def batch_get(self, keys: Iterable[Key], *, timeout: float | None = None,
                   zero_copy: bool) -> Sequence[bytes | memoryview | None]: ...  # fmt: skip
 
-    def batch_get(self, keys: Iterable[Key], *, timeout: float | None = None,
-                  zero_copy: bool = False) -> Sequence[bytes | memoryview | None]:  # fmt: skip
+    def batch_get(
+        self,
+        keys: Iterable[Key],
+        *,
+        timeout: float | None = None,
+        zero_copy: bool = False,
+        within: float | None = None,
+    ) -> Sequence[bytes | memoryview | None]:
         """The values in the order of the keys; None where a key is not there.
+
+        ``within``: seconds; what does not come in this time counts as not there, and at once if
+        its node sees that the disk would take longer.
 
         ``zero_copy``: read-only memoryviews. Those of a node on this host lie in its memory, which
         it uses for nothing else until each is released (``memoryview.release``, or with the last
@@ -347,20 +389,30 @@ class Client(BaseClient, TensorCalls):
         against the node's ``view_quota_bytes`` (QuotaExceeded). Values of other nodes are copied
         into memory of this process, and so are all with ``path="tcp"`` or ``"zmq"``.
         """
+        hints = get_hints(within)
         if zero_copy:
-            return self._driver.run(self._ops.batch_get_views(keys, timeout))
-        done = self._direct.read(GET, keys, None, timeout)
+            return self._driver.run(self._ops.batch_get_views(keys, timeout, hints))
+        done = self._direct.read(GET, keys, None, timeout, hints)
         if isinstance(done, list):
             return done
-        return self._finish(done, self._ops.batch_get(keys, timeout, done))
+        return self._finish(done, self._ops.batch_get(keys, timeout, done, hints))
 
-    def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *,
-                       if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
-                       hard_pin: bool = False, ttl: float | None = None,
-                       min_replicas: int = 0,
+    def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *, if_absent: bool = False,
+                       write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
+                       ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
+                       cost: float | None = None,
                        timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put_from`` of many: the parts of each value. Returns the copies of each, in order."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas)
+        options = put_options(
+            if_absent,
+            write_once,
+            soft_pin,
+            hard_pin,
+            ttl,
+            min_replicas,
+            batch or self._config.batch,
+            cost,
+        )
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
             return done
@@ -368,50 +420,88 @@ class Client(BaseClient, TensorCalls):
 
     def batch_get_into(self, keys: Iterable[Key], targets: Iterable[Any], *,
                        ranges: Iterable[tuple[int, int | None]] | None = None,
+                       within: float | None = None,
                        timeout: float | None = None) -> list[int | None]:  # fmt: skip
         """``get_into`` of many: a buffer, or a sequence of them, for each key.
 
         ``ranges``: an (offset, length) for each key; a key may come several times. Returns the
-        bytes that were copied for each; None for a miss.
+        bytes that were copied for each; None for a miss. ``within``: as of ``batch_get``; the
+        target of a value that was late may hold a part of it.
         """
+        hints = get_hints(within)
         if ranges is not None or type(targets) is not list:
-            return self._driver.run(self._ops.batch_get_into(keys, targets, timeout, ranges))
+            return self._driver.run(
+                self._ops.batch_get_into(keys, targets, timeout, ranges, None, hints)
+            )
         if self._lanes is not None:
-            return self._lanes.read(self._read_into, keys, targets, timeout)
-        return self._read_into(keys, targets, timeout)
+            return self._lanes.read(partial(self._read_into, hints), keys, targets, timeout)
+        return self._read_into(hints, keys, targets, timeout)
 
-    def _read_into(self, keys: Any, targets: Any, timeout: float | None) -> list[int | None]:
-        done = self._direct.read(GET, keys, targets, timeout)
+    def _read_into(
+        self, hints: wire.TimedGet | None, keys: Any, targets: Any, timeout: float | None
+    ) -> list[int | None]:
+        done = self._direct.read(GET, keys, targets, timeout, hints)
         if isinstance(done, list):
             return done
-        return self._finish(done, self._ops.batch_get_into(keys, targets, timeout, begun=done))
+        return self._finish(
+            done, self._ops.batch_get_into(keys, targets, timeout, None, done, hints)
+        )
 
     def batch_get_range(self, keys: Iterable[Key], ranges: Iterable[tuple[int, int | None]], *,
                         timeout: float | None = None) -> list[bytes | None]:  # fmt: skip
         """``get_range`` of many: an (offset, length) for each key."""
         return self._driver.run(self._ops.batch_get_range(keys, ranges, timeout))
 
-    def batch_exists(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
-        """``exists`` of many."""
-        done = self._direct.read(EXISTS, keys, None, timeout)
+    def batch_exists(
+        self,
+        keys: Iterable[Key],
+        *,
+        prefetch: bool = False,
+        within: float | None = None,
+        timeout: float | None = None,
+    ) -> list[bool]:
+        """``exists`` of many. ``prefetch``, ``within``: see ``match_prefix``."""
+        hints = lookup_hints(prefetch, within)
+        done = self._direct.read(EXISTS, keys, None, timeout, hints)
         if isinstance(done, list):
             return done
-        return self._finish(done, self._ops.batch_exists(keys, timeout, begun=done))
+        return self._finish(done, self._ops.batch_exists(keys, timeout, done, hints))
 
     def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """``delete`` of many."""
         return self._driver.run(self._ops.batch_delete(keys, timeout))
 
-    def match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> int:
-        """How many of the keys, from the start, are there without a gap."""
-        done = self._direct.read(MATCH, keys, None, timeout)
+    def match_prefix(
+        self,
+        keys: Sequence[Key],
+        *,
+        prefetch: bool = False,
+        within: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """How many of the keys, from the start, are there without a gap.
+
+        ``prefetch``: they count as used, and nodes begin to bring them up from disk. ``within``:
+        what a disk would not bring in so many seconds counts as not there.
+        """
+        hints = lookup_hints(prefetch, within)
+        done = self._direct.read(MATCH, keys, None, timeout, hints)
         if isinstance(done, list):
             return matched(done)
-        return self._finish(done, self._ops.match_prefix(keys, timeout, done))
+        return self._finish(done, self._ops.match_prefix(keys, timeout, done, hints))
+
+    def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
+        """``match_prefix`` for routers, in one round trip: with the nodes that serve those keys,
+        how many each, and their loads."""
+        return self._driver.run(self._ops.locate_prefix(keys, timeout))
 
     def prefetch(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
-        """Bring keys up ahead of their use, which counts as one; how many are there."""
-        return sum(self._driver.run(self._ops.batch_exists(keys, timeout, touch=True)))
+        """Bring keys up ahead of their use, which counts as one; how many are there.
+
+        Nodes begin to load them from disk, which is not waited for. A client with a near cache
+        fetches them into that, and returns when they have come.
+        """
+        return self._driver.run(self._ops.prefetch(keys, timeout))
 
     # -- ranges
 

@@ -4,6 +4,8 @@
   misses at once, until a probe beside the calls has found it back.
 * Work that can wait goes to threads with bounded queues, and is dropped, and counted, before
   anybody waits for room.
+* A lookup marks what it finds and has it brought up from disk. Hits that would come later than
+  the engine computes them are misses (``pace``).
 * Hits are counted when a request is first resolved, however often it asks again.
 * ``why_miss`` says why a key is not there, and the log how many are.
 """
@@ -27,6 +29,7 @@ from p2pkv.adapters.history import Fate, History, Note, Reason, WhyMiss, explain
 from p2pkv.adapters.hits import HitCounter
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.probing import TROUBLE, Guard, NotAsked
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.workers import Job, Workers
@@ -73,10 +76,17 @@ class Cache:
     The outcome of a key is what the client's call returns for it, or a P2PKVError as a value;
     nothing is raised for trouble with the store. Bad arguments raise InvalidArgument as ever, and
     a closed client ClosedClient. ``close`` closes the client too, if it is ``owned``.
+
+    ``measures``: an engine computes what lookups miss and then stores it, which tells its speed.
     """
 
     def __init__(
-        self, client: Client, config: CacheConfig | None = None, *, owned: bool = False
+        self,
+        client: Client,
+        config: CacheConfig | None = None,
+        *,
+        owned: bool = False,
+        measures: bool = False,
     ) -> None:
         self.client = client
         self.config = config = config or CacheConfig()
@@ -86,9 +96,11 @@ class Cache:
         self._announcer = Announcer(client)
         self._guard = Guard(client, _policy(config), self._announcer.renew_soon)
         self._lock = threading.Lock()
-        """Of the history and the counts."""
+        """Of the history, the pace and the counts."""
         self._history = History(config.history_keys_max)
         self._hits = HitCounter(config.requests_max)
+        self._pace = Pace(config.compute_bytes_per_s)
+        self._measures = measures
         self._stores = Workers("p2pkv-stores", config.threads, backlog_limits(config))
         self._loads = Workers("p2pkv-loads", config.threads, backlog_limits(config))
         self._lookups = Workers("p2pkv-lookups", config.threads, backlog_limits(config))
@@ -132,11 +144,26 @@ class Cache:
         """How many of the keys, from the start, are there without a gap. As ``exists``."""
         return _prefix(self._exists(keys, request))
 
-    def _exists(self, keys: Sequence[Key], request: Hashable) -> list[Any]:
-        timeout = self.config.lookup_timeout_s
-        outcomes = self.ask(keys, lambda i: self.client.batch_exists(_of(keys, i), timeout=timeout))
+    def _exists(
+        self, keys: Sequence[Key], request: Hashable, within: float | None = None
+    ) -> list[Any]:
+        with self._lock:
+            within = within or self._pace.budget_s(len(keys))
+        outcomes, now = self._look_up(keys, within), clock.monotonic()
         self.count(outcomes, request=request, keys=keys)
-        return outcomes
+        with self._lock:
+            if self._measures and False in outcomes:
+                missed = [k for k, there in zip(keys, outcomes, strict=True) if there is False]
+                self._pace.missed(missed, now)
+            if self._pace.pays(outcomes.count(True), now):
+                return outcomes
+        self._notices.tell_declined()
+        return [False] * len(keys)
+
+    def _look_up(self, keys: Sequence[Key], within: float | None = None) -> list[Any]:
+        timeout = self.config.lookup_timeout_s
+        exists = partial(self.client.batch_exists, prefetch=True, within=within, timeout=timeout)
+        return self.ask(keys, lambda items: exists(_of(keys, items)))
 
     def count(
         self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = ()
@@ -183,22 +210,27 @@ class Cache:
         targets: Sequence[Any],
         *,
         ranges: Sequence[tuple[int, int | None]] | None = None,
+        within: float | None = None,
     ) -> list[Any]:
         """Values into targets (see ``Client.batch_get_into``): sizes, None for a miss."""
         _check_pairs("targets", targets, keys)
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
-        timeout = self.patience(sum(map(size_of, targets)))
+        size, began = sum(map(size_of, targets)), clock.monotonic()
 
         def call(items: Sequence[int]) -> list[Any]:
             return self.client.batch_get_into(
                 _of(keys, items),
                 _of(targets, items),
                 ranges=None if ranges is None else _of(ranges, items),
-                timeout=timeout,
+                within=within,
+                timeout=self.patience(size),
             )
 
-        return self._load(keys, call)
+        outcomes, now = self._load(keys, call), clock.monotonic()
+        with self._lock:
+            self._pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now)
+        return outcomes
 
     def _load(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Any]) -> list[Any]:
         outcomes = self.ask(keys, call)
@@ -216,6 +248,8 @@ class Cache:
         that are. ``options``: those of ``Client.put_from``.
         """
         _check_pairs("values", values, keys)
+        with self._lock:
+            self._pace.stored(keys, clock.monotonic())
         if skip_present:
             return self._store_missing(keys, values, ttl, options)
         timeout = self.patience(sum(map(size_of, values)))
@@ -290,10 +324,24 @@ class Cache:
         load = partial(self.load, keys, targets, **options)
         return self._submit(self._loads, keys, size, load, done)
 
-    def submit_exists(self, keys: Sequence[Key], done: Done, *, request: Hashable = None) -> bool:
+    def submit_exists(
+        self,
+        keys: Sequence[Key],
+        done: Done,
+        *,
+        request: Hashable = None,
+        within: float | None = None,
+    ) -> bool:
         """``exists``, later. False: too much waits already, so all are misses."""
         keys = list(keys)
-        return self._submit(self._lookups, keys, 0, partial(self._exists, keys, request), done)
+        return self._submit(
+            self._lookups, keys, 0, partial(self._exists, keys, request, within), done
+        )
+
+    def submit_prefetch(self, keys: Sequence[Key]) -> bool:
+        """Have keys marked and brought up from disk. False: too much waits already."""
+        keys = list(keys)
+        return self._submit(self._lookups, keys, 0, partial(self._look_up, keys), lambda _: None)
 
     def submit_ask(
         self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]], done: Done

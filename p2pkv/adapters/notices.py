@@ -57,12 +57,18 @@ class Notices:
         what = "found and not loaded"
         self.tell_outcomes(what, outcomes)
         if None in outcomes:
-            self.tell(what, "gone", "it is not there any more: evicted, or lost with its node")
+            self.tell(
+                what, "gone", "it is not there any more: evicted, lost with its node, or late"
+            )
         for got, size in zip(outcomes, sizes, strict=True):
             if isinstance(got, int) and got != size:
                 way_out = "give engines with another dtype or layout another namespace"
                 self.tell(what, "size", f"it has {got} bytes, not {size}: {way_out}")
                 break
+
+    def tell_declined(self) -> None:
+        way_out = "cache.compute_bytes_per_s = 0 loads them all the same"
+        self.tell("hits are computed", "slow", f"loading has been slower of late; {way_out}")
 
     def tell_dropped(self, job: str, why: str) -> None:
         """Work that was not done."""

@@ -211,7 +211,9 @@ class AsyncDriver:
             return finding.result()
         return discovery.too_late(self._config)
 
-    async def exchange(self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None = None) -> list[Answer]:
+    async def exchange(
+        self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None = None
+    ) -> list[Answer]:
         """Send all requests, credit permitting, and wait for the answers. Raises ClosedClient."""
         loop = self._be_here()
         channel, deadlines = self._channel, self._deadlines

@@ -52,7 +52,9 @@ class BlockingChannel(Channel):
         self._reactor = Reactor()
         super().__init__(shared, self._reactor, former=former)
 
-    def exchange(self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None) -> list[Answer]:
+    def exchange(
+        self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None
+    ) -> list[Answer]:
         """Send all requests, and wait for the answers."""
         turn, countdown = self._reactor.turn, Countdown(len(requests))
         calls = [Call(request, countdown.count, deadline_ns) for request in requests]

@@ -87,6 +87,7 @@ class DataConnection(Stream):
         self.native = ffi.new(
             "p2pkv_client_connection *", (sock.fileno(), 1, transfers.address, transfers.size)
         )
+        self.native.takes_hints = bool(welcome.limits.get(wire.HINTS))
         self.ready = self.proven = False
         """The node has answered on it and knows the session; it did so once."""
         self.unreachable = False

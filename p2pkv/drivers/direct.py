@@ -27,7 +27,7 @@ from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, Table, known_flags
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Begun, Peer
-from p2pkv.protocol.wire import Kind, PutOptions
+from p2pkv.protocol.wire import Kind, Lookup, PutOptions, TimedGet
 
 GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Kind.MATCH)
 
@@ -83,7 +83,14 @@ class Direct:
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         return self._ask(PUT, keys, values, _pack(options), wait_ns)
 
-    def read(self, kind: int, keys: Any, targets: Any, timeout: float | None) -> Outcome:
+    def read(
+        self,
+        kind: int,
+        keys: Any,
+        targets: Any,
+        timeout: float | None,
+        hints: TimedGet | Lookup | None = None,
+    ) -> Outcome:
         """Values, or with ``targets`` their sizes; of EXISTS and MATCH whether each is there."""
         if type(keys) is not list or self._checksums:
             return None
@@ -91,9 +98,15 @@ class Direct:
             return None
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         published = self._published
-        reader = published.reader
+        reader, packed = published.reader, b""
+        if hints is not None:
+            packed = _pack(hints)
+            if isinstance(hints, TimedGet):
+                wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
+            elif hints.touch:  # a look into the index marks nothing
+                reader = None
         if reader is None:
-            return self._ask(kind, keys, targets, b"", wait_ns)
+            return self._ask(kind, keys, targets, packed, wait_ns)
         results: list[Any]
         if kind != GET:
             results, left = known_flags(reader.exists(keys))
@@ -104,11 +117,11 @@ class Direct:
         if not left:
             return results
         if len(left) == len(keys):
-            return self._ask(kind, keys, targets, b"", wait_ns)
+            return self._ask(kind, keys, targets, packed, wait_ns)
         if kind == MATCH and False in results[: left[0]]:  # nobody needs to be asked
             return None
         some = None if targets is None else [targets[i] for i in left]
-        rest = self._ask(kind, [keys[i] for i in left], some, b"", wait_ns)
+        rest = self._ask(kind, [keys[i] for i in left], some, packed, wait_ns)
         return _merged(results, left, rest)
 
 
@@ -116,7 +129,9 @@ def _ask_beside(
     near: NearCache, ask: Ask, kind: int, keys: list[Any], buffers: Any, *more: Any
 ) -> Outcome:
     """Gets that the near cache serves are left to operations, and it hears of puts."""
-    outcome = None if kind == GET and buffers is None else ask(kind, keys, buffers, *more)
+    if kind == GET and (buffers is None or near.bytes):
+        return None
+    outcome = ask(kind, keys, buffers, *more)
     if kind == PUT and type(outcome) is list:
         near.discard([key.encode() if isinstance(key, str) else key for key in keys])
     return outcome

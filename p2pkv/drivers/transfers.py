@@ -68,7 +68,7 @@ class Transfers:
         body = request.body
         if type(body) is wire.Open and body.view:
             return self._view(carrier, call, body.keys)
-        if self.size and type(body) is wire.Get:
+        if self.size and isinstance(body, wire.Get):
             return self._get(carrier, call, body)
         # One that may have run is repeated as it is: the node would reserve memory in vain.
         if self.size and type(body) is wire.Put and not request.unsure:

@@ -12,7 +12,15 @@ from p2pkv.operations.outcomes import over_own_limit
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.scatter_gather import Parts
-from p2pkv.protocol.wire import ONCE, PLAIN, PutOptions
+from p2pkv.protocol.wire import (
+    COST_US_MAX,
+    ONCE,
+    PLAIN,
+    HintedOptions,
+    Lookup,
+    PutOptions,
+    TimedGet,
+)
 from p2pkv.types import KEY_BYTES_MAX
 
 Key = str | bytes
@@ -224,9 +232,11 @@ def put_options(
     hard_pin: bool,
     ttl: float | None,
     min_replicas: int = 0,
+    batch: bool = False,
+    cost: float | None = None,
 ) -> PutOptions:
     """Checked options of a put. Raises InvalidArgument."""
-    if ttl is None and not (if_absent or soft_pin or hard_pin or min_replicas):
+    if ttl is cost is None and not (if_absent or soft_pin or hard_pin or min_replicas or batch):
         return ONCE if write_once else PLAIN
     ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
     if not 0 <= min_replicas <= REPLICAS_MAX:
@@ -234,6 +244,19 @@ def put_options(
             f"min_replicas = {min_replicas}: must be from 0 to {REPLICAS_MAX}, 0 for what the "
             "cluster asks for"
         )
-    return PutOptions(
-        bool(if_absent), bool(write_once), bool(soft_pin), bool(hard_pin), ttl_ms, min_replicas
-    )
+    flags = bool(if_absent), bool(write_once), bool(soft_pin), bool(hard_pin)
+    if cost is None and not batch:
+        return PutOptions(*flags, ttl_ms, min_replicas)
+    cost_us = 0 if cost is None else min(max(1, nanoseconds("cost", cost) // 1000), COST_US_MAX)
+    return HintedOptions(*flags, ttl_ms, min_replicas, bool(batch), cost_us)
+
+
+def get_hints(within: float | None) -> TimedGet | None:
+    """A body that lacks only its keys; None: the plain one. Raises InvalidArgument."""
+    return None if within is None else TimedGet([], within_ms=milliseconds("within", within))
+
+
+def lookup_hints(prefetch: bool, within: float | None) -> Lookup | None:
+    """As ``get_hints``."""
+    within_ms = 0 if within is None else milliseconds("within", within)
+    return Lookup([], bool(prefetch), bool(prefetch), within_ms) if prefetch or within_ms else None

@@ -76,7 +76,10 @@ class GetBatch(Keyed):
         return wire.Get(keys, self.tell_once, any_copy=self.any_copy, checksums=self.checksums)
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
-        request = Request(to, Kind.GET, self.body(items))
+        body = self.body(items)
+        if self.within_ms:
+            body = wire.TimedGet(**msgspec.structs.asdict(body), within_ms=self.within_ms)
+        request = Request(to, Kind.GET, body)
         if self.targets is not None:
             request.sink = lambda body: self.sink(items, body)
         return request
@@ -498,8 +501,14 @@ class MatchBatch(Keyed):
 
     kind = Kind.MATCH
 
-    def __init__(self, keys: Sequence[bytes], buckets: Sequence[int]) -> None:
+    def __init__(
+        self,
+        keys: Sequence[bytes],
+        buckets: Sequence[int],
+        body: Callable[[list[bytes]], wire.Body] = wire.Match,
+    ) -> None:
         super().__init__(keys, buckets)
+        self.body = body
         self.first_miss = len(keys)
 
     def resume(self, results: list[Any]) -> None:
@@ -508,7 +517,7 @@ class MatchBatch(Keyed):
     def request(self, to: Member, items: Sequence[int]) -> Request:
         if self.of_copies:
             return _look(to, self.keys_of(items))
-        return Request(to, Kind.MATCH, wire.Match(self.keys_of(items)))
+        return Request(to, Kind.MATCH, self.body(self.keys_of(items)))
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
         body: wire.Matched = (

@@ -8,13 +8,15 @@ generator of each call. ``Client`` and ``AsyncClient`` only run them. Puts and g
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from random import Random
 from typing import Any
 
+from msgspec.structs import replace
+
 from p2pkv import config_sources, ring
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.config import ClientConfig
-from p2pkv.errors import InvalidArgument, Miss, P2PKVError, Unreachable
+from p2pkv.errors import DeadlineExceeded, InvalidArgument, Miss, P2PKVError, Stalled, Unreachable
 from p2pkv.operations import large_values, scans
 from p2pkv.operations.arguments import (
     Key,
@@ -26,6 +28,7 @@ from p2pkv.operations.arguments import (
     encode_target,
     encode_value,
     encode_values,
+    lookup_hints,
     milliseconds,
     nanoseconds,
     pairs_of,
@@ -43,8 +46,9 @@ from p2pkv.operations.batches import (
     matched,
 )
 from p2pkv.operations.corrupt_values import recheck
-from p2pkv.operations.near_cache import WHOLE, NearCache
+from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.outcomes import all_of, name_of, only
+from p2pkv.operations.prefixes import Locator, Prefix
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.retries import keyed
 from p2pkv.operations.routing import (
@@ -60,7 +64,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING
 from p2pkv.protocol.requests import Begun, Exchange, Lost, Operation, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts
-from p2pkv.protocol.wire import Checksums, Kind, PutOptions
+from p2pkv.protocol.wire import Checksums, Kind, Lookup, PutOptions, TimedGet
 from p2pkv.types import Member
 
 
@@ -83,6 +87,7 @@ class Operations:
         self.random = random
         self.copy = copy
         self._reports_failed = 0
+        self._locator = Locator()
         self.router = router or Router()
         self.memory = RegisteredMemory()
         self.any_copy = config.read == "any"
@@ -156,9 +161,14 @@ class Operations:
         return copied
 
     def batch_get(
-        self, keys: Iterable[Key], timeout: float | None = None, begun: Begun | None = None
+        self,
+        keys: Iterable[Key],
+        timeout: float | None = None,
+        begun: Begun | None = None,
+        hints: TimedGet | None = None,
     ) -> Operation[list[bytes | None]]:
-        return all_of((yield from self._get(encode_keys(keys, self.limits), None, timeout, begun)))
+        encoded = encode_keys(keys, self.limits)
+        return all_of((yield from self._get(encoded, None, timeout, begun, hints)))
 
     def batch_get_into(
         self,
@@ -167,14 +177,15 @@ class Operations:
         timeout: float | None = None,
         ranges: Iterable[Any] | None = None,
         begun: Begun | None = None,
+        hints: TimedGet | None = None,
     ) -> Operation[list[int | None]]:
         encoded, memory = encode_keys(keys, self.limits), self.memory
         views = [encode_target(t, memory) for t in targets]
         if len(views) != len(encoded):
             raise InvalidArgument(f"buffers: {len(views)} for {len(encoded)} keys")
         if ranges is None:
-            return all_of((yield from self._get(encoded, views, timeout, begun)))
-        return all_of((yield from self._get_ranges(encoded, views, ranges, timeout)))
+            return all_of((yield from self._get(encoded, views, timeout, begun, hints)))
+        return all_of((yield from self._get_ranges(encoded, views, ranges, timeout, hints)))
 
     def get_range(
         self, key: Key, offset: int, length: int | None, timeout: float | None = None
@@ -199,9 +210,11 @@ class Operations:
         return all_of((yield from self._run_get(ctx, op, make=make)))
 
     def batch_get_views(
-        self, keys: Iterable[Key], timeout: float | None = None
+        self, keys: Iterable[Key], timeout: float | None = None, hints: TimedGet | None = None
     ) -> Operation[list[memoryview | None]]:
         """Read-only views of the values, in the memory of nodes on this host as far as may be."""
+        if hints is not None:
+            raise InvalidArgument("within: does not go with zero_copy; give it to batch_exists")
         return all_of((yield from self._views(encode_keys(keys, self.limits), timeout)))
 
     def get_view(self, key: Key, timeout: float | None = None) -> Operation[memoryview | None]:
@@ -222,6 +235,7 @@ class Operations:
         targets: list[Parts] | None,
         timeout: float | None,
         begun: Begun | None,
+        hints: TimedGet | None = None,
     ) -> Operation[list[Any]]:
         ctx, published = self.context(timeout, begun), self.router.published
         if begun is None and published and self._reading != Checksums.ALL:
@@ -233,7 +247,8 @@ class Operations:
             return []
         buckets = yield from self._buckets(ctx, keys)
         op = GetBatch(keys, buckets, self.copy, targets, checksums=self._reading)
-        if self.router.near and targets is None:
+        op.within_ms = hints.within_ms if hints else 0
+        if self.router.near:
             return (yield from self._get_near(ctx, op, self.router.near, begun))
         return (yield from self._run_get(ctx, op, begun))
 
@@ -243,15 +258,18 @@ class Operations:
         targets: list[Parts] | None,
         ranges: Iterable[Any],
         timeout: float | None,
+        hints: TimedGet | None = None,
     ) -> Operation[list[Any]]:
         starts, lengths = encode_ranges(ranges, len(keys))
         ctx = self.context(timeout)
         buckets = yield from self._buckets(ctx, keys)
         op = GetRanges(keys, buckets, self.copy, targets, starts, lengths)
+        op.within_ms = hints.within_ms if hints else 0
         if self.router.near is None:
             return (yield from self._run_get(ctx, op))
         # Nothing is kept from the caller's memory, where targets may overlap.
         own = GetRanges(keys, buckets, self.copy, None, starts, lengths)
+        own.within_ms = op.within_ms
         values = op.results = yield from self._get_near(ctx, own, self.router.near)
         if targets is not None:
             found = [i for i, value in enumerate(values) if isinstance(value, bytes)]
@@ -263,21 +281,30 @@ class Operations:
     ) -> Operation[list[Any]]:
         """Asks the near cache first, and feeds it."""
         keys, op.tell_once = op.keys, True
-        results, left = (begun.results, begun.left) if begun else unknown(len(keys))
-        for i in left:
-            results[i] = near.get(keys[i], op.span(i), ctx.began)
-        if left := [i for i in left if results[i] is None]:
+        begun, left = begun or Begun(*unknown(len(keys))), []
+        op.resume(begun.results)
+        for i in begun.left:
+            if (value := near.get(keys[i], op.span(i), ctx.began)) is None:
+                left.append(i)
+            elif op.targets is None:
+                op.results[i] = value
+            else:
+                op.take_views([i], [memoryview(value)])
+        if left or begun.sent:
             with near.fetching(keys) as fetch:
-                results = yield from self._run_get(ctx, op, Begun(results, left))
+                yield from self._run_get(ctx, op, replace(begun, left=left))
                 for i in op.once:
-                    if isinstance(results[i], bytes):
-                        near.put(fetch, keys[i], op.span(i), results[i], ctx.began)
-        return results
+                    if isinstance(op.results[i], bytes):
+                        near.put(fetch, keys[i], op.span(i), op.results[i], ctx.began)
+        return op.results
 
     def _run_get(
         self, ctx: Context, op: GetBatch, begun: Begun | None = None, make: Make | None = None
     ) -> Operation[list[Any]]:
         op.any_copy = self.any_copy
+        absent_at = ctx.began + op.within_ms * MILLISECOND_NS
+        if timed := ctx.began < absent_at <= ctx.deadline:
+            ctx.deadline = absent_at
         yield from keyed(ctx, op, begun=begun)
         if op.suspects:
             yield from recheck(ctx, op)
@@ -289,6 +316,9 @@ class Operations:
                     ctx, self.copy, key, op.buckets[i], target, *part, make, bool(self._reading)
                 )
             )
+        if timed:
+            late = DeadlineExceeded, Stalled, Unreachable
+            op.results = [None if isinstance(result, late) else result for result in op.results]
         return op.results
 
     # -- put
@@ -383,23 +413,33 @@ class Operations:
         self,
         keys: Iterable[Key],
         timeout: float | None = None,
-        touch: bool = False,
         begun: Begun | None = None,
+        hints: Lookup | None = None,
     ) -> Operation[list[bool]]:
         encoded = encode_keys(keys, self.limits)
-        if not touch:
-            return all_of((yield from self._exists(encoded, timeout, begun))) if encoded else []
-        body = partial(wire.Exists, touch=True)
-        return all_of((yield from self._flags(Kind.EXISTS, encoded, body, timeout)))
+        return all_of((yield from self._exists(encoded, timeout, begun, hints))) if encoded else []
+
+    def prefetch(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[int]:
+        if self.router.near is None:
+            return sum(
+                (yield from self.batch_exists(keys, timeout, hints=lookup_hints(True, None)))
+            )
+        values = yield from self.batch_get(keys, timeout)
+        return len(values) - values.count(None)
 
     def _exists(
-        self, keys: list[bytes], timeout: float | None, begun: Begun | None
+        self,
+        keys: list[bytes],
+        timeout: float | None,
+        begun: Begun | None,
+        hints: Lookup | None = None,
     ) -> Operation[list[Any]]:
-        if begun is None and (there := self._there(keys)):
+        if begun is None and hints is None and (there := self._there(keys)):
             begun = Begun(*known_flags(there))
             if not begun.left:
                 return begun.results
-        return (yield from self._flags(Kind.EXISTS, keys, wire.Exists, timeout, begun))
+        body = _body(wire.Exists, hints)
+        return (yield from self._flags(Kind.EXISTS, keys, body, timeout, begun))
 
     def _there(self, keys: list[bytes]) -> bytes:
         """For each key ABSENT, THERE, or ASK. Empty: nothing can be told without asking."""
@@ -454,20 +494,30 @@ class Operations:
     # -- prefixes
 
     def match_prefix(
-        self, keys: Iterable[Key], timeout: float | None = None, begun: Begun | None = None
+        self,
+        keys: Iterable[Key],
+        timeout: float | None = None,
+        begun: Begun | None = None,
+        hints: Lookup | None = None,
     ) -> Operation[int]:
         """How many keys from the start are there: one message per owner."""
         encoded, ctx = encode_keys(keys, self.limits), self.context(timeout, begun)
-        if begun is None and (there := self._there(encoded)):
+        if begun is None and hints is None and (there := self._there(encoded)):
             flags, left = known_flags(there)
             count = matched(flags)
             begun = Begun(flags, [i for i in left if i < count])
             if not begun.left:
                 return count
-        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)))
+        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(wire.Match, hints))
         op.any_copy = self.any_copy
         yield from keyed(ctx, op, begun=begun)
         return op.count()
+
+    def locate_prefix(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[Prefix]:
+        encoded, ctx = encode_keys(keys, self.limits), self.context(timeout)
+        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)))
+        op.any_copy = self.any_copy
+        return (yield from self._locator.locate(ctx, op))
 
     def scan_page(
         self, cursor: ScanCursor, timeout: float | None = None
@@ -544,6 +594,12 @@ class Operations:
             for m, a in zip(members, answers, strict=True)
             if isinstance(a, Reply) and a.kind == Kind.NODE_STATS
         }
+
+
+def _body(
+    plain: Callable[[list[bytes]], wire.Body], hints: Lookup | None
+) -> Callable[[list[bytes]], wire.Body]:
+    return plain if hints is None else lambda keys: replace(hints, keys=keys)
 
 
 def _run_put(

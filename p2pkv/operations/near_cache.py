@@ -19,7 +19,7 @@ T = TypeVar("T")
 Span = tuple[int, int]
 """First byte and length; -1: up to the end."""
 WHOLE: Span = (0, -1)
-ENTRY_BYTES = 640
+ENTRY_BYTES = 768
 """What Python takes for an entry besides key and value, at most."""
 
 

@@ -71,6 +71,8 @@ class Keyed:
     """Whether running it twice does no harm, whatever happens between."""
     bound = False
     """Whether it can only go to one member; where it would go to another it ends with CONFLICT."""
+    within_ms = 0
+    """Of a get: what takes longer is absent. 0: no such time."""
     sizes: Sequence[int] | None = None
     """Payload bytes of each key, where the request carries values."""
 
@@ -149,7 +151,7 @@ def _rounds(
     if table is None or (ctx.router.silent and not under_way and not _copies_first(ctx, op, table)):
         table = yield from ctx.table()
     if not op.mutating and table.backups:
-        ctx.hurry(op.any_copy and op.kind == Kind.GET)
+        ctx.hurry(op.any_copy and op.kind == Kind.GET and not op.within_ms)
     if items is None:
         items = range(len(op.keys)) if begun is None else begun.left
     run = _Run(op, ctx, items)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
@@ -28,11 +28,11 @@ from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import Welcomes
 from p2pkv.protocol.requests import (
+    OVERDUE,
     Answer,
     Exchange,
     Found,
     Hedge,
-    OVERDUE,
     Lost,
     Nowhere,
     Operation,
@@ -306,7 +306,7 @@ class Context:
     """
 
     __slots__ = ("_limits", "attempt", "began", "brief", "bucket_count", "clock", "deadline",
-                 "mismatch", "patience", "random", "router", "waits")  # fmt: skip
+                 "mismatch", "patience", "random", "riders", "router", "waits")  # fmt: skip
 
     def __init__(
         self,
@@ -330,6 +330,8 @@ class Context:
         """The time of the next exchange alone, if that is shorter; 0 once it has been."""
         self.bucket_count = 0
         """Of the ring by which the operation has put its keys into buckets."""
+        self.riders: dict[Request, Answer | None] = {}
+        """Each goes along, once, when its peer is asked for something else."""
         self.mismatch = ""
         """What a node of another cluster said when it was asked for the ring."""
 
@@ -393,7 +395,9 @@ class Context:
     def expired(self) -> bool:
         return self.clock() >= self.deadline
 
-    def exchange(self, requests: Sequence[Request], hedge: Hedge | None = None) -> Operation[list[Answer]]:
+    def exchange(
+        self, requests: Sequence[Request], hedge: Hedge | None = None
+    ) -> Operation[list[Answer]]:
         """Ask all at once. Who has not answered after a while is given up for this attempt."""
         spared = self._spared(requests) if self.router.absences else None
         asked = [r for r in requests if r.to not in spared] if spared else requests
@@ -401,12 +405,21 @@ class Context:
         until = min(self.deadline, began + (self.brief or self.patience))
         if failover := bool(self.router.absences) and self._await_failover(asked, began):
             until = min(until, began + PATIENCE_IN_FAILOVER_NS)
-        answers: list[Answer] = yield Exchange(asked, until, hedge)
+        exchange = Exchange(asked, until, hedge)
+        answers = (yield from self._with_riders(exchange)) if self.riders else (yield exchange)
         self._note(asked, answers, began, cut_short=failover)
         if not spared:
             return answers
         got = iter(answers)
         return [spared[r.to] if r.to in spared else next(got) for r in requests]
+
+    def _with_riders(self, exchange: Exchange) -> Operation[list[Answer]]:
+        asked = exchange.requests
+        peers = {request.to for request in asked}
+        riders = [r for r, answer in self.riders.items() if answer is None and r.to in peers]
+        answers: list[Answer] = yield Exchange([*asked, *riders], exchange.deadline_ns)
+        self.riders.update(zip(riders, answers[len(asked) :], strict=True))
+        return answers[: len(asked)]
 
     def ask(self, request: Request) -> Operation[Answer]:
         """Ask one, as ``exchange``."""

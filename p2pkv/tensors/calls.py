@@ -222,7 +222,8 @@ class TensorCalls:
 
     def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                    write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
-                   ttl: float | None = None, timeout: float | None = None) -> int:  # fmt: skip
+                   ttl: float | None = None, batch: bool = False, cost: float | None = None,
+                   timeout: float | None = None) -> int:  # fmt: skip
         """``put`` of a tensor with its dtype, shape and strides. Returns the copies; 0: not stored.
 
         Of numpy, torch, cupy, or anything with DLPack or an array interface; on the host or on a
@@ -230,20 +231,24 @@ class TensorCalls:
         Raises InvalidArgument for a tensor that cannot be stored (one that requires grad: give
         ``tensor.detach()``), DeviceError.
         """
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
+        options = put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        )
         return int(only(self._put_tensors([key], [tensor], options, timeout)))
 
     def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
-                         if_absent: bool = False, write_once: bool = False,
-                         soft_pin: bool = False, hard_pin: bool = False,
-                         ttl: float | None = None,
+                         if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
+                         hard_pin: bool = False, ttl: float | None = None, batch: bool = False,
+                         cost: float | None = None,
                          timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put_tensor`` of many (a mapping, or pairs). Returns the copies of each, in order.
 
         Tensors of GPUs that go through pinned memory go in groups of 32 MiB, and ``timeout`` is
         that of each group.
         """
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
+        options = put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        )
         keys, tensors = pairs_of(items)
         return all_of(self._put_tensors(keys, tensors, options, timeout))
 
@@ -341,20 +346,25 @@ class AsyncTensorCalls:
     _driver: AsyncDriver
 
     async def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
-                         write_once: bool = False, soft_pin: bool = False,
-                         hard_pin: bool = False, ttl: float | None = None,
+                         write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
+                         ttl: float | None = None, batch: bool = False, cost: float | None = None,
                          timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put_tensor``."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
+        options = put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        )
         return int(only(await self._put_tensors([key], [tensor], options, timeout)))
 
     async def batch_put_tensor(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
                                if_absent: bool = False, write_once: bool = False,
                                soft_pin: bool = False, hard_pin: bool = False,
-                               ttl: float | None = None,
+                               ttl: float | None = None, batch: bool = False,
+                               cost: float | None = None,
                                timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put_tensor``."""
-        options = put_options(if_absent, write_once, soft_pin, hard_pin, ttl)
+        options = put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        )
         keys, tensors = pairs_of(items)
         return all_of(await self._put_tensors(keys, tensors, options, timeout))
 

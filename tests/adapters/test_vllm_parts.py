@@ -47,7 +47,7 @@ class Store:
         """Transfers wait for whoever holds it."""
 
     def submit_exists(
-        self, keys: list[bytes], done: Callable[[list[Any]], None], *, request: str
+        self, keys: list[bytes], done: Callable[[list[Any]], None], *, request: str, within: Any
     ) -> bool:
         self.asked += 1
 
@@ -57,9 +57,12 @@ class Store:
         answer() if self.late is None else self.late.append(answer)
         return True
 
+    def submit_prefetch(self, keys: list[bytes]) -> None:
+        self.prefetched = keys
+
     def finished(self, request: str) -> None: ...
 
-    def load(self, keys: Sequence[bytes], rows: Sequence[memoryview]) -> list[Any]:
+    def load(self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any) -> list[Any]:
         outcomes: list[Any] = []
         self._wait()
         for key, row in zip(keys, rows, strict=True):
@@ -660,3 +663,35 @@ def test_the_package_is_there_without_vllm_and_the_connector_only_with_it() -> N
     except ImportError:
         with pytest.raises(ImportError):
             package.P2PKVConnector  # noqa: B018
+
+
+# -- in time
+
+
+def test_a_request_is_prefetched_when_it_is_queued() -> None:
+    bench = Bench(stored=3)
+    bench.scheduling.queued(request(3 * BLOCK))
+    assert bench.store.prefetched == list(bench.store.values)
+
+
+@pytest.mark.parametrize(
+    ("load_s", "recomputes", "promised", "within"),
+    [(0.5, True, 0, [1.02]), (0.5, False, 0, [None]), (2, True, 0, []), (2, True, 4, [None])],
+)
+def test_a_hit_has_the_time_that_computing_was_seen_to_take(
+    load_s: float, recomputes: bool, promised: int, within: list[Any]
+) -> None:
+    bench = Bench(stored=4, recomputes=recomputes)
+    for name in "abc":
+        earlier = request(4 * BLOCK, request_id=name)
+        bench.scheduling.allocated(earlier, [], 0)
+        bench.scheduling.time_prefills([name], 0)
+        bench.scheduling.time_prefills([name], 5)
+        earlier.num_tokens += 1
+        bench.scheduling.finished(earlier)
+        bench.scheduling.time_prefills([], 10**9)
+        bench.scheduling.pace.loaded(4, 32, load_s, 0)
+    r = request(4 * BLOCK + 1, kv_transfer_params={"p2pkv_blocks": promised})
+    assert [load.within_s for load in bench.admit(r).loads] == within
+    assert bench.scheduling.take_declined() == (0 if within else 4)
+    assert not bench.compute(r, r.num_tokens - r.num_computed_tokens), "nothing is saved again"

@@ -218,6 +218,7 @@ class DataPeer(RawPeer):
         self.token = self.token_given = b"t" * 16
         self.arena = arena
         self.refusals = 0
+        self.abilities: dict[str, int] = {}
         self._data_script = data
         self.data = TcpPeer(self._serve, receive_buffer=receive_buffer)
         super().__init__(script, sessions=sessions)
@@ -234,7 +235,9 @@ class DataPeer(RawPeer):
         self._data_script(wire_)
 
     def _greeted(self, session: bytes) -> None:
-        body = wire.Welcome(PEER, 30_000, {}, (self.data.endpoint,), self.token_given, self.arena)
+        body = wire.Welcome(
+            PEER, 30_000, self.abilities, (self.data.endpoint,), self.token_given, self.arena
+        )
         self._answer(session, 0, (Kind.WELCOME, body, ()))
 
     def stop(self) -> None:

@@ -32,6 +32,8 @@ static struct share *share_of(struct call *call, const struct item *item) {
     /* Where the node's memory is within reach, values are read from there. */
     if (!connection || connection->busy || (call->kind == CALL_GET && connection->arena_bytes))
         return NULL;
+    if (!connection->takes_hints && call_is_hinted(call))
+        return NULL;
     if (connection->share >= call->shares ||
         call->share[connection->share].connection != connection) {
         connection->share = (uint32_t)call->shares++;

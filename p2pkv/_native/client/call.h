@@ -45,7 +45,7 @@ struct call {
     int kind;
     int meets_late; /* the owner of some key rests */
     uint64_t request;
-    struct iovec options; /* of a put, packed */
+    struct iovec options; /* packed: those of a put; of a read with hints, its body without keys */
     int64_t began, until;
     uint64_t copied, sent;
     size_t count, shares, pieces;
@@ -60,6 +60,8 @@ static inline uint64_t least(uint64_t a, uint64_t b) {
 
 /* -- messages.c: no system calls */
 
+/* Whether it says more than older nodes know. */
+int call_is_hinted(const struct call *call);
 /* Bytes that are enough for the head of its request, and of a plain answer. */
 size_t call_buffer_bytes(const struct call *call, const struct share *share);
 void call_write_request(const struct call *call, struct share *share);

@@ -20,6 +20,7 @@ typedef struct {
     int64_t used_ns;
     uint32_t vain_spins; /* waits since the last one that polling was enough for */
     uint32_t share;      /* its number in the call under way */
+    int takes_hints;     /* see protocol/hints.py */
 } p2pkv_client_connection;
 
 typedef struct {

@@ -26,6 +26,19 @@ size_t call_buffer_bytes(const struct call *call, const struct share *share) {
 
 /* -- requests */
 
+enum { PLAIN_OPTIONS = 6, NO_KEYS_BYTES = 2 };
+
+static size_t fields_of_options(const struct call *call) {
+    const uint8_t *begin = call->options.iov_base;
+    struct p2pkv_unpacker in = {begin, begin + call->options.iov_len, 0};
+    return p2pkv_unpack_array(&in);
+}
+
+int call_is_hinted(const struct call *call) {
+    return call->kind == CALL_PUT ? fields_of_options(call) > PLAIN_OPTIONS
+                                  : call->options.iov_len > NO_KEYS_BYTES;
+}
+
 static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct share *share) {
     at = p2pkv_pack_array(at, share->count);
     for (size_t i = 0; i < share->count; i++)
@@ -39,12 +52,16 @@ static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct shar
 void call_write_request(const struct call *call, struct share *share) {
     int put = call->kind == CALL_PUT, filled = share->way == P2PKV_WAY_FILL;
     uint8_t *begin = memset(share->buffer, 0, BODY_AT);
-    uint8_t *at = p2pkv_pack_array(begin + BODY_AT, filled ? 6 : put ? 4 : 1);
+    size_t fields = filled ? 6 : put ? 4 : call_is_hinted(call) ? fields_of_options(call) : 1;
+    uint8_t *at = p2pkv_pack_array(begin + BODY_AT, fields);
     at = p2pkv_pack_array(at, share->count);
     for (size_t i = 0; i < share->count; i++)
         at = p2pkv_pack_bytes(at, share->items[i]->key, share->items[i]->key_bytes);
     if (put)
         at = pack_put(at, call, share);
+    else if (fields > 1)
+        at = mempcpy(at, (uint8_t *)call->options.iov_base + NO_KEYS_BYTES,
+                     call->options.iov_len - NO_KEYS_BYTES);
     size_t head = (size_t)(at - begin), following = put && !filled ? share->count : 0;
     uint64_t payload = following ? share->bytes : 0;
     put_number(begin, head - HEAD_AT, 4);

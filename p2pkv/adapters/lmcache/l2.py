@@ -28,7 +28,7 @@ from p2pkv.adapters.lmcache.names import ObjectNames
 from p2pkv.adapters.lmcache.options import read
 from p2pkv.adapters.lmcache.tasks import Tasks
 from p2pkv.adapters.notices import Notices
-from p2pkv.errors import P2PKVError, QuotaExceeded
+from p2pkv.errors import P2PKVError
 
 log = logs.logger("p2pkv.adapters.lmcache")
 
@@ -99,17 +99,23 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         task, names = self._lookups.begin(), list(map(self._names.of, keys))
 
         def done(outcomes: Sequence[Any]) -> None:
-            self._notices.tell_outcomes("lock", outcomes)
-            with self._lock:
-                pinned = [n for n, o in zip(names, outcomes, strict=True) if o is True]
-                self._locks.lock(pinned, clock.monotonic())
-            there = [o is True or isinstance(o, QuotaExceeded) for o in outcomes]
-            self._cache.count([hit or o for hit, o in zip(there, outcomes, strict=True)])
-            self._lookups.finish(task, bitmap(there))
+            there = [outcome is True for outcome in outcomes]
+            try:
+                self._lock_found(list(itertools.compress(names, there)))
+            finally:
+                self._lookups.finish(task, bitmap(there))
 
-        if not self._cache.submit_ask(names, lambda items: self._pin(names, items), done):
+        if not self._cache.submit_exists(names, done):
             self._lookups.finish(task, bitmap([False] * len(keys)))
         return task
+
+    def _lock_found(self, names: list[bytes]) -> None:
+        """One that cannot be pinned, as over the quota, is a hit all the same."""
+        outcomes = self._cache.ask(names, lambda items: self._pin(names, items)) if names else []
+        self._notices.tell_outcomes("lock", outcomes)
+        with self._lock:
+            pinned = [n for n, o in zip(names, outcomes, strict=True) if o is True]
+            self._locks.lock(pinned, clock.monotonic())
 
     def _pin(self, names: Sequence[bytes], items: Sequence[int]) -> Sequence[Any]:
         return self._cache.client.pin(

@@ -107,7 +107,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pool = self._pools.get(KV)
         if pool is None or not pages:
             return len(pages) if self._counts_only else 0
-        return self._cache.match(pool.names(pages, ahead)) // len(pool.keys)
+        found = self._cache.match(pool.names(pages, ahead)) // len(pool.keys)
+        if ahead and found < len(pages):  # its last question; SGLang asks for no page that it has
+            self._cache.submit_prefetch(pool.names(ahead, ()))
+        return found
 
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None

@@ -25,6 +25,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.events import Events
 from p2pkv.adapters.vllm.identity import fingerprint
 from p2pkv.adapters.vllm.lookups import Lookups
@@ -86,6 +87,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._block_tokens: int = block_tokens
         self._cache = self._options.open(log)
         lookups = Lookups(self._cache, self._options.lookup_wait_s, self._tally)
+        recomputes = transfer.kv_load_failure_policy == "recompute"
         self._scheduling = Scheduling(
             lookups,
             self._options,
@@ -93,8 +95,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             writes=transfer.is_kv_producer,
             hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
             refused=_refused,
+            pace=Pace(self._cache.config.compute_bytes_per_s),
+            recomputes=recomputes,
         )
-        if vllm_config.kv_transfer_config.kv_load_failure_policy != "recompute":
+        if not recomputes:
             log.warning(
                 'kv_load_failure_policy is not "recompute": a failed load fails its request'
             )
@@ -121,6 +125,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         pins = Pins(self._pool, len(facts), self._options.saving_share_max)
         self._scheduling.begin(made, [fact.rank for fact in facts], pins)
 
+    def on_new_request(self, request: Any) -> None:
+        self._scheduling.queued(request)
+
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
@@ -139,12 +146,15 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             tables = state.get_block_ids(request)
             return tables[0] if tables else None
 
+        self._scheduling.time_prefills(scheduler_output.num_scheduled_tokens, clock.monotonic())
         return Plan(self._scheduling.plan(scheduler_output.num_scheduled_tokens, blocks_of))
 
     def update_connector_output(self, connector_output: Any) -> None:
         saved = connector_output.kv_connector_worker_meta
         done = saved if isinstance(saved, SavesDone) else SavesDone({})
         self._scheduling.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
+        for load in done.loads:
+            self._scheduling.pace.loaded(*load, clock.monotonic())
 
     def take_events(self) -> list[Any]:
         return self._events.take(self._scheduling.take_stored()) if self._events else []
@@ -251,6 +261,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._notices.tell_dropped("save", "saves hold all that saving_share_max allows")
             self._tally.add(save_failed_blocks=dropped)
             self._cache.usage.add("dropped", dropped, dropped)
+        if declined := self._scheduling.take_declined():
+            self._notices.tell_declined()
+            self._tally.add(declined_blocks=declined)
         counts = self._tally.take()
         return Stats(data=counts) if counts else None
 

@@ -39,15 +39,22 @@ class Lookups:
         self._found: dict[str, Found] = {}
 
     def found(
-        self, request: str, keys: Callable[[], list[bytes]], keys_per_block: int
+        self,
+        request: str,
+        keys: Callable[[], list[bytes]],
+        keys_per_block: int,
+        within: float | None = None,
     ) -> Found | None:
         """The answer, or None: not yet. ``keys``: those of each block side by side."""
         found = self._found.get(request)
         if found is None:
             found = self._found[request] = Found()
-            self._ask(request, keys(), keys_per_block, found)
+            self._ask(request, keys(), keys_per_block, found, within)
             found.ready.wait(self._wait_s)
         return found if found.ready.is_set() else None
+
+    def prefetch(self, keys: list[bytes]) -> None:
+        self._cache.submit_prefetch(keys)
 
     def known(self, request: str) -> Found | None:
         """The answer, if there is one: nothing is asked."""
@@ -62,13 +69,20 @@ class Lookups:
         self.forget(request)
         self._cache.finished(request)
 
-    def _ask(self, request: str, keys: list[bytes], keys_per_block: int, found: Found) -> None:
+    def _ask(
+        self,
+        request: str,
+        keys: list[bytes],
+        keys_per_block: int,
+        found: Found,
+        within: float | None,
+    ) -> None:
         begin = time.perf_counter()
 
         def done(outcomes: list[Any]) -> None:
             self._answer(found, outcomes, keys_per_block, begin)
 
-        if not self._cache.submit_exists(keys, done, request=request):
+        if not self._cache.submit_exists(keys, done, request=request, within=within):
             self._answer(found, [], keys_per_block, begin)
 
     def _answer(self, found: Found, outcomes: list[Any], keys_per_block: int, begin: float) -> None:

@@ -29,6 +29,8 @@ class Transfer(NamedTuple):
     """Its number; those of loads and saves are different ones."""
     request: str
     runs: list[Run]
+    within_s: float | None = None
+    """After so long a load is given up, and the rest computed."""
 
     @property
     def blocks(self) -> list[int]:
@@ -57,13 +59,22 @@ class WorkerFacts(NamedTuple):
 class SavesDone:
     """How many workers are done with each save; those of several workers add up."""
 
-    def __init__(self, counts: Mapping[int, int], failed: Iterable[int] = ()) -> None:
+    def __init__(
+        self,
+        counts: Mapping[int, int],
+        failed: Iterable[int] = (),
+        loads: Iterable[tuple[int, int, float]] = (),
+    ) -> None:
         self.counts = Counter(counts)
         self.failed = set(failed)
         """Those of which some block was not stored."""
+        self.loads = list(loads)
+        """Blocks, bytes and seconds of the loads that have ended meanwhile."""
 
     def aggregate(self, other: SavesDone) -> SavesDone:
-        return SavesDone(self.counts + other.counts, self.failed | other.failed)
+        return SavesDone(
+            self.counts + other.counts, self.failed | other.failed, self.loads + other.loads
+        )
 
 
 def runs_of(

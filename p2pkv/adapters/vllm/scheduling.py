@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.lookups import Found, Lookups
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.pins import Pins
@@ -23,6 +24,8 @@ from p2pkv.clock import SECOND_NS
 HANDOVER_FIRST_NS = 5_000_000
 HANDOVER_LAST_NS = 100_000_000
 """Between two lookups of a consumer that waits for blocks; doubled each time."""
+LOAD_MIN_S = 0.25
+"""No load is given up sooner: TCP takes about so long to send a lost packet again."""
 
 FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 """In a request's ``kv_transfer_params``: what a producer tells the consumer."""
@@ -93,11 +96,20 @@ class Scheduling:
         writes: bool = True,
         hands_over: bool = False,
         refused: Callable[[str, str], None] = lambda request, digest: None,
+        pace: Pace | None = None,
+        recomputes: bool = False,
     ) -> None:
         """``hands_over``: another engine goes on with the requests of this one.
 
-        ``refused`` is told of requests whose producer has another fingerprint.
+        ``refused`` is told of requests whose producer has another fingerprint. ``recomputes``:
+        a load that fails does not fail its request, so one that takes too long may be given up.
         """
+        self.pace = pace or Pace()
+        self._recomputes = recomputes
+        self._prefills: dict[str, tuple[Request, int, float, int]] = {}
+        """Requests that have yet to give a token: their tokens, blocks to compute, since when."""
+        self._declined: dict[str, int] = {}
+        self._declined_blocks = 0
         self._lookups = lookups
         self._options = options
         self._block = block_tokens
@@ -144,19 +156,33 @@ class Scheduling:
 
     # -- what can be loaded
 
+    def queued(self, request: Request) -> None:
+        """Its blocks come up from disk while it waits, and those that the engine has are marked."""
+        if self._reads and self._keys and request.block_hashes:
+            self._lookups.prefetch(self._keys_of(request.block_hashes))
+
     def matched(self, request: Request, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
         usable = min((request.num_tokens - 1) // self._block, len(request.block_hashes))
         own = self._own[request.request_id] = computed_tokens // self._block
         if not self._may_load(request) or own >= usable:
             return 0
+        budget = self._budget_s(request, usable - own)
         found = self._lookups.found(
-            request.request_id, lambda: self._keys_of(request.block_hashes), len(self._keys)
+            request.request_id, lambda: self._keys_of(request.block_hashes), len(self._keys), budget
         )
         if found is None or self._waits(request, found, min(self._promised(request), usable), now):
             return None
         more = min(found.blocks, usable) - own
-        return more * self._block if more >= self._options.load_blocks_min else 0
+        if more < self._options.load_blocks_min:
+            return 0
+        pays = budget is None or self.pace.pays(more, now)
+        self._declined[request.request_id] = 0 if pays else more
+        return more * self._block if pays else 0
+
+    def _budget_s(self, request: Request, blocks: int) -> float | None:
+        """What a producer hands over is loaded at any speed: its consumer is not to prefill."""
+        return None if self._promised(request) else self.pace.budget_s(blocks)
 
     def _may_load(self, request: Request) -> bool:
         if not self._reads or not self._keys:
@@ -209,6 +235,7 @@ class Scheduling:
         if tracked is None:
             tracked = self._tracked[name] = Tracked(request)
         self._handovers.pop(name, None)
+        self._declined_blocks += self._declined.pop(name, 0)
         own = self._own.pop(name, None)
         if external_tokens and own is not None:
             self._load(tracked, blocks, own, own + external_tokens // self._block)
@@ -233,13 +260,29 @@ class Scheduling:
         tracked.load_blocks = list(blocks[start:stop])
         tracked.saved = stop
         runs = runs_of(request.block_hashes, blocks, start, stop, self._options.blocks_per_group)
-        self._loads.append(Transfer(self._job(), request.request_id, runs))
+        budget = self._budget_s(request, stop - start) if self._recomputes else None
+        within_s = budget and max(budget, LOAD_MIN_S)
+        self._loads.append(Transfer(self._job(), request.request_id, runs, within_s))
 
     def _job(self) -> int:
         self._jobs += 1
         return self._jobs
 
     # -- a step
+
+    def time_prefills(self, scheduled: Iterable[str], now: int) -> None:
+        """From a prompt's first step to its first token: steps overlap, so their own times would
+        make the engine seem faster than it is."""
+        for name, (request, tokens, blocks, since) in list(self._prefills.items()):
+            if request.num_tokens > tokens:
+                self.pace.computed(blocks, (now - since) / SECOND_NS)
+            if request.num_tokens > tokens or name not in self._tracked:
+                del self._prefills[name]
+        for name in self._tracked.keys() & scheduled:
+            request = self._tracked[name].request
+            blocks = (request.num_tokens - request.num_computed_tokens) / self._block
+            if blocks > 1:
+                self._prefills.setdefault(name, (request, request.num_tokens, blocks, now))
 
     def plan(
         self, scheduled: Mapping[str, int], blocks_of: Callable[[str], Sequence[int] | None]
@@ -290,6 +333,11 @@ class Scheduling:
         self._saving[job] = request, start, stop
         return save
 
+    def take_declined(self) -> int:
+        """Blocks that were found and not worth loading, since the last call."""
+        declined, self._declined_blocks = self._declined_blocks, 0
+        return declined
+
     def take_dropped(self) -> int:
         dropped, self.saves_dropped_blocks = self.saves_dropped_blocks, 0
         return dropped
@@ -338,6 +386,7 @@ class Scheduling:
         tracked = self._tracked.pop(name, None)
         self._own.pop(name, None)
         self._handovers.pop(name, None)
+        self._declined.pop(name, None)
         self._lookups.finished(name)
         if not self._hands_over or tracked is None or not self._keys:
             return None

@@ -11,6 +11,7 @@ COUNTS = {
     "lookup_seconds": "Time of lookups",
     "hit_blocks": "Blocks found by lookups, from the start of the sequence",
     "missed_blocks": "Blocks not found by lookups",
+    "declined_blocks": "Blocks found but computed, as that is faster than loading",
     "loaded_blocks": "Blocks loaded, of each worker",
     "loaded_bytes": "Bytes of them",
     "load_seconds": "Time of loads",

@@ -114,7 +114,7 @@ class Working:
         def run() -> None:
             loaded = 0
             try:
-                loaded = self._load(_names(keys, load), blocks, now)
+                loaded = self._load(_names(keys, load), blocks, now, load.within_s)
             finally:
                 self._load_ended(load.request, blocks[loaded:])
 
@@ -125,23 +125,26 @@ class Working:
         if not self._loads.submit(Job(run, drop), 0):
             drop("too many were waiting")
 
-    def _load(self, names: Sequence[bytes], blocks: Sequence[int], now: Any) -> int:
+    def _load(
+        self, names: Sequence[bytes], blocks: Sequence[int], now: Any, within_s: float | None
+    ) -> int:
         """How many blocks came, without a gap."""
         begin, done = time.perf_counter(), 0
         with self._load_buffers.lent() as buffer:
             for low in range(0, len(names), buffer.rows):
                 part = names[low : low + buffer.rows]
                 rows = [buffer.row(i) for i in range(len(part))]
-                came = self._came(self._cache.load(part, rows))
+                left = within_s and max(0.001, begin + within_s - time.perf_counter())
+                came = self._came(self._cache.load(part, rows, within=left))
                 if came:
                     self._pages.scatter(buffer, blocks[low : low + came], now)
                 done += came
                 if came < len(part):
                     break
-        size = done * self._pages.block_bytes
-        self._tally.add(
-            loaded_blocks=done, loaded_bytes=size, load_seconds=time.perf_counter() - begin
-        )
+        size, seconds = self._pages.block_bytes, time.perf_counter() - begin
+        self._tally.add(loaded_blocks=done, loaded_bytes=done * size, load_seconds=seconds)
+        with self._lock:
+            self._saved.loads.append((len(names), len(names) * size, seconds))
         return done
 
     def _came(self, outcomes: Sequence[Any]) -> int:
@@ -223,7 +226,7 @@ class Working:
         """Saves that are done with."""
         with self._lock:
             saved, self._saved = self._saved, SavesDone({})
-        return saved if saved.counts else None
+        return saved if saved.counts or saved.loads else None
 
     # -- life
 

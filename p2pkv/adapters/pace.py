@@ -1,0 +1,66 @@
+"""Whether a hit is worth loading: how fast blocks come, and how fast the engine makes them.
+
+Pure, and for one thread at a time. In doubt a hit is loaded, which also spares the GPU.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Hashable, Iterable, Sequence
+from statistics import median
+
+from p2pkv.clock import SECOND_NS
+
+SAMPLES_MIN, SAMPLES_MAX = 3, 15
+LOAD_KEPT_NS = 30 * SECOND_NS
+"""Hits that are not loaded measure nothing, so after this time loading is tried again."""
+MARGIN_S = 0.02
+"""A smaller difference is noise."""
+MISSES_MAX = 1024
+
+
+class Pace:
+    """``compute_bytes_per_s``: as in CacheConfig."""
+
+    def __init__(self, compute_bytes_per_s: int | None = None) -> None:
+        self._given = compute_bytes_per_s
+        self._block_bytes = 0.0
+        self._computed: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self._loaded: deque[tuple[int, float, int]] = deque(maxlen=SAMPLES_MAX)
+        self._missed: OrderedDict[Hashable, tuple[int, int]] = OrderedDict()
+
+    def computed(self, blocks: float, seconds: float) -> None:
+        if blocks >= 1:
+            self._computed.append(seconds / blocks)
+
+    def loaded(self, blocks: int, size: int, seconds: float, now: int) -> None:
+        if blocks:
+            self._block_bytes = size / blocks
+            self._loaded.append((blocks, seconds / blocks, now))
+
+    def budget_s(self, blocks: int) -> float | None:
+        """How long so many may take to come. None: any time."""
+        if self._given and self._block_bytes:
+            return blocks * self._block_bytes / self._given + MARGIN_S
+        if self._given is None and len(self._computed) >= SAMPLES_MIN:
+            return blocks * median(self._computed) + MARGIN_S
+        return None
+
+    def pays(self, blocks: int, now: int) -> bool:
+        """Much shorter loads are no evidence: their time is that of a round trip."""
+        budget = self.budget_s(blocks)
+        each = [s for n, s, at in self._loaded if 2 * n >= blocks and now - at < LOAD_KEPT_NS]
+        return budget is None or len(each) < SAMPLES_MIN or blocks * median(each) <= budget
+
+    # -- for engines that do not tell when they compute: that lies between a miss and its store
+
+    def missed(self, keys: Sequence[Hashable], now: int) -> None:
+        if keys:
+            self._missed.setdefault(keys[-1], (len(keys), now))
+        if len(self._missed) > MISSES_MAX:
+            self._missed.popitem(last=False)
+
+    def stored(self, keys: Iterable[Hashable], now: int) -> None:
+        for key in keys if self._missed else ():
+            if miss := self._missed.pop(key, None):
+                self.computed(miss[0], (now - miss[1]) / SECOND_NS)

@@ -1,0 +1,55 @@
+"""For routers: which nodes have how much of a prefix, and how loaded they are. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import NamedTuple
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.operations.batches import MatchBatch
+from p2pkv.operations.retries import keyed
+from p2pkv.operations.routing import Context
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Operation, Peer, Reply, Request
+from p2pkv.protocol.wire import Kind
+
+LOAD_KEPT_NS = SECOND_NS
+"""A node is asked for its load no more often."""
+
+
+class Share(NamedTuple):
+    """What one node serves of a prefix."""
+
+    blocks: int
+    load: float | None
+    """From 0, idle, to 1: its network or threads are saturated. None: it has not told."""
+
+
+class Prefix(NamedTuple):
+    """So many keys from the start are there, on these nodes, by id."""
+
+    blocks: int
+    nodes: dict[str, Share]
+
+
+class Locator:
+    """Of one client. For any thread: what it knows is replaced, never changed."""
+
+    def __init__(self) -> None:
+        self._loads: dict[Peer, tuple[float | None, int]] = {}
+
+    def locate(self, ctx: Context, match: MatchBatch) -> Operation[Prefix]:
+        table = yield from ctx.table()
+        loads = {to: told for to, told in self._loads.items() if ctx.began < told[1]}
+        unknown = set(map(table.owner, match.buckets)) - loads.keys()
+        ctx.riders = {Request(to, Kind.STATS, wire.Empty()): None for to in unknown if to}
+        yield from keyed(ctx, match)
+        for request, answer in ctx.riders.items():
+            if isinstance(answer, Reply) and answer.kind == Kind.NODE_STATS:
+                loads[request.to] = answer.body.figures.get("load_ratio"), ctx.began + LOAD_KEPT_NS
+        self._loads, table, blocks = loads, ctx.router.table or table, match.count()
+        owners = Counter(filter(None, map(table.owner, match.buckets[:blocks])))
+        return Prefix(
+            blocks,
+            {m.node: Share(n, loads[m][0] if m in loads else None) for m, n in owners.items()},
+        )

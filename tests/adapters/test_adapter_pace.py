@@ -1,0 +1,27 @@
+"""When a hit is worth loading."""
+
+from p2pkv.adapters.pace import LOAD_KEPT_NS, Pace
+from p2pkv.clock import SECOND_NS
+
+
+def pace_with(*load_seconds: float) -> Pace:
+    """Of an engine that stores ten blocks a second after it missed them."""
+    pace = Pace()
+    for _ in range(3):
+        pace.missed(range(10), 0)
+        pace.missed(range(10), SECOND_NS - 1)  # another request with the same prompt
+        pace.stored(range(10), SECOND_NS)
+    for seconds in load_seconds:
+        pace.loaded(10, 1000, seconds, 0)
+    return pace
+
+
+def test_slow_loads_are_declined_and_tried_again_later() -> None:
+    assert not pace_with(2, 2, 2).pays(10, 0)
+    assert pace_with(2, 2, 2).pays(10, LOAD_KEPT_NS)
+
+
+def test_few_loads_an_outlier_and_much_shorter_ones_prove_nothing() -> None:
+    assert pace_with(9, 9).pays(10, 0)
+    assert pace_with(0.9, 99, 0.9).pays(10, 0)
+    assert pace_with(2, 2, 2).pays(100, 0)

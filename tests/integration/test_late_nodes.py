@@ -1,0 +1,138 @@
+"""Hedges, hints and near copies with real nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from support import KINDS, client_of
+
+from p2pkv import InvalidArgument
+from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.operations import node_health
+from p2pkv.operations.routing import Router
+from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.observer import lacking
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    patient = {"slow_s": 20.0, "fence_after_s": 50.0, "reset_after_s": 60.0}
+    with Cluster(2, etcd=etcd, replication_factor=2, **patient) as cluster:
+        cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
+        yield cluster
+
+
+@pytest.fixture(params=KINDS)
+def kv(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Any]:
+    with client_of(request.param, cluster, path="tcp", timeout_s=30.0) as kv:
+        kv.delete_range("")
+        kv.stats()
+        yield kv
+
+
+def router_of(kv: Any) -> Router:
+    return getattr(kv, "_client", kv)._ops.router
+
+
+def gets(kv: Any) -> list[float]:
+    return [stats.figures.get("requests_get_total", 0) for _, stats in sorted(kv.stats().items())]
+
+
+def let_n0_rest(kv: Any) -> None:
+    router = router_of(kv)
+    router.hedging.asked(10_000)
+    router.hedging.rests = {}
+    router.hedging.overdue(min(router.table.members), SECOND_NS, monotonic())
+
+
+def put_and_read_from_backup(kv: Any, cluster: Cluster, key: str, value: bytes) -> None:
+    def spares_n0() -> bool:
+        let_n0_rest(kv)
+        before = gets(kv)[0]
+        return kv.get(key) == value and gets(kv)[0] == before
+
+    kv.put(key, value, write_once=True)
+    cluster.wait(spares_n0, "the backup alone serves it")
+
+
+def test_a_copy_answers_for_a_stopped_node_whose_late_bytes_go_nowhere(
+    kv: Any, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_health.Usual, "overdue_ns", lambda *_: 20 * SECOND_NS)
+    key, value, target = cluster.key_of("n0"), b"v" * 300_000, bytearray(300_000)
+    put_and_read_from_backup(kv, cluster, key, value)
+    router_of(kv).hedging.rests = {}
+    assert all(kv.exists(key) for _ in range(20)), "so that direct calls hear of it"
+    cluster["n0"].pause()
+    try:
+        assert kv.get_into(key, target, timeout=15) == len(value)
+        assert (target, router_of(kv).absences) == (value, {})
+        target[:] = bytes(len(value))
+    finally:
+        cluster["n0"].resume()
+    assert kv.delete(key), "whose answer comes behind the late one"
+    assert target == bytes(len(value))
+
+
+@pytest.mark.parametrize("delete", ["delete", "delete_range"])
+def test_a_backup_serves_nothing_that_was_deleted(kv: Any, cluster: Cluster, delete: str) -> None:
+    key = cluster.key_of("n0")
+    put_and_read_from_backup(kv, cluster, key, b"old")
+    getattr(kv, delete)(key)
+    assert kv.get(key) is None
+
+
+def test_what_does_not_come_in_time_is_absent(kv: Any, cluster: Cluster) -> None:
+    key = cluster.key_of("n0")
+    kv.put(key, b"v")
+    cluster["n0"].pause()
+    try:
+        assert kv.batch_get([key], within=0.03) == [None]
+        assert kv.batch_get_into([key], [bytearray(1)], ranges=[(0, 1)], within=0.03) == [None]
+    finally:
+        cluster["n0"].resume()
+    assert kv.batch_get([key], within=20) == [b"v"]
+    with pytest.raises(InvalidArgument, match="within = 0"):
+        kv.batch_get([key], within=0)
+
+
+def test_a_prefix_is_located(kv: Any, cluster: Cluster) -> None:
+    keys = [cluster.key_of(f"n{i % 2}", i) for i in range(5)]
+    kv.batch_put(dict.fromkeys(keys[:3] + keys[4:], b"v"), batch=True, cost=0.5)
+    blocks, nodes = kv.locate_prefix(keys)
+    assert blocks == kv.match_prefix(keys, prefetch=True, within=5) == 3
+    assert {name: share.blocks for name, share in nodes.items()} == {"n0": 2, "n1": 1}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_ranges_and_what_was_prefetched_come_from_the_near_cache(
+    cluster: Cluster, kind: str
+) -> None:
+    with client_of(kind, cluster, 1 << 20, path="tcp", read="primary") as kv:
+        kv.batch_put({"a": b"abcd", "b": b"efgh"}, write_once=True)
+        assert (kv.get_range("a", 1, 2), kv.prefetch(["b", "c"])) == (b"bc", 1)
+        before, part, whole = gets(kv), bytearray(2), bytearray(4)
+        assert (kv.get_into("a", part, offset=1, length=2), kv.get_into("b", whole)) == (2, 4)
+        assert (part, whole, gets(kv)) == (b"bc", b"efgh", before)
+        with cluster.client() as other:
+            other.delete("a")
+        kv.put("a", b"wxyz")
+        assert kv.get_range("a", 1, 2) == b"xy"
+
+
+@pytest.mark.parametrize(("speed", "hits"), [(1, 1), (0, 1), (1 << 60, 0)])
+def test_a_cache_declines_hits_that_are_slower_than_its_engine(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, speed: int, hits: int
+) -> None:
+    monkeypatch.setattr("p2pkv.adapters.pace.MARGIN_S", 0)
+    config = CacheConfig(lookup_timeout_s=20.0, compute_bytes_per_s=speed)
+    with Cache(cluster.client(), config, owned=True) as cache:
+        cache.client.put("k", bytes(100))
+        for _ in range(3):
+            assert cache.match(["k"]) == 1
+            cache.load(["k"], [bytearray(100)])
+        assert cache.match(["k"]) == hits
