@@ -18,6 +18,7 @@ from p2pkv.commands import (
     advise,
     bench,
     data,
+    disk,
     doctor,
     drain,
     forget,
@@ -97,9 +98,10 @@ for _name, _function in _COMMANDS.items():
     _add(app, _name, _function)
 _add(ring.group, "show", ring.show)
 app.add_typer(ring.group, name="ring")
-for _function in keys.COMMANDS:
-    _add(keys.group, _function.__name__, _function)
-app.add_typer(keys.group, name="keys")
+for _name, _module in {"keys": keys, "disk": disk}.items():
+    for _function in _module.COMMANDS:
+        _add(_module.group, _function.__name__, _function)
+    app.add_typer(_module.group, name=_name)
 
 
 def main() -> None:

@@ -47,6 +47,11 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_at: int = 0
     position: int = 0
 
+    @property
+    def segment(self) -> int:
+        """The serial number of the segment in which it was found."""
+        return self.position >> 16
+
 
 class Answer(enum.IntEnum):
     """What became of a write."""

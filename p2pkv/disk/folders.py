@@ -74,26 +74,26 @@ def open_disk(
     writes_per_day: float = 0,
     uring: bool = True,
 ) -> Disk:
-    """A node's disk, which begins empty unless its folders and its shape are as before.
+    """A node's disk, which begins empty unless cluster, folders and shape are as before.
 
     ``cluster`` is the fingerprint; ``bytes_per_s`` is for all folders together. Raises ConfigError
-    for a folder that is in use, another's, of a later format, or cannot be written.
+    for a folder that is in use, another node's, of a later format, or cannot be written.
     """
     shape = shape_for(limit_bytes, len(paths), buckets)
     fresh = Identity(FORMAT, cluster, node_id, secrets.token_hex(8), shape)
     with _locked(paths, create=True) as (folders, held):
         found = {folder: _identity_of(folder) for folder in folders}
         for folder, its in found.items():
-            if its and (its.cluster, its.node_id) != (cluster, node_id):
+            if its and its.node_id != node_id:
                 raise _refusal(
                     folder,
-                    f"belongs to node {its.node_id!r} of cluster {its.cluster}, not to {node_id!r} "
-                    f"of {cluster}; choose another, or run `p2pkv disk forget {folder}`",
+                    f"belongs to node {its.node_id!r}, not to {node_id!r}; set that node_id, "
+                    f"choose another folder, or run `p2pkv disk forget {folder}`",
                 )
         whole = _as_whole(found)
-        if whole is None or whole[0].shape != shape:
+        if whole is None or (whole[0].cluster, whole[0].shape) != (cluster, shape):
             if any(found.values()):
-                log.warning("disk_path or disk_limit has changed, so the disk tier begins empty")
+                log.warning("the disk tier begins empty: cluster, disk_path or disk_limit is new")
             _create(fresh, folders)
             whole = fresh, folders
         per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)

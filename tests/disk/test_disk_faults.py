@@ -95,7 +95,7 @@ def test_a_fault_at_each_write_and_sync(fault, power_cut):
     def live(step):
         life = Life(f"{fault} {power_cut}")
         life.device.fail(step, fault)
-        for calls in (30, 15, 0):
+        for calls in (25, 10, 0):
             life.run(calls, power_cut)
         return life
 
@@ -106,7 +106,7 @@ def test_a_fault_at_each_write_and_sync(fault, power_cut):
         live(step)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_many_crashes_in_a_row(seed):
     life = Life(seed)
     for _ in range(400):

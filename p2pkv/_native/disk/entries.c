@@ -6,6 +6,8 @@
 
 #include "private.h"
 
+enum { WARMED = 64 };
+
 /* Links are 32 bits: row and ordinal, plus 1. */
 static uint32_t link_to(const Disk *disk, uint64_t position) {
     return serial_of(position) % disk->rows * disk->shape.segment_blocks + ordinal_of(position) + 1;
@@ -67,33 +69,28 @@ struct entry *disk_live_entry(const Disk *disk, uint64_t position) {
     return entry->live && position >= disk->buckets[entry->bucket].record.floor ? entry : NULL;
 }
 
-/* The position of a key's block, be it expired or under a range mark; or 0. */
-uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size_t length) {
-    const struct bucket *bucket = &disk->buckets[number];
-    if (!bucket->blocks || !is_on(disk))
-        return 0;
-    uint32_t hash = more_hash(disk, key, length), ordinal;
-    for (uint32_t link = *chain_of(bucket, hash); link;) {
+static uint64_t search(const Disk *disk, const struct bucket *bucket, uint64_t hash, uint32_t more) {
+    for (uint32_t link = *chain_of(bucket, more), ordinal; link;) {
         const struct segment *segment = follow(disk, link, &ordinal);
         const struct entry *entry = &segment->entries[ordinal];
-        if (entry->more_hash == hash && entry->hash == p2pkv_hash(key, length))
+        if (entry->more_hash == more && entry->hash == hash)
             return first_position(segment->serial) + ordinal;
         link = entry->next;
     }
     return 0;
 }
 
-/* An earlier block of the key must be the same write. So it may come back for as long as this one
- * is not voided, and the bucket stays clean. */
+/* The position of a key's block, be it expired, doubted or under a range mark; or 0. */
+uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size_t length) {
+    const struct bucket *bucket = &disk->buckets[number];
+    if (!bucket->blocks || !is_on(disk))
+        return 0;
+    return search(disk, bucket, p2pkv_hash(key, length), more_hash(disk, key, length));
+}
+
+/* Makes and counts its entry, which is then to be linked. */
 void disk_enter(Disk *disk, uint64_t position, const struct description *block) {
-    struct bucket *bucket = &disk->buckets[block->bucket];
-    uint64_t earlier = disk_lookup(disk, block->bucket, block->key, block->key_length);
-    if (earlier) {
-        disk_unlink(disk, earlier);
-        disk_save_live(disk, earlier);
-    }
-    uint32_t link = link_to(disk, position);
-    *entry_of(disk, link) = (struct entry){
+    *entry_of(disk, link_to(disk, position)) = (struct entry){
         .hash = p2pkv_hash(block->key, block->key_length),
         .more_hash = more_hash(disk, block->key, block->key_length),
         .stamp = block->stamp,
@@ -104,12 +101,56 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *block) 
         .bucket = block->bucket,
         .live = true,
     };
-    if (2 * bucket->blocks >= 3ull * bucket->chain_count && !add_chain(disk, bucket))
-        return;
-    push(disk, bucket, link);
-    bucket->blocks++;
-    bucket->bytes += block->size;
+    disk->buckets[block->bucket].blocks++;
+    disk->buckets[block->bucket].bytes += block->size;
     disk->has_ends |= block->ends != 0;
+}
+
+/* An earlier block of the key must be the same write. So it may come back for as long as this one
+ * is not voided, and the bucket stays clean. */
+void disk_link(Disk *disk, uint64_t position) {
+    uint32_t link = link_to(disk, position);
+    const struct entry *entry = entry_of(disk, link);
+    struct bucket *bucket = &disk->buckets[entry->bucket];
+    while (2 * bucket->blocks > 3ull * bucket->chain_count)
+        if (!add_chain(disk, bucket))
+            return;
+    uint64_t earlier = search(disk, bucket, entry->hash, entry->more_hash);
+    if (earlier) {
+        disk_unlink(disk, earlier);
+        disk_save_live(disk, earlier);
+    }
+    push(disk, bucket, link);
+}
+
+/* Goes down the chains of these entries side by side, so that their cache misses overlap. */
+static void warm_chains(const Disk *disk, const struct entry *entries, uint32_t n) {
+    const uint32_t *links[WARMED];
+    uint32_t count = 0;
+    for (const struct entry *entry = entries; entry < entries + n; entry++) {
+        const struct bucket *bucket = &disk->buckets[entry->bucket];
+        if (entry->live && bucket->chain_count)
+            __builtin_prefetch(links[count++] = chain_of(bucket, entry->more_hash));
+    }
+    while ((n = count))
+        for (uint32_t i = count = 0; i < n; i++)
+            if (*links[i]) {
+                const uint32_t *next = &entry_of(disk, *links[i])->next;
+                __builtin_prefetch(links[count++] = next);
+            }
+}
+
+/* At an opening, when all are entered: then tables have their size before they fill. */
+void disk_link_all(Disk *disk) {
+    for (uint64_t serial = disk->oldest; serial < disk->next; serial++) {
+        const struct segment *segment = segment_of(disk, serial);
+        for (uint32_t i = 0; i < segment->count && is_on(disk); i++) {
+            if (i % WARMED == 0)
+                warm_chains(disk, &segment->entries[i], min(segment->count - i, WARMED));
+            if (segment->entries[i].live)
+                disk_link(disk, first_position(serial) + i);
+        }
+    }
 }
 
 void disk_unlink(Disk *disk, uint64_t position) {

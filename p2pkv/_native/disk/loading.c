@@ -124,6 +124,7 @@ void disk_load(Disk *disk) {
     disk->flushed_to = next_position(disk);
     load_buckets(disk);
     load_segments(disk);
+    disk_link_all(disk);
     disk_sync(disk, disk->options.marks);
     reset_buckets(disk);
     header->host_boot = disk->options.host_boot;

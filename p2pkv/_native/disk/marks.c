@@ -42,7 +42,9 @@ void disk_load_header(Disk *disk) {
     for (int i = files[0] < 0; i < 2; i++)
         disk_get(disk, files[i], &tombstones[i], 8, TOMBSTONE_AT);
     disk_get(disk, disk->options.marks, header, sizeof *header, 0);
-    if (tombstones[0] || tombstones[1] || header->magic != MAGIC || header->sum != header_sum(disk)) {
+    bool sound = header->magic == MAGIC && header->sum == header_sum(disk) &&
+                 header->newest < INT64_MAX / SEGMENT_MAX;
+    if (!sound || tombstones[0] || tombstones[1]) {
         uint64_t salt = sum_of(disk, header, sizeof *header, disk->options.random);
         *header = (struct header){.magic = MAGIC, .salt = salt};
         disk_save_header(disk);
@@ -120,6 +122,8 @@ void disk_clean(Disk *disk, uint64_t before) {
             save_bucket(disk, number, true);
         }
     }
+    if (synced)
+        disk_sync(disk, disk->options.marks);
 }
 
 /* -- rows: the length of the footer, then the live bits. Half of each word checks the other. */

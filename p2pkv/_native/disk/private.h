@@ -223,6 +223,8 @@ struct entry *disk_live_entry(const Disk *disk, uint64_t position);
 uint64_t disk_lookup(const Disk *disk, uint32_t bucket, const uint8_t *key, size_t length);
 uint64_t *disk_positions(Disk *disk, uint32_t bucket, uint64_t *count);
 void disk_enter(Disk *disk, uint64_t position, const struct description *described);
+void disk_link(Disk *disk, uint64_t position);
+void disk_link_all(Disk *disk);
 void disk_unlink(Disk *disk, uint64_t position);
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
 

@@ -69,6 +69,7 @@ static void append(Disk *disk, struct p2pkv_block *block) {
         disk_save_bucket(disk, block->bucket);
     block->position = next_position(disk);
     disk_enter(disk, block->position, described);
+    disk_link(disk, block->position);
     segment_of(disk, disk->next - 1)->count++;
 
     bool first = buffer->used == buffer->written;

@@ -1,0 +1,75 @@
+"""``p2pkv disk``: look after the disk tier of a node that does not run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from p2pkv import clock
+from p2pkv.commands.output import FAILED, Failure, print_json, progress, size
+from p2pkv.commands.parameters import Json
+
+if TYPE_CHECKING:
+    from p2pkv.disk.blocks import Disk
+
+group = typer.Typer(no_args_is_help=True, help="Look after the disk tier of a stopped node.")
+
+Folders = Annotated[list[str], typer.Argument(metavar="FOLDER...", help="The node's disk_path.")]
+
+
+def check(paths: Folders, *, as_json: Json = False) -> None:
+    """Read every block, and drop those that fail their checksums. Code 1 if there were any.
+
+    With --json, as for compact: {"blocks", "value_bytes", "corrupt", "taken_bytes"}.
+    """
+    from p2pkv.disk import upkeep
+
+    _run(upkeep.check, paths, as_json)
+
+
+def compact(paths: Folders, *, as_json: Json = False) -> None:
+    """Move the valid blocks together, and give the rest back to the file system."""
+    from p2pkv.disk import upkeep
+
+    _run(upkeep.compact, paths, as_json)
+
+
+def forget(paths: Folders, *, as_json: Json = False) -> None:
+    """Remove all blocks, so that any node may use the folders. Other files stay.
+
+    With --json: {"freed_bytes"}.
+    """
+    from p2pkv.disk import folders
+
+    taken = folders.taken_bytes(paths)
+    folders.forget(paths)
+    if as_json:
+        print_json({"freed_bytes": taken})
+    else:
+        print(f"{size(taken)} freed.")
+
+
+COMMANDS = (check, compact, forget)
+
+
+def _run(job: Callable[[Disk, int], None], paths: Sequence[str], as_json: bool) -> None:
+    from p2pkv.disk import folders
+
+    with progress("reading all blocks"), closing(folders.open_as_it_is(paths)) as disk:
+        job(disk, clock.monotonic())
+        told = disk.figures()
+    if told.error:
+        raise Failure(f"{disk.name}: {os.strerror(told.error)}")
+    taken = folders.taken_bytes(paths)
+    if as_json:
+        counts = {name: getattr(told, name) for name in ("blocks", "value_bytes", "corrupt")}
+        print_json(counts | {"taken_bytes": taken})
+    else:
+        print(f"{told.blocks} sound blocks of {size(told.value_bytes)} take {size(taken)}.")
+        print(f"{told.corrupt} were corrupt.")
+    if told.corrupt:
+        raise typer.Exit(FAILED)

@@ -1,0 +1,43 @@
+"""Checking and compacting a disk that no node uses."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import groupby, islice
+from typing import Final
+
+from p2pkv.disk.blocks import Answer, Block, Disk
+
+AHEAD: Final = 3
+"""Segments that compacting holds in memory, since its writes take the place of the oldest."""
+
+
+def check(disk: Disk, now: int) -> None:
+    """Reads every block, which voids and counts those that are corrupt."""
+    for _ in _segments(disk, now):
+        pass
+
+
+def compact(disk: Disk, now: int) -> None:
+    """Writes the valid blocks again without gaps, in their order, and frees all other room."""
+    segments = _segments(disk, now)
+    held = deque(islice(segments, AHEAD))
+    while held:
+        for block, value in held.popleft():
+            disk.void(block.bucket, block.key)
+            while disk.write(block, value, now) is Answer.BUSY:
+                disk.flush()
+        held.extend(islice(segments, 1))
+    disk.flush()
+    disk.trim()
+
+
+def _segments(disk: Disk, now: int) -> Iterator[list[tuple[Block, bytearray]]]:
+    """The sound blocks of each segment that is there at first, oldest first."""
+    present = islice(disk.blocks(None, now), sum(1 for _ in disk.blocks(None, now)))
+    for _, group in groupby(present, lambda block: block.segment):
+        blocks = list(group)
+        values = [bytearray(block.size) for block in blocks]
+        read = zip(blocks, values, disk.read(blocks, values), strict=True)
+        yield [(block, value) for block, value, checksum in read if checksum is not None]

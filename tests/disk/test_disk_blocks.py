@@ -1,0 +1,251 @@
+"""What a disk keeps and what it lets go, on files in memory."""
+
+from __future__ import annotations
+
+import errno
+from random import Random
+
+import pytest
+from xxhash import xxh3_64_intdigest
+
+from p2pkv.disk import upkeep
+from p2pkv.disk.blocks import Answer, Block
+from p2pkv.errors import InvalidArgument
+from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
+
+SECOND, WALL = 10**9, 18 * 10**17
+
+
+class Rig:
+    def __init__(self):
+        self.device = MemoryDevice(Random(0))
+        self.disk = self.device.open(2, 0, WALL)
+
+    def reopen(self, now=0, wall=WALL, **budgets):
+        self.disk.close()
+        self.disk = self.device.open(2, now, wall, **budgets)
+
+    def put(self, key, bucket=0, stamp=1, size=100, now=0, **more):
+        return self.disk.write(Block(key, bucket, stamp, size, **more), key.ljust(size)[:size], now)
+
+    def keys(self, now=0):
+        """All that can be listed, found and read; these must agree."""
+        blocks = list(self.disk.blocks(None, now))
+        assert {*blocks} == {*self.disk.blocks([0], now), *self.disk.blocks([1], now)}
+        assert blocks == [self.disk.find(b.bucket, b.key, now) for b in blocks]
+        values = [bytearray(b.size) for b in blocks]
+        assert self.disk.read(blocks, values) == [xxh3_64_intdigest(v) for v in values]
+        assert values == [b.key.ljust(b.size)[: b.size] for b in blocks]
+        return [b.key for b in blocks]
+
+
+@pytest.fixture
+def rig():
+    made = Rig()
+    yield made
+    made.disk.close()
+
+
+@pytest.mark.parametrize("size", [0, 1, 64, 4096, (28 << 10) - 1088])
+def test_a_block_is_read_from_the_buffer_and_after_a_restart(rig, size):
+    key = b"k" * 1024
+    assert rig.put(key, 1, 2**64 - 1, size, flags=0xFFFF) is Answer.BEGUN
+    for _ in range(2):
+        assert rig.keys() == [key]
+        assert rig.disk.find(1, key, 0) == Block(key, 1, 2**64 - 1, size, 0xFFFF, 0, 1 << 16)
+        rig.reopen()
+
+
+def test_a_refused_write_voids_the_old_value(rig):
+    rig.put(b"a")
+    assert rig.put(b"a") is Answer.PRESENT
+    assert rig.put(b"a", stamp=2, size=28 << 10) is Answer.TOO_LARGE
+    assert rig.keys() == []
+
+
+def test_a_value_that_memory_has_spoilt_is_not_kept(rig):
+    rig.disk.write(Block(b"a", 0, 1, 1), b"x", 0, xxh3_64_intdigest(b"y"))
+    assert (rig.keys(), rig.disk.figures().corrupt) == ([], 1)
+
+
+def test_wrong_arguments_do_not_reach_c(rig):
+    for call in (
+        lambda: rig.disk.drop(2),
+        lambda: rig.disk.find(-1, b"a", 0),
+        lambda: rig.disk.set_note(0, bytes(65)),
+        lambda: rig.disk.read([Block(b"a", 0, 1, 2)], [bytearray(1)]),
+    ):
+        with pytest.raises(InvalidArgument):
+            call()
+
+
+def test_a_read_checks_the_whole_key(rig):
+    rig.put(b"a")
+    other = Block(b"b", 0, 1, 100, position=rig.disk.find(0, b"a", 0).position)
+    assert rig.disk.read([other], [bytearray(100)]) == [None]
+
+
+def test_an_unfinished_segment_outlives_a_kill_with_its_voids(rig):
+    for key in (b"a", b"b", b"c", b"d"):
+        rig.put(key)
+        rig.disk.void(0, b"b")  # while its write is under way
+        rig.disk.flush()
+    rig.disk.void(0, b"c")
+    rig.device.kill()
+    rig.reopen()
+    assert rig.keys() == [b"a", b"d"]
+
+
+@pytest.mark.parametrize(("quiet_s", "left"), [(1, [b"c"]), (31, [b"b", b"c"])])
+def test_a_power_cut_takes_only_buckets_that_changed_lately(rig, quiet_s, left):
+    rig.put(b"a"), rig.put(b"b"), rig.put(b"c", 1)
+    rig.disk.void(0, b"a")
+    rig.disk.work(quiet_s * SECOND)
+    rig.device.power_cut(kept=0)
+    rig.reopen()
+    assert (rig.keys(), rig.disk.figures().dirty_dropped) == (left, 2 - len(left))
+
+
+def test_only_a_buckets_first_void_costs_a_sync_and_an_absent_key_nothing(rig):
+    rig.put(b"a"), rig.put(b"b")
+    steps = []
+    for key in (b"x", b"a", b"b"):
+        before = rig.device.steps
+        rig.disk.void(0, key)
+        rig.disk.settle()
+        steps.append(rig.device.steps - before)
+    assert steps == [0, 3, 1]
+
+
+def test_the_oldest_give_way_but_not_those_in_use(rig):
+    rig.put(b"used")
+    for n in range(60):
+        rig.put(b"%d" % n, size=20_000)
+        rig.disk.flush()
+        assert rig.disk.find(0, b"used", 0)
+        rig.put(b"used")
+    assert set(rig.keys()) == {b"used", *(b"%d" % n for n in range(52, 60))}
+    assert rig.disk.figures().rewritten == 14
+
+
+def test_full_buffers_refuse(rig):
+    answers = [rig.put(b"%d" % n, size=20_000) for n in range(17)]
+    assert answers == [Answer.BEGUN] * 16 + [Answer.BUSY]
+    rig.disk.flush()
+    assert rig.put(b"more") is Answer.BEGUN
+
+
+def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
+    for key in (b"a", b"p", b"p1", b"p2", b"p20", b"q"):
+        rig.put(key)
+    rig.put(b"p0", stamp=9)
+    rig.disk.void_range(0, b"p", b"p2", stamp=8)
+    assert rig.disk.find(0, b"p2", 0) is None
+    assert rig.put(b"p1") is Answer.BEGUN
+    for _ in range(300):  # more than a page, unless they are swept
+        rig.disk.void_range(0, b"z")
+        rig.disk.work(0)
+    assert rig.disk.count(0) == 5
+    assert rig.keys() == [b"a", b"p20", b"q", b"p0", b"p1"]
+    assert [block.key for block in rig.disk.blocks([0], 0, b"p", b"p1")] == [b"p0", b"p1"]
+
+
+def test_too_many_range_marks_empty_their_bucket_alone(rig):
+    rig.put(b"a"), rig.put(b"b", 1)
+    for _ in range(4):
+        rig.disk.void_range(0, b"z" * 1024)
+    assert rig.keys() == [b"b"]
+
+
+def test_of_a_doubted_bucket_stays_what_is_confirmed_or_new(rig):
+    rig.put(b"a"), rig.put(b"b"), rig.put(b"c", expires_at=SECOND), rig.put(b"e", 1)
+    rig.disk.set_note(1, b"note")
+    rig.disk.doubt(0), rig.disk.doubt(1)
+    rig.put(b"d")
+    assert (rig.keys(), rig.disk.count(0)) == ([b"d"], 1)
+    told = [(b"a", 1), (b"b", 2), (b"c", 1), (b"x", 1)]
+    assert [rig.disk.confirm(0, *one) for one in told] == [True, False, False, False]
+    rig.disk.drop_doubted(0), rig.disk.drop_doubted(1)
+    rig.reopen()
+    assert (rig.keys(), rig.disk.note(1)[:5]) == ([b"a", b"d"], b"note\0")
+
+
+def test_ends_go_by_the_wall_clock_across_a_restart(rig):
+    rig.put(b"a", expires_at=10 * SECOND)
+    rig.reopen(now=500 * SECOND, wall=WALL + 4 * SECOND)
+    assert rig.keys(506 * SECOND - 1) == [b"a"]
+    assert rig.keys(506 * SECOND) == []
+
+
+def test_a_clock_that_went_back_voids_all_that_ends_for_good(rig):
+    rig.put(b"a", expires_at=10 * SECOND), rig.put(b"b")
+    for wall in (WALL - 1, WALL):
+        rig.reopen(wall=wall)
+        assert rig.keys() == [b"b"]
+
+
+@pytest.mark.parametrize(("budget", "period_s"), [("bytes_per_s", 1), ("bytes_per_day", 86400)])
+def test_writes_keep_their_budget(rig, budget, period_s):
+    def written(now):
+        puts = [rig.put(b"%d %d" % (now, n), size=10_000, now=now) for n in range(20)]
+        return puts.count(Answer.BEGUN)
+
+    rig.reopen(**{budget: 100_000})
+    assert [written(0), written(period_s * SECOND // 2)] == [10, 5]
+    rig.reopen(wall=WALL + period_s * SECOND // 2, **{budget: 100_000})
+    assert bool(written(0)) == (budget == "bytes_per_s")
+
+
+def test_reads_are_sorted_and_joined(rig):
+    for n in range(3 * 64):
+        rig.put(b"%d" % n)
+    rig.reopen()
+    blocks = Random(0).sample(list(rig.disk.blocks(None, 0)), 100)
+    before = rig.disk.figures().reads
+    assert None not in rig.disk.read(blocks, [bytearray(100) for _ in blocks])
+    assert rig.disk.figures().reads - before == 3
+
+
+def test_a_full_drive_turns_it_off_with_one_line_until_the_restart(rig, caplog):
+    rig.put(b"a")
+    rig.reopen()
+    rig.put(b"b")
+    rig.device.fail(2, "enospc")
+    rig.disk.flush()
+    assert [rig.disk.figures().error for _ in range(2)] == [errno.ENOSPC] * 2
+    assert ["No space" in line for line in caplog.messages] == [True]
+    assert (rig.put(b"c"), rig.keys()) == (Answer.OFF, [])
+    rig.reopen()
+    assert (rig.put(b"c"), rig.keys()) == (Answer.BEGUN, [b"c"])
+
+
+def test_no_flipped_bit_gives_a_wrong_or_void_block(rig):
+    rig.put(b"a", size=3), rig.put(b"b", size=3), rig.put(b"c", 1, size=3)
+    rig.disk.void(0, b"a")
+    rig.disk.drop(1)
+    rig.disk.close()
+    files = {file: bytes(rig.device.files[file]) for file in (MARKS, *SEGMENTS)}
+    places = [(file, at) for file, held in files.items() for at, byte in enumerate(held) if byte]
+    for file, at in places:
+        rig.device.files.update({name: bytearray(held) for name, held in files.items()})
+        rig.device.files[file][at] ^= 1
+        rig.reopen()
+        upkeep.check(rig.disk, 0)
+        assert rig.keys() in ([], [b"b"])
+        rig.disk.close()
+
+
+@pytest.mark.parametrize("void_each", [2, 10**9])
+def test_compacting_a_full_ring_keeps_all_in_order(rig, void_each):
+    for n in range(1, 100):
+        rig.put(b"%d" % n, size=6000)
+        if n % void_each == 0:
+            rig.disk.void(0, b"%d" % n)
+        if n % 4 == 0:
+            rig.disk.flush()
+    rig.reopen()
+    before = rig.keys()
+    upkeep.compact(rig.disk, 0)
+    rig.reopen()
+    assert rig.keys() == before
+    assert len({block.segment for block in rig.disk.blocks(None, 0)}) == -(-len(before) // 4)
