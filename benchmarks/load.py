@@ -28,7 +28,7 @@ from p2pkv.testing.cluster import Cluster, NodeProcess
 from p2pkv.testing.namespaces import Namespaces
 from p2pkv.testing.observer import lacking
 
-NODES, BLOCKS_EACH, BLOCK_BYTES = 4, 24, 64 << 10
+NODES, BLOCKS_EACH, BLOCK_BYTES = 4, 24, 32 << 10
 STOP_S, STOP_EVERY = 0.2, 10
 WARM_UP = 10
 CLIENTS = ("blocking", "asyncio", "unhedged")
@@ -122,7 +122,7 @@ def sick_node(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--batches", type=int, default=500, help="of each run")
-    parser.add_argument("--mbits", type=int, default=500, help="per second, of each node's link")
+    parser.add_argument("--mbits", type=int, default=200, help="per second, of each node's link")
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
     options = parser.parse_args()
     if options.batches < 2 or options.mbits < 1:

@@ -7,12 +7,12 @@ copies, a *hedge*, and it *rests*: for a while gets go to those from the start.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections import Counter
+from collections.abc import Sequence, Set
 from typing import NamedTuple
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.protocol.requests import Peer
-from p2pkv.types import Member
 
 EXTRA_SHARE = 0.02
 """Requests that hedges and rests may add to each one that is needed."""
@@ -27,14 +27,40 @@ silence that one request in 230 exceeds."""
 REST_MAX_NS = 10 * SECOND_NS
 
 
-def which_copy(
-    copies: Sequence[Member], lost: Container[Peer], late: Container[Peer], fit: Container[Peer]
-) -> Member:
-    """Whom to ask, of ``copies``, the first of which is the primary.
+def which_copies(
+    copies: Sequence[tuple[int, ...]], lost: Set[int], late: Set[int], fit: Set[int]
+) -> list[int]:
+    """Whom to ask for each key, by the nodes that have it, the primary first.
 
     Any copy stands in for a ``lost`` node, but only a ``fit`` one for a node that is ``late``.
     """
-    return min(copies, key=lambda m: (m in lost, m in late or (m != copies[0] and m not in fit)))
+
+    def best(nodes: tuple[int, ...]) -> list[int]:
+        ranks = [(n in lost, n in late or (n != nodes[0] and n not in fit)) for n in nodes]
+        first = min(ranks)
+        equals = [node for node, rank in zip(nodes, ranks, strict=True) if rank == first]
+        return equals[:1] if any(first) else equals
+
+    choices = {nodes: best(nodes) for nodes in set(copies)}
+    if any(nodes[0] in late for nodes in choices):
+        return _levelled([choices[nodes] for nodes in copies])
+    return [choices[nodes][0] for nodes in copies]
+
+
+def _levelled(choices: Sequence[Sequence[int]]) -> list[int]:
+    """A batch takes as long as its largest share, so who takes over much passes keys on to others
+    that are asked anyway."""
+    chosen = [nodes[0] for nodes in choices]
+    shares, moved = Counter(chosen), True
+    while moved:
+        moved = False
+        for key, nodes in enumerate(choices):
+            for node in nodes:
+                if 0 < shares[node] < shares[chosen[key]] - 1:
+                    shares[chosen[key]] -= 1
+                    shares[node] += 1
+                    chosen[key], moved = node, True
+    return chosen
 
 
 class Rest(NamedTuple):

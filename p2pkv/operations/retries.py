@@ -27,7 +27,6 @@ from typing import Any
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
-from p2pkv.operations.hedging import which_copy
 from p2pkv.operations.outcomes import (
     DEADLINE,
     DEFERRED,
@@ -268,8 +267,8 @@ class _Run:
     def _split(self, table: Table, items: Sequence[int], late: set[Peer]) -> dict[int, list[int]]:
         if not ((late or self.lost) and self.op.any_copy and table.backups):
             return table.split(self.op.buckets, items)
-        choose = partial(which_copy, lost=self.lost, late=late, fit=self.ctx.router.welcomes.able)
-        return table.split_among_copies(self.op.buckets, items, choose)
+        fit = self.ctx.router.welcomes.able
+        return table.split_around(self.op.buckets, items, self.lost, late, fit)
 
     def find_late(self, table: Table) -> Operation[Table]:
         """Returns the ring to go around them by: an old one may name copies that miss deletes."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
@@ -21,7 +21,7 @@ from p2pkv.operations.backoff import (
     backoff_ns,
     read_patience,
 )
-from p2pkv.operations.hedging import Hedging
+from p2pkv.operations.hedging import Hedging, which_copies
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
@@ -148,18 +148,21 @@ class Table:
                 group.append(item)
         return groups
 
-    def split_among_copies(
-        self, buckets: Sequence[int], items: Sequence[int], choose: Callable[[list[Member]], Member]
+    def split_around(
+        self,
+        buckets: Sequence[int],
+        items: Sequence[int],
+        lost: Container[Peer],
+        late: Container[Peer],
+        fit: Container[Peer],
     ) -> dict[int, list[int]]:
-        """As ``split``, by the copy that is chosen."""
+        """As ``split``, by ``which_copies``."""
+        copies = [(self.owners[buckets[i]], *self.backups[buckets[i]]) for i in items]
+        nodes = {node for some in copies for node in some if node >= 0}
+        among = ({n for n in nodes if self.members[n] in peers} for peers in (lost, late, fit))
         groups: dict[int, list[int]] = {}
-        chosen: dict[tuple[int, ...], int] = {}
-        for item in items:
-            indices = self.owners[buckets[item]], *self.backups[buckets[item]]
-            if indices not in chosen and indices[0] >= 0:
-                copies = [self.members[i] for i in indices]
-                chosen[indices] = indices[copies.index(choose(copies))]
-            groups.setdefault(chosen.get(indices, -1), []).append(item)
+        for item, node in zip(items, which_copies(copies, *among), strict=True):
+            groups.setdefault(node, []).append(item)
         return groups
 
 

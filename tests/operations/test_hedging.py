@@ -10,7 +10,7 @@ from clientside import BUCKETS, A, B, C, Desk, Script, key_in, reply, table, val
 from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS as MS
-from p2pkv.operations.hedging import Hedging, which_copy
+from p2pkv.operations.hedging import Hedging, which_copies
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import OVERDUE
 from p2pkv.protocol.wire import Kind, Status
@@ -53,7 +53,13 @@ def is_hedged(script: Script) -> bool:
     ],
 )
 def test_which_copy(lost: Any, late: Any, fit: Any, asked: Any) -> None:
-    assert which_copy([A, B, C], lost, late, fit) == asked
+    assert which_copies([(A, B, C)], lost, late, fit) == [asked]
+
+
+def test_shares_are_levelled_only_around_a_late_node_and_among_those_asked() -> None:
+    copies, fit = [(0, 1)] * 4 + [(1, 3, 2)] * 6 + [(2, 0)] * 2, {0, 1, 2, 3}
+    assert sorted(which_copies(copies, set(), {0}, fit)) == [1] * 6 + [2] * 6
+    assert which_copies(copies, set(), {3}, fit) == [nodes[0] for nodes in copies]
 
 
 @pytest.mark.parametrize("mean_ms", [3, 20])
