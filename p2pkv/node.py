@@ -12,7 +12,7 @@ import logging
 import random
 import secrets
 from collections.abc import Callable, Coroutine, Iterable
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, nullcontext
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
@@ -21,6 +21,7 @@ from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S
 from p2pkv.config import ClientConfig, NodeConfig, build
+from p2pkv.disk.blocks import Disk
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import Conflict, P2PKVError
 from p2pkv.host.forks import leave_memory
@@ -69,7 +70,9 @@ from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
+from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
+from p2pkv.store.tier import TierOptions, disk_of
 from p2pkv.transport.guard import Guard
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.zeromq import open_key_file
@@ -119,7 +122,7 @@ class Node:
             await self._main
 
     async def stop(self) -> None:
-        """Leave at once; the buckets' content is lost. See ``drain``."""
+        """Leave at once; what is not on disk is lost. See ``drain``."""
         self._ended = True
         self._stopping.set()
         if self._main is not None:
@@ -215,7 +218,11 @@ class Node:
         try:
             self._fabric = await Fabric.open(config.ucx, arena)
             try:
-                with closing(self._make_store(meta, arena)) as self._store:
+                disk = await asyncio.to_thread(disk_of, config, meta.fingerprint, meta.bucket_count)
+                with (
+                    closing(disk) if disk else nullcontext(),
+                    closing(self._make_store(meta, arena, disk)) as self._store,
+                ):
                     if config.published_index:
                         self._store.publish()
                     await self._run_with(authority, meta, arena)
@@ -225,7 +232,7 @@ class Node:
         finally:
             arena.close()
 
-    def _make_store(self, meta: Meta, arena: Arena) -> Store:
+    def _make_store(self, meta: Meta, arena: Arena, disk: Disk | None) -> Store:
         config = self.config
         return Store(
             arena,
@@ -235,6 +242,7 @@ class Node:
             value_bytes_max=config.limits.value_bytes_max,
             bucket_count=meta.bucket_count,
             index_bytes=config.index_bytes,
+            tier=TierOptions(disk, self._lineage, config.disk_admission) if disk else None,
         )
 
     async def _run_with(self, authority: Authority, meta: Meta, arena: Arena) -> None:
@@ -401,7 +409,7 @@ class Node:
         config, replicas, driver = self.config, self._replicas, self._driver
         self._learning = Learning(self._store, replicas, check=config.checksums in ARRIVING)
         self._copier = Copier(
-            config, self._store, replicas, driver, self._random, self._journal.wake
+            config, self._store, replicas, driver, self._random, self._journal.wake, self._has_disk
         )
         patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
@@ -412,7 +420,9 @@ class Node:
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
             self._listeners.talks, self._copier, self._link_prober, authority, self._random,
         )  # fmt: skip
-        self._anti_entropy = AntiEntropy(config, self._journal, driver, self._random)
+        self._anti_entropy = AntiEntropy(
+            config, self._journal, driver, self._random, has_disk=self._has_disk
+        )
 
     def _compose_placement(self, authority: Authority) -> None:
         """What says in etcd where buckets belong."""
@@ -504,6 +514,7 @@ class Node:
                 self._link_prober.run,
                 self._monitor.run,
             ]
+            jobs += [self._handlers.disk.run] if self._handlers.disk else []
             tasks = [group.create_task(job(), name=job.__qualname__) for job in jobs]
             if not self._ready.done():
                 self._ready.set_result(None)
@@ -619,6 +630,13 @@ class Node:
     def _digest(self) -> Digest:
         revision = self._fencing.told_revision(clock.monotonic())
         return self._load.digest(int(revision), clock.monotonic())
+
+    def _lineage(self) -> Lineage:
+        return Lineage(self._cluster_view.view.history.mark, self._authority_of().restored)
+
+    def _has_disk(self, member: Member) -> bool:
+        welcome = self._router.welcomes.of.get(member)
+        return welcome is not None and bool(welcome.limits.get(wire.DISK))
 
     def _contact_ns(self) -> int:
         return self._authority_of().contact_ns

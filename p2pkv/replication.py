@@ -279,7 +279,7 @@ class Replica:
         if not self.synced:
             if record.in_sync != (self.me,) or self.generation:
                 return  # an in-sync member without data cannot be: it is out by its progress
-            self.log.open_bucket()
+            self.log.open_bucket(record.epoch)
             self.generation = record.generation
         self._begin_tenure(record, now)
 
@@ -428,7 +428,7 @@ class Replica:
             return False
         self.session = session
         self.synced = session.epoch
-        self.log.restart(base)
+        self.log.learned(base)
         self._changed(now)
         return True
 
@@ -532,6 +532,7 @@ class Replica:
             return
         released = self._released and self._released == self.tenure - 1
         if released or self.leases.lapsed(self.bucket, now):
+            self.log.note_epoch(self.tenure)
             self.active = True
             self._changed(now)
 

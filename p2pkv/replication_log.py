@@ -338,10 +338,19 @@ class Log:
         self.restart(0)
         self._logs.store.drop_bucket(self._bucket)
 
-    def open_bucket(self) -> None:
-        """Hold it, empty."""
+    def open_bucket(self, epoch: int = 0) -> None:
+        """Hold it: as it starts anew in this epoch, or else to learn it."""
         self.drop_bucket()
-        self._logs.store.open_bucket(self._bucket)
+        self._logs.store.open_bucket(self._bucket, epoch)
+
+    def learned(self, base: int) -> None:
+        self.restart(base)
+        if tier := self._logs.store.tier:
+            tier.learned(self._bucket)
+
+    def note_epoch(self, epoch: int) -> None:
+        if tier := self._logs.store.tier:
+            tier.note_epoch(self._bucket, epoch)
 
 
 class Arrival:

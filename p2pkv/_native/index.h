@@ -26,6 +26,7 @@
  * - A killed node may be replaced by its next boot before t. But the kernel marks `mutex` before it
  *   frees the lock that the next boot needs, and readers look at that mark after the chain.
  * - An expired entry is no miss, but left to the node, which may be prolonging it at that moment.
+ * - A node with a disk has more than its index. There entry 0 has expired, so no miss counts.
  *
  * A reader copies the value and then looks at the header before it. That is cleared before the
  * memory is reused or the value moved, and versions never come back.

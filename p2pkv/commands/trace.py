@@ -116,7 +116,8 @@ def _facts(node: dict[str, Any]) -> Iterator[str]:
     if node["bytes"] is not None:
         yield from (size(node["bytes"]), *node["options"])
     if node["written_s"] is None:
-        yield "never had it, or too long ago to remember"
+        if node["bytes"] is None:
+            yield "never had it, or too long ago to remember"
         return
     yield f"written {_ago(node['written_s'])}"
     if node["read_s"] is not None:

@@ -114,6 +114,11 @@ class Authority(Protocol):
         ...
 
     @property
+    def restored(self) -> int:
+        """By how much etcd's revision was ahead of its log as we registered, as after a restore."""
+        ...
+
+    @property
     def contact_ns(self) -> int:
         """The latest time at which our session was certainly alive: when a request was *sent*
         whose answer showed it. Monotonic; 0 before the first.
@@ -205,6 +210,10 @@ class EtcdAuthority:
         return self._registration.superseded
 
     @property
+    def restored(self) -> int:
+        return self._registration.restored
+
+    @property
     def malformed_records(self) -> int:
         """Records in etcd that were passed over because they could not be read."""
         return self._decoder.malformed
@@ -289,7 +298,7 @@ class EtcdAuthority:
     async def register(self, node: NodeId, record: NodeRecord) -> BootId:
         self._node = node
         boot = await self._registration.register(node, record)
-        self._follower.newcomer = self._registration.newcomer
+        self._follower.newcomer = self._registration.restored > 0
         self._client.endure()
         return boot
 

@@ -71,8 +71,8 @@ class Registration:
         self._lease: Lease | None = None
         self._affirmed = True
         self.superseded = False
-        self.newcomer = False
-        """Whether etcd's data had been restored when this node registered."""
+        self.restored = 0
+        """See ``Authority``."""
         self.losses = 0
         self.contact_ns = 0
         """See Authority.contact_ns."""
@@ -216,8 +216,8 @@ class Registration:
         """
         revision = (await self._client.txn([], [get(self._keys.meta)])).revision
         written = await written_to(self._client)
-        self.newcomer = written is not None and written < revision + UNREVISED_MIN
-        return BootId(max(highest + 1, int(self._calendar()) if self.newcomer else 0))
+        self.restored = 0 if written is None else max(0, revision + UNREVISED_MIN - written)
+        return BootId(max(highest + 1, int(self._calendar()) if self.restored else 0))
 
     async def _publish(self, lease: int) -> bool:
         """Put our record under ``lease`` if our boot is still the highest.

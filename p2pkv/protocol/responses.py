@@ -10,7 +10,7 @@ Response = tuple[int, Any, Sequence[Any]]
 
 
 class Deferred:
-    """An answer that waits for other nodes. ``response`` is None until it is there."""
+    """An answer that waits for other nodes or the disk. ``response`` is None until it is there."""
 
     __slots__ = ("_then", "response")
 
@@ -31,3 +31,21 @@ class Deferred:
         waiting, self._then = self._then, []
         for act in waiting:
             act(response)
+
+    def follow(self, answer: Response | Deferred) -> None:
+        """This is the answer, or will have it."""
+        if isinstance(answer, Deferred):
+            answer.then(self.complete)
+        else:
+            self.complete(answer)
+
+
+def mapped(
+    answer: Response | Deferred, change: Callable[[Response], Response | Deferred]
+) -> Response | Deferred:
+    """What ``change`` makes of an answer, once that is there."""
+    if not isinstance(answer, Deferred):
+        return change(answer)
+    later = Deferred()
+    answer.then(lambda response: later.follow(change(response)))
+    return later

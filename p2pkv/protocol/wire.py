@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol.replica_messages import TTL_MS_MAX, Op, Prepare, PrepareAck, Ttl
+from p2pkv.protocol.replica_messages import TTL_MS_MAX, Op, Prepare, PrepareAck, SyncSession, Ttl
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.types import BATCH_KEYS_MAX, BUCKETS_MAX, KEY_BYTES_MAX, Member
 
@@ -166,6 +166,7 @@ class Kind(IntEnum):
     STAGE = 79
     HEARTBEAT = 80
     STAGED = 81
+    OFFER = 82
 
 
 class Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -715,6 +716,15 @@ class SnapshotAck(Body, frozen=True):
     """Objects that found no room."""
 
 
+class Offer(Body, frozen=True):
+    """Asks a node with DISK whether it has these writes. Answered by STATUSES: OK or MISS."""
+
+    bucket: Bucket
+    stamps: Annotated[dict[Key, Stamp], Limit(max_length=BATCH_KEYS_MAX)]
+    session: SyncSession | None = None
+    """Of a snapshot: its learner may keep what it has of them from before."""
+
+
 class Replicate(Body, frozen=True):
     """Operations of several buckets from their primary. Payload: the values of the puts, packed,
     but for those with an offset."""
@@ -863,6 +873,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.DROPPED: Dropped,
     Kind.STAGE: Stage,
     Kind.STAGED: Staged,
+    Kind.OFFER: Offer,
 }
 
 MUTATING = frozenset(

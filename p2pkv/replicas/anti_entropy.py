@@ -8,6 +8,8 @@ room for it. What the primary lacks is put back if the copy is of the same write
 here, or that this node gave up when it was a backup and now has room for; else the copies give it
 up. Everything goes through the log, so it takes its place among the
 writes of clients, and needs no rules of its own.
+
+Notes are of the memory. A node that has the same write on its disk does not lack it.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.snapshots import allocate, entry_of, holding
+from p2pkv.replicas.snapshots import allocate, entry_of, holding, kept_of
 from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.store.digests import (
     DOUBTS,
@@ -82,7 +84,9 @@ class AntiEntropy:
         driver: Peers,
         random: Random,
         now: Callable[[], int] = clock.monotonic,
+        has_disk: Callable[[Member], bool] = lambda _: False,
     ) -> None:
+        self._has_disk = has_disk
         self._now = now
         self._config = config
         self._journal = journal
@@ -147,7 +151,7 @@ class AntiEntropy:
         note = copies.note
         differing = [m for m, answer in copies.answers.items() if answer.digest != note.digest]
         if differing:
-            self.differing_total += 1
+            self.differing_total += not (self._store.tier or all(map(self._has_disk, differing)))
             await self._look_closer(bucket, note.objects, members)
         elif len(copies.answers) == len(members):
             self._missing.set(bucket, {})
@@ -206,6 +210,7 @@ class AntiEntropy:
             if copies is None or len(copies.answers) < len(members):
                 return
             for member in members:
+                await self._add_stored(bucket, member, copies.note, copies.stamps[member])
                 found = difference(copies.note, copies.stamps[member])
                 missing[member] += len(found.missing)
                 self._report(bucket, member, found, copies.stamps[member])
@@ -223,6 +228,25 @@ class AntiEntropy:
         self._missing.set(bucket, missing)
         self._tell_lacking(bucket)
 
+    async def _add_stored(
+        self, bucket: int, member: Member, note: Note, stamps: dict[int, int]
+    ) -> None:
+        """Add to a member's stamps those of our objects that it has on disk alone."""
+        found = difference(note, stamps)
+        if not (found.missing and note.stamps and self._has_disk(member)):
+            return
+        missing = {hash_: note.stamps[hash_] for hash_ in found.missing}
+        stamps.update(missing)  # also what has left our memory since, and cannot be asked for
+        items = [
+            o for o in self._store.objects(bucket, 0) if missing.get(key_hash(o.key)) == o.stamp
+        ]
+        for at in range(0, len(items), RESEND_KEYS):
+            offer = wire.Offer(bucket, {o.key: o.stamp for o in items[at : at + RESEND_KEYS]})
+            request = Request(member, Kind.OFFER, offer)
+            [reply] = await self._driver.exchange((request,), self._now() + ANSWER_TIMEOUT_NS)
+            for key in offer.stamps.keys() - kept_of(offer, reply):
+                del stamps[key_hash(key)]
+
     def _report(
         self, bucket: int, member: Member, found: Difference, stamps: Mapping[int, int]
     ) -> None:
@@ -232,6 +256,8 @@ class AntiEntropy:
             for h in found.extra
             if (bucket, h) not in corrupt and not self._gave_up(bucket, h, stamps[h])
         ]
+        if self._store.tier:
+            extra = []  # they are on our disk, or were: nobody is told what that gives up
         self.stale_total += len(found.stale)
         self.extra_total += len(extra)
         if found.stale or extra:

@@ -13,9 +13,10 @@ from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.protocol.requests import Exchange, Pause
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.snapshots import PIECE_BYTES, PIECE_KEYS, Cut, Failed, NotYet, Outgoing
+from p2pkv.replicas.snapshots import PIECE_BYTES, PIECE_KEYS, Cut, Failed, NotYet, Outgoing, Wait
 from p2pkv.replication import Copy
 from p2pkv.store.store import Store
+from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.mover")
 
@@ -39,7 +40,9 @@ class Copier:
         driver: AsyncDriver,
         random: Random,
         wake: Callable[[], object],
+        has_disk: Callable[[Member], bool] = lambda _: False,
     ) -> None:
+        self._has_disk = has_disk
         self._wake = wake
         self._config = config
         self._store = store
@@ -94,6 +97,7 @@ class Copier:
             max(1, self._config.move_bytes_per_s // self._config.moves_max),
             min(PIECE_BYTES, limits.message_bytes_max),
             min(PIECE_KEYS, limits.head_bytes_max // (limits.key_bytes_max + ENTRY_BYTES_MAX)),
+            self._has_disk,
         )
 
     async def _drive(self, copy: Copy) -> None:
@@ -108,6 +112,9 @@ class Copier:
                     result = await self._driver.exchange(effect.requests, effect.deadline_ns)
                 elif isinstance(effect, Pause):
                     await asyncio.sleep(effect.duration_ns / 1e9)
+                elif isinstance(effect, Wait):
+                    assert self._store.tier
+                    result = await asyncio.wrap_future(self._store.tier.threads.submit(effect.call))
                 else:
                     assert isinstance(effect, Cut)
                     now = clock.monotonic()

@@ -47,6 +47,23 @@ class Learning:
             status = self._why_not(body, session, sender)
         return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped)
 
+    def take_offer(self, body: wire.Offer, sender: Member, now: int) -> wire.Statuses:
+        """Which of these writes are here, or were and count again."""
+        learned, tier = self.under_way.get(body.bucket), self._store.tier
+        if (
+            tier
+            and learned
+            and (learned.session, learned.source) == (body.session, sender)
+            and self._still(learned)
+        ):
+            for key, stamp in body.stamps.items():
+                tier.confirm(body.bucket, key, stamp)
+        found = self._store.presence([body.bucket] * len(body.stamps), list(body.stamps), now)
+        rows = zip(found, body.stamps.values(), strict=True)
+        return wire.Statuses(
+            bytes(Status.OK if p and p.stamp == s else Status.MISS for p, s in rows)
+        )
+
     def _begin(
         self, body: wire.Snapshot, sender: Member | None, session: SyncSession, now: int
     ) -> Incoming | None:

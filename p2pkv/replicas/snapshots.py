@@ -15,26 +15,32 @@ what the bucket holds as of one operation, and everything behind that comes as P
 ``nonce`` names one attempt and rises with each of a primary. A learner that sees a higher one
 starts over, and takes no piece of an older one any more; within one, pieces come in the order of
 ``seq``, each exactly once (a repeat is acknowledged again, a gap ends the attempt).
+
+A learner with a disk gets the primary's disk blocks too. They are offered first, so that one which
+has restarted is sent only what it has missed (``store/recovery.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock
+from p2pkv.disk.blocks import Block, Disk
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.replica_messages import COPIED, SyncSession
-from p2pkv.protocol.requests import Effect, Exchange, Operation, Pause, Reply, Request
+from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replication import Copy, Replica
-from p2pkv.store.objects import DECIDED, Object, Reason
+from p2pkv.store.objects import COLD, DECIDED, Object, Reason
 from p2pkv.types import BucketId, Member
 
 if TYPE_CHECKING:
@@ -64,6 +70,15 @@ class Cut(msgspec.Struct, frozen=True):
     which everything is committed, or None if the copy is not wanted any more."""
 
 
+class Wait(msgspec.Struct, frozen=True):
+    """Effect: a call that waits for the disk. Answer: its result."""
+
+    call: Callable[[], object]
+
+
+Steps = Generator[Effect | Cut | Wait, Any, None]
+
+
 class Outgoing:
     """One attempt to copy a bucket; ``run`` is the generator that does it."""
 
@@ -75,6 +90,7 @@ class Outgoing:
         bytes_per_s: int,
         piece_bytes: int = PIECE_BYTES,
         piece_keys: int = PIECE_KEYS,
+        has_disk: Callable[[Member], bool] = lambda _: False,
     ) -> None:
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
@@ -90,12 +106,19 @@ class Outgoing:
         """Keys that are looked up for a piece: not many more than the last one had."""
         self._seq = 0
         self._dirty: dict[bytes, None] = {}
+        self._has_disk = has_disk
+        self._told: set[bytes] = set()
+        """With a disk: the keys that were sent or offered."""
 
-    def run(self, clock: Clock) -> Generator[Effect | Cut, Any, None]:
+    def run(self, clock: Clock) -> Steps:
         """Copy it. Raises Failed when the learner has not got everything."""
         try:
             self._take_changes()
+            if self._store.tier:  # by its answer we know the learner, and it takes offers
+                yield from self._piece([], b"", clock, False, False)
             yield from self._scan(clock)
+            if disk := self._disk:
+                yield from self._scan_disk(clock, disk)
             yield from self._passes(clock)
             base = yield Cut()
             if base is None:
@@ -116,9 +139,13 @@ class Outgoing:
         keys = self._store.take_changes(self.bucket, watch=True)
         if keys is None:
             raise Failed("more keys changed at once than can be kept track of")
-        self._dirty.update(dict.fromkeys(keys))
+        if b"" in keys:
+            told = list(self._told)
+            found = self._store.presence([self.bucket] * len(told), told, 0)
+            keys += [key for key, there in zip(told, found, strict=True) if not there]
+        self._dirty.update(dict.fromkeys(filter(None, keys)))
 
-    def _scan(self, clock: Clock) -> Operation[None]:
+    def _scan(self, clock: Clock) -> Steps:
         """Send what is there, page by page; the last page goes with what has changed."""
         store, after = self._store, b""
         summary = store.summary(self.bucket)
@@ -134,7 +161,7 @@ class Outgoing:
             yield from self._send(clock, keys, throttled=True)
             after = keys[-1]
 
-    def _passes(self, clock: Clock) -> Operation[None]:
+    def _passes(self, clock: Clock) -> Steps:
         """Send until little is left, and wait as long as that takes by the rate: behind the cut
         nothing may wait, and a small bucket has nothing before it."""
         for _ in range(PASSES_MAX):
@@ -154,14 +181,16 @@ class Outgoing:
         left = ENTRY_BYTES * len(self._dirty)
         if left > REST_BYTES:
             return left
-        found = self._store.find_batch([self.bucket] * len(self._dirty), list(self._dirty), 0)
+        found = self._store.presence([self.bucket] * len(self._dirty), list(self._dirty), 0)
         return left + sum(item.size for item in found if item)
 
     def _send(
         self, clock: Clock, keys: Sequence[bytes], throttled: bool, last: bool = False
-    ) -> Operation[None]:
+    ) -> Steps:
         """Send the objects of these keys as they are when their turn comes."""
-        at = 0
+        if self._store.tier:
+            self._told.update(keys)
+        at, disk = 0, self._disk
         while at < len(keys):
             entries, payload = self._next_piece(keys, at, clock())
             if not entries:
@@ -169,9 +198,13 @@ class Outgoing:
                 at += 1
                 continue
             at += len(entries)
-            yield from self._piece(entries, payload, clock, throttled, last and at == len(keys))
-            if last and at == len(keys):
+            ends = last and at == len(keys) and not disk
+            yield from self._piece(entries, payload, clock, throttled, ends)
+            if ends:
                 return
+            if disk:
+                absent = [entry.key for entry in entries if entry.size < 0]
+                yield from self._send_stored(clock, disk, absent, throttled)
         if last:
             yield from self._piece([], b"", clock, False, True)
 
@@ -192,7 +225,7 @@ class Outgoing:
             self._ahead = min(4 * len(entries) + 4, self._piece_keys)
             return entries, b"".join(values)
 
-    def _send_large(self, clock: Clock, key: bytes) -> Operation[None]:
+    def _send_large(self, clock: Clock, key: bytes) -> Steps:
         """A value larger than a piece, in several. If it leaves meanwhile, that is sent."""
         self._dirty.pop(key, None)
         with holding(self._store, self.bucket, [key], clock()) as [item]:
@@ -202,12 +235,56 @@ class Outgoing:
                     break
                 part = bytes(self._store.value(item)[start : start + self._piece_bytes])
                 whole = entry_of(key, there, now)
-                entry = msgspec.structs.replace(whole, start=start, piece=len(part))
+                entry = replace(whole, start=start, piece=len(part))
                 yield from self._piece([entry], part, clock, True, False)
                 start += len(part)
                 if start == item.size:
                     return
         yield from self._piece([Entry(key, -1)], b"", clock, True, False)
+
+    # -- from disk to disk
+
+    @property
+    def _disk(self) -> Disk | None:
+        """Ours, if the learner has one too."""
+        return self._store.tier.disk if self._store.tier and self._has_disk(self.target) else None
+
+    def _scan_disk(self, clock: Clock, disk: Disk) -> Steps:
+        blocks: list[Block] = yield Wait(partial(list, disk.blocks([self.bucket], clock())))
+        blocks = [b for b in blocks if b.key not in self._told and b.key not in self._dirty]
+        self._told.update(block.key for block in blocks)
+        for at in range(0, len(blocks), self._piece_keys):
+            page = blocks[at : at + self._piece_keys]
+            stamps = {block.key: block.stamp for block in page if not block.expires_at}
+            offer = wire.Offer(self.bucket, stamps, self.session)
+            request = Request(self.target, Kind.OFFER, offer)
+            [answer] = yield Exchange((request,), clock() + ACK_TIMEOUT_NS)
+            kept = kept_of(offer, answer)
+            lacking = [block.key for block in page if block.key not in kept]
+            yield from self._send_stored(clock, disk, lacking, throttled=True)
+
+    def _send_stored(self, clock: Clock, disk: Disk, keys: list[bytes], throttled: bool) -> Steps:
+        """Past our memory. What changes while it is read is sent again."""
+        found = filter(None, (disk.find(self.bucket, key, clock()) for key in keys))
+        for blocks in _in_pieces(found, self._piece_bytes):
+            values = [bytearray(block.size) for block in blocks]
+            sums = yield Wait(partial(disk.read, blocks, values))
+            entries, payload, now = [], bytearray(), clock()
+            for block, value, checksum in zip(blocks, values, sums, strict=True):
+                if checksum is None:  # it may only have been written anew
+                    self._dirty[block.key] = None
+                elif not 0 < block.expires_at <= now:
+                    facts = _ttl_ms(block.expires_at, now), block.flags | COLD, checksum
+                    entries.append(Entry(block.key, block.size, *facts, stamp=block.stamp))
+                    payload += value
+            for start in range(0, len(payload) or 1, self._piece_bytes):
+                part = bytes(payload[start : start + self._piece_bytes])
+                if len(part) < len(payload):
+                    ttl = _ttl_ms(blocks[0].expires_at, clock())
+                    entries = [replace(entries[0], ttl_ms=ttl, start=start, piece=len(part))]
+                yield from self._piece(entries, part, clock, throttled, False)
+
+    # -- one message
 
     def _piece(
         self,
@@ -216,7 +293,7 @@ class Outgoing:
         clock: Clock,
         throttled: bool,
         last: bool,
-    ) -> Operation[None]:
+    ) -> Steps:
         began = clock()
         session = self.session
         body = Snapshot(
@@ -251,6 +328,32 @@ class Outgoing:
         self.dropped += ack.dropped
 
 
+def _in_pieces(blocks: Iterator[Block], most: int) -> Iterator[list[Block]]:
+    """Runs of at most so many bytes, or of one block."""
+    run: list[Block] = []
+    room = most
+    for block in blocks:
+        if run and block.size > room:
+            yield run
+            run, room = [], most
+        run.append(block)
+        room -= block.size
+    if run:
+        yield run
+
+
+def kept_of(offer: wire.Offer, answer: object) -> set[bytes]:
+    """The keys whose writes the other node says it has."""
+    if not isinstance(answer, Reply) or answer.kind != Kind.STATUSES:
+        return set()
+    rows = zip(offer.stamps, answer.body.statuses, strict=False)
+    return {key for key, status in rows if not status}
+
+
+def _ttl_ms(expires_at: int, now: int) -> int:
+    return max(1, (expires_at - now) // MILLISECOND_NS) if expires_at else 0
+
+
 @contextmanager
 def holding(
     store: Store, bucket: int, keys: Sequence[bytes], now: int
@@ -267,7 +370,7 @@ def entry_of(key: bytes, item: Object | None, now: int) -> Entry:
     """An object as it is sent; None or expired: that it is gone."""
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
-    ttl = max(1, (item.expires_at - now) // MILLISECOND_NS) if item.expires_at else 0
+    ttl = _ttl_ms(item.expires_at, now)
     return Entry(key, item.size, ttl, item.flags & COPIED, item.checksum, stamp=item.stamp)
 
 
@@ -277,7 +380,12 @@ def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> l
     for (flags, ttl_ms), group in groupby(entries, lambda entry: (entry.flags, entry.ttl_ms)):
         keys, sizes = zip(*[(entry.key, entry.size) for entry in group], strict=True)
         made += store.allocate_batch(
-            [bucket] * len(keys), keys, sizes, now, flags=flags & COPIED | DECIDED, ttl_ms=ttl_ms
+            [bucket] * len(keys),
+            keys,
+            sizes,
+            now,
+            flags=flags & (COPIED | COLD) | DECIDED,
+            ttl_ms=ttl_ms,
         )
     for entry, item in zip(entries, made, strict=True):
         if isinstance(item, Object):

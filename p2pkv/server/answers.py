@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pkv.protocol import wire
-from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.state_machine import Outcome
 from p2pkv.server.sessions import Session
@@ -40,8 +40,4 @@ def with_room(answer: Response | Deferred, room: tuple[int, int]) -> Response | 
         kind, body, _ = response
         return kind, wire.Statuses(body.statuses, body.copies, room), ()
 
-    if not isinstance(answer, Deferred):
-        return extended(answer)
-    later = Deferred()
-    answer.then(lambda response: later.complete(extended(response)))
-    return later
+    return mapped(answer, extended)

@@ -259,6 +259,8 @@ class _Peer:
         self._over = TRANSPORTS[transport]
         self._handlers = handlers
         self._shared: Shared = {}
+        self._views = False
+        """Whether its last request was for views, which it gets once they are loaded."""
         self._primary: tuple[bytes, SharedArena | None] | None = None
         self._targets: list[memoryview] = []
         self._lent: deque[Sequence[Any]] = deque()
@@ -267,7 +269,7 @@ class _Peer:
         """Do what the connection waits for, and let it go on."""
         try:
             self._handle(event, monotonic())
-            _resume(self._server, self._id, bool(self._shared), self._targets)
+            _resume(self._server, self._id, bool(self._shared) or self._views, self._targets)
         except Exception as e:
             if not isinstance(e, ProtocolError):
                 log.exception("a connection is closed, as a request failed in the middle")
@@ -308,6 +310,7 @@ class _Peer:
         head, frames = self._head, self._targets
         response = self._handlers.respond(self.session, head, frames, now, self._shared)
         self._targets = []
+        self._views = head.kind == wire.Kind.OPEN and head.body.view
         self._answer(head.request, response)
         self._handlers.traffic.count(head.kind, head.body, self._over, now, response)
 
@@ -318,6 +321,7 @@ class _Peer:
         kind, body, payload = response
         if not self._server:
             _give_back(payload)
+            self._handlers.sharing.unshare_all(self._shared)  # views that waited for the disk
             return
         if payload:
             self._lent.append(payload)

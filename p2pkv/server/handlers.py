@@ -16,7 +16,7 @@ from p2pkv.clock import seconds
 from p2pkv.config import Limits, NodeConfig, default
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
-from p2pkv.protocol.responses import Deferred, Response
+from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server import answers
@@ -25,6 +25,7 @@ from p2pkv.server.allocations import Allocating
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.core import Core
+from p2pkv.server.disk_requests import DiskRequests
 from p2pkv.server.events import Sealed
 from p2pkv.server.peer_requests import Receiving
 from p2pkv.server.quarantine import Quarantine
@@ -88,6 +89,8 @@ class Handlers:
         for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
         self.answer_also(extra)
+        tier = self._tier = store.tier
+        self.disk = DiskRequests(store, tier, self.admission, ranges, self._kinds) if tier else None
 
     def answer_also(self, extra: Mapping[Kind, Handler]) -> None:
         """Let others answer these kinds of requests."""
@@ -99,23 +102,47 @@ class Handlers:
     ) -> Response | Deferred:
         """Answer a request of the session ``id``, also if that fails. ``shared`` is that of the
         data connection by which it came."""
+        if not self.disk or head.kind not in self.disk.kinds or not self.sessions.get(id):
+            return self._run(id, head, frames, shared, None, now)
+        run = partial(self._run, id, head, frames, shared)
+        try:
+            return self.disk.kinds[head.kind](head.kind, head.body, run, now)
+        except Exception as e:
+            return self._failed(head.kind, e)
+
+    def _run(
+        self,
+        id: bytes,
+        head: wire.Head,
+        frames: Frames,
+        shared: Shared | None,
+        handler: Handler | None,
+        now: int,
+    ) -> Response | Deferred:
         session = self.sessions.get(id)
         if session is None:
             return self._no_session()
         session.shared = shared
         try:
-            return self.handle(session, head.kind, head.request, head.body, frames, now)
+            return self.handle(session, head.kind, head.request, head.body, frames, now, handler)
         except Exception as e:
             return self._failed(head.kind, e)
         finally:
             session.shared = None
 
     def handle(
-        self, session: Session, kind: int, request: int, body: Any, frames: Frames, now: int
+        self,
+        session: Session,
+        kind: int,
+        request: int,
+        body: Any,
+        frames: Frames,
+        now: int,
+        handler: Handler | None = None,
     ) -> Response | Deferred:
         """Answer one request. A repeated write gets the answer of its first time."""
         session.keep_alive(now)
-        handler = self._kinds.get(kind)
+        handler = handler or self._kinds.get(kind)
         if handler is None:
             return self.refuse(Fault.BAD_REQUEST, f"{Kind(kind).name} is not a request")
         self.count(kind)
@@ -123,7 +150,9 @@ class Handlers:
             if kind not in wire.MUTATING:
                 return handler(session, body, frames, now)
             write = partial(handler, session, body, frames, now)
-            return self._claim(session, request) or _run_claimed(session, request, write)
+            return self._settled(
+                self._claim(session, request) or _run_claimed(session, request, write)
+            )
         except ProtocolError as e:
             return self.refuse(Fault.BAD_REQUEST, str(e))
 
@@ -135,11 +164,23 @@ class Handlers:
         if session and not instead:
             write = partial(self.writing.commit_sealed, put, now)
             try:
-                return answers.with_room(_run_claimed(session, put.request, write), put.room)
+                answer = self._settled(_run_claimed(session, put.request, write))
+                return answers.with_room(answer, put.room)
             except Exception as e:
                 instead = self._failed(put.kind, e)
         self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])
-        return instead or self._no_session()
+        return self._settled(instead or self._no_session())
+
+    def _settled(self, answer: Response | Deferred) -> Response | Deferred:
+        """The answer of a write, once no power cut can bring back what that replaced."""
+        if not (tier := self._tier):
+            return answer
+
+        def settle(response: Response) -> Response:
+            tier.disk.settle()
+            return response
+
+        return mapped(answer, settle)
 
     def member_of(self, id: bytes, now: int) -> Member | None:
         """The node whose session this is, if any. The session has been heard from."""

@@ -77,6 +77,7 @@ class Metrics:
             {f"refused_{why}_total": self.listeners.guard.refused(why) for why in Refusal},
             self._ucx(),
             self._memory(store),
+            self._disk(),
             self._requests(store),
             self._shared_index(store),
             self._read_threads(tallies),
@@ -197,11 +198,43 @@ class Metrics:
             "memory_largest_free_bytes": store.largest_free_bytes,
             "memory_retiring_bytes": store.retiring_bytes,
             "memory_rooms_bytes": store.reserved_bytes,
+            "memory_batch_bytes": store.batch_bytes,
             "memory_fragmentation_ratio": store.fragmentation,
             "hard_pinned_bytes": store.hard_pinned_bytes,
             "hard_pin_quota_bytes": store.hard_pin_quota_bytes,
             "metadata_bytes": store.metadata_bytes,
             "metadata_limit_bytes": self.store.metadata_limit_bytes,
+        }
+
+    def _disk(self) -> Figures:
+        tier, requests = self.store.tier, self.handlers.disk
+        if tier is None or requests is None:
+            return {}
+        disk, counts = tier.disk.figures(), tier.counts()
+        return {
+            "disk_errno": disk.error,
+            "disk_limit_bytes": self.config.disk_limit,
+            "disk_blocks": disk.blocks,
+            "disk_value_bytes": disk.value_bytes,
+            "disk_index_bytes": disk.index_bytes,
+            "disk_read_queue_bytes": disk.queued_bytes,
+            "disk_writes_waiting": counts.queued - counts.taken,
+            "disk_over_budget": counts.over_budget,
+            "disk_written_total": disk.written_blocks,
+            "disk_written_bytes_total": disk.written_bytes,
+            "disk_skipped_total": counts.skipped,
+            "disk_reads_total": disk.reads,
+            "disk_read_bytes_total": disk.read_bytes,
+            "disk_loaded_total": counts.loaded,
+            "disk_loaded_bytes_total": counts.loaded_bytes,
+            "disk_joined_total": tier.loads.joined,
+            "disk_late_total": requests.late,
+            "disk_evicted_total": disk.evicted,
+            "disk_voided_total": disk.voided,
+            "disk_corrupt_total": disk.corrupt,
+            "disk_syncs_total": disk.syncs,
+            "disk_recovered_total": tier.recovered,
+            "disk_dirty_buckets_dropped_total": disk.dirty_dropped,
         }
 
     def _requests(self, store: StoreStats) -> Figures:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 
+from p2pkv import ring
 from p2pkv.clock import monotonic
+from p2pkv.disk.blocks import Block
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
@@ -32,14 +34,14 @@ class Ranges:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        return {Kind.SCAN: self._scan, Kind.DELETE_RANGE: self._delete}
+        return {Kind.SCAN: self._scan, Kind.DELETE_RANGE: self.delete}
 
-    def _in_turn(self, buckets: Sequence[int]) -> Iterator[int]:
+    def in_turn(self, buckets: Sequence[int]) -> Iterator[int]:
         """The first bucket, and those behind it that are little work."""
-        keys = 0
+        keys, tier = 0, self._store.tier
         for i, bucket in enumerate(buckets[:BUCKETS_IN_TURN]):
-            summary = self._store.summary(bucket)
-            keys += summary.objects if summary else 0
+            if summary := self._store.summary(bucket):
+                keys += max(summary.objects, tier.disk.count(bucket) if tier else 0)
             if i and keys > KEYS_IN_TURN:
                 return
             yield bucket
@@ -68,7 +70,7 @@ class Ranges:
         found: list[Object] = []
         finished, after, limit = 0, body.after, min(body.limit, self._keys_max)
         status = Status.OK
-        for bucket in self._in_turn(body.buckets):
+        for bucket in self.in_turn(body.buckets):
             status = self._admission.bucket_status(bucket, now)
             if status or len(found) >= limit:
                 break
@@ -81,9 +83,38 @@ class Ranges:
         keys, sizes = [item.key for item in found], [item.size for item in found]
         return Kind.PAGE, wire.Page(keys, sizes, finished, status), ()
 
-    def _delete(
-        self, session: Session, body: wire.DeleteRange, frames: Frames, now: int
+    def buckets_of(self, body: wire.Scan, page: wire.Page) -> list[int]:
+        """Those that a page of the memory has looked at."""
+        full = len(page.keys) >= min(body.limit, self._keys_max)
+        return body.buckets[: page.finished + (full and not page.status)]
+
+    def merge(self, body: wire.Scan, page: wire.Page, blocks: Sequence[Block]) -> Response:
+        """A page of the memory with the blocks that ``buckets_of`` have on disk."""
+        turn = {bucket: i for i, bucket in enumerate(self.buckets_of(body, page))}
+        buckets = ring.buckets_of(page.keys, self._store.bucket_count)
+        if refused := self._admission.refusals(
+            [*body.buckets[: page.finished], *buckets[-1:]], monotonic()
+        ):
+            return Kind.PAGE, wire.Page([], [], 0, max(refused)), ()
+        sizes = {(turn[block.bucket], block.key): block.size for block in blocks}
+        sizes |= {(turn[b], k): n for b, k, n in zip(buckets, page.keys, page.sizes, strict=True)}
+        found, limit = (
+            sorted(at for at in sizes if at > (0, body.after)),
+            min(body.limit, self._keys_max),
+        )
+        end = (found[limit][0], Status.OK) if len(found) > limit else (page.finished, page.status)
+        del found[limit:]
+        return Kind.PAGE, wire.Page([k for _, k in found], [sizes[at] for at in found], *end), ()
+
+    def delete(
+        self,
+        session: Session,
+        body: wire.DeleteRange,
+        frames: Frames,
+        now: int,
+        stored: Mapping[int, list[bytes]] | None = None,
     ) -> Response | Deferred:
+        """``stored``: this turn's buckets, with the keys of the range that they have on disk."""
         _check_distinct(body.buckets)
         count, finished, limit = 0, 0, min(body.limit, self._keys_max)
         status = Status.OK
@@ -93,14 +124,16 @@ class Ranges:
             return Kind.DELETED, wire.Deleted(count, finished, ended), ()
 
         outcome = Outcome(1, told)
-        for bucket in self._in_turn(body.buckets):
+        for bucket in stored or self.in_turn(body.buckets):
             status = self._admission.bucket_status(bucket, now)
             if status or count >= limit:
                 break
+            keys = stored[bucket] if stored else []
+            found = self._store.presence([bucket] * len(keys), keys, now)
             deleted, more, status = self._journal.delete_range(
                 bucket, body.prefix, limit - count, outcome, now
             )
-            count += deleted
+            count += 0 if status else deleted + sum(there.on_disk for there in found if there)
             if more or status:
                 break
             finished += 1

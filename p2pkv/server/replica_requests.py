@@ -21,6 +21,9 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
     def snapshot(session: Session, body: wire.Snapshot, frames: Frames, now: int) -> Response:
         return Kind.SNAPSHOT_ACK, learning.take(body, session.member, frames, now), ()
 
+    def offer(session: Session, body: wire.Offer, frames: Frames, now: int) -> Response:
+        return Kind.STATUSES, learning.take_offer(body, _member_of(session), now), ()
+
     def compare(session: Session, body: wire.Compare, frames: Frames, now: int) -> Response:
         _member_of(session)
         return anti_entropy.on_compare(body)
@@ -34,6 +37,7 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
 
     return {
         Kind.SNAPSHOT: snapshot,
+        Kind.OFFER: offer,
         Kind.COMPARE: compare,
         Kind.FETCH: fetch,
         Kind.DROPPED: dropped,

@@ -17,7 +17,7 @@ from p2pkv.protocol.wire import HintedOptions, PutOptions
 METADATA_BYTES: Final = 128
 """What an object is charged beside its key and its extent."""
 
-CLIENT_PIN, IF_ABSENT, DECIDED = 8, 16, 32
+CLIENT_PIN, IF_ABSENT, DECIDED, COLD = 8, 16, 32, 256
 """Flags beside those that are replicated; ``_native/store/store.h`` explains them."""
 
 
@@ -74,6 +74,15 @@ class Object(msgspec.Struct, array_like=True, eq=False, gc=False):
     @property
     def write_once(self) -> bool:
         return bool(self.flags & WRITE_ONCE)
+
+
+class Presence(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A key's value, wherever it lies."""
+
+    size: int
+    stamp: int
+    on_disk: int
+    """And not in memory."""
 
 
 class Reservation(msgspec.Struct, array_like=True, gc=False):
@@ -134,6 +143,20 @@ class Counters(msgspec.Struct, frozen=True):
     """Their ages together, in whole seconds."""
     ages: list[list[int]]
     """How many of them were below 1, 2, 4, ... seconds old; the last also has all older ones."""
+
+
+class TierCounts(msgspec.Struct, frozen=True):
+    """Values between memory and disk, since the start."""
+
+    queued: int
+    taken: int
+    """Of those that were queued to be written."""
+    over_budget: int
+    """Whether the next one waits for the budget."""
+    skipped: int
+    """Evicted before the disk took them."""
+    loaded: int
+    loaded_bytes: int
 
 
 class ReaderCounts(msgspec.Struct, frozen=True):

@@ -30,6 +30,7 @@ from p2pkv.store.objects import (
     History,
     Loss,
     Object,
+    Presence,
     ReaderCounts,
     Reason,
     Reservation,
@@ -37,6 +38,7 @@ from p2pkv.store.objects import (
     Summary,
     extent_bytes,
 )
+from p2pkv.store.tier import Tier, TierOptions
 
 ALL: Final = 1 << 62
 TIDY_STEPS: Final = 8192
@@ -51,6 +53,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "history": History | None,
     "hold": list[Object | None],
     "objects": list[Object],
+    "presence": list[Presence | None],
     "removals": Removed,
     "reserve": Reservation,
     "summary": Summary | None,
@@ -94,6 +97,7 @@ class Store:
     """Of the ``struct p2pkv_store``; 0: closed."""
     inherited = False
     """Whether this is a forked process, in which a thread may have been stopped midway."""
+    tier: Tier | None = None
 
     def __init__(
         self,
@@ -105,6 +109,7 @@ class Store:
         hard_pin_quota: float = default(NodeConfig, "hard_pin_quota"),
         key_bytes_max: int = default(Limits, "key_bytes_max"),
         value_bytes_max: int = default(Limits, "value_bytes_max"),
+        tier: TierOptions | None = None,
     ) -> None:
         if metadata_limit_bytes < METADATA_BYTES + key_bytes_max:
             raise ConfigError(
@@ -122,6 +127,8 @@ class Store:
         sizes = self._size, metadata_limit_bytes, bucket_count, key_bytes_max, self.value_bytes_max
         self._open((*sizes, round(hard_pin_quota * 1e6), index_bytes // METADATA_BYTES))
         self.take_pages()
+        if tier:
+            self.tier = Tier(self._call, tier, self._size)
 
     def _open(self, options: tuple[int, ...]) -> None:
         arena = self.arena
@@ -154,6 +161,8 @@ class Store:
         """Once no native thread uses it, and before the arena is closed. May be called again."""
         if self.address:
             self.withdraw()
+            if self.tier:
+                self.tier.close()
             address, self.address = self.address, 0
             _bindings["close"][0](address, encode(()))
             self._mapped.clear()
@@ -183,6 +192,8 @@ class Store:
     def reap(self, now: int, kept_ns: int = 0) -> int:
         """Work ahead of need. Removes what expired ``kept_ns`` ago, and answers how much."""
         self.take_pages()
+        if self.tier:
+            self.tier.disk.figures()  # logs it if the disk has failed
         return int(self._call("tidy", TIDY_STEPS, max(0, now - kept_ns), now))
 
     def stats(self) -> StoreStats:
@@ -201,11 +212,16 @@ class Store:
 
     # -- buckets
 
-    def open_bucket(self, bucket: int) -> None:
-        """Empty, not alone, and with its gate closed. Raises ValueError if it is open."""
+    def open_bucket(self, bucket: int, epoch: int = 0) -> None:
+        """Not alone, with its gate closed, and empty but for what ``Tier.open_bucket`` keeps.
+
+        Raises ValueError if it is open.
+        """
         if not self._call("open_bucket", bucket):
             raise ValueError(f"bucket {bucket} is open already, or there is no such bucket")
         self.buckets.add(bucket)
+        if self.tier:
+            self.tier.open_bucket(bucket, epoch)
 
     def drop_bucket(self, bucket: int) -> int:
         """Forget it, and abort its allocations; how many objects it had."""
@@ -232,7 +248,7 @@ class Store:
     def take_changes(self, bucket: int, *, watch: bool) -> list[bytes] | None:
         """The keys that changed since the last call with ``watch``, some more than once.
 
-        None: too many to keep, or it is not open.
+        An empty key: any that was on disk may have gone. None: too many to keep, or it is not open.
         """
         keys: list[bytes] | None = self._call("take_changes", bucket, int(watch))
         return keys
@@ -358,6 +374,14 @@ class Store:
 
     def find(self, bucket: int, key: bytes, now: int) -> Object | None:
         return self.find_batch((bucket,), (key,), now)[0]
+
+    def presence(
+        self, buckets: Sequence[int], keys: Sequence[bytes], now: int, *, use: bool = False
+    ) -> list[Presence | None]:
+        """In memory or on disk. ``use``: it is about to be read, so eviction should pass it."""
+        rows = list(zip(buckets, keys, strict=True))
+        found: list[Presence | None] = self._call("presence", now, int(use), rows)
+        return found
 
     def history(self, bucket: int, key: bytes, now: int) -> History | None:
         """None: it is not here, nor among the tens of thousands that left last."""

@@ -5,7 +5,7 @@ import random
 import pytest
 from storeside import KIB, MIB, PAGE, S, named
 
-from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
+from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import METADATA_BYTES, Reason
 from p2pkv.store.store import TIDY_STEPS
@@ -44,6 +44,27 @@ class TestOrder:
         kv.now += 60 * S
         kv.put(b"a")
         assert kv.missing(KEYS) == [b"k1"]
+
+    def test_a_batch_job_has_what_is_free_and_keeps_a_tenth(self, kv):
+        job = named(range(100), "job")
+        kv.fill(KEYS[:4])
+        kv.fill(job, flags=BATCH)
+        assert kv.missing(KEYS[:4] + job[-12:]) == []
+        kv.fill(KEYS[4:])
+        assert kv.missing(KEYS + job[-2:]) == [b"k0", b"job98"]
+
+    def test_a_value_leaves_the_batch_pool_when_another_puts_it_too(self, kv):
+        kv.put(b"both", flags=BATCH | WRITE_ONCE)
+        kv.put(b"both", flags=WRITE_ONCE)
+        assert kv.stats.batch_bytes == 0
+
+    def test_a_costly_value_goes_round_once_more(self, kv):
+        kv.put(b"usual", cost_us=100)
+        kv.put(b"dear", cost_us=300)
+        kv.fill(KEYS, cost_us=100)
+        assert kv.missing([b"usual", b"dear"]) == [b"usual"]
+        kv.fill(named(range(16), "later"))
+        assert kv.missing([b"dear"])
 
     def test_soft_pins_go_last_and_hard_pins_never(self, kv):
         kv.put(b"hard", flags=HARD_PIN)

@@ -5,7 +5,7 @@
 enum { SLICE_BYTES = 3, SLICE_BITS_MAX = 16 }; /* digests.Slice */
 
 static void remove_key(Logs *logs, const struct p2pkv_key *key, enum p2pkv_reason reason) {
-    p2pkv_remove(logs->store, p2pkv_find(logs->store, key, 0), reason);
+    p2pkv_delete(logs->store, key, reason, 0);
 }
 
 static void apply_put(Logs *logs, const struct entry *entry, uint64_t now) {
@@ -22,8 +22,11 @@ static void apply_put(Logs *logs, const struct entry *entry, uint64_t now) {
 /* A backup hears of it later than it was decided, maybe when the old time is over. */
 static void apply_expiry(Logs *logs, struct log *log, const struct p2pkv_op *op, uint64_t now) {
     uint64_t late = log->terms.serving ? 0 : least(now, logs->options.lapsed_kept_ns);
-    p2pkv_expire(logs->store, p2pkv_find(logs->store, &op->key, now - late),
-                 op->ttl_ms ? now + op->ttl_ms * MILLISECOND : 0);
+    p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now - late);
+    if (ref)
+        p2pkv_expire(logs->store, ref, op->ttl_ms ? now + op->ttl_ms * MILLISECOND : 0);
+    else if (!MUTANT(keepend))
+        p2pkv_void(logs->store, &op->key); /* a block's end cannot be changed */
 }
 
 /* Not by `p2pkv_delete_range`, which would let other threads see half of this entry. */
@@ -32,6 +35,7 @@ static void apply_range(Logs *logs, const struct p2pkv_op *op) {
     p2pkv_sort(logs->store, range.bucket, UINT64_MAX);
     for (p2pkv_ref ref; (ref = p2pkv_next(logs->store, &range, NULL, 0));)
         p2pkv_remove(logs->store, ref, P2PKV_DELETED);
+    p2pkv_void_prefix(logs->store, &range);
 }
 
 /* Who pins what, and until when, is for Python to know. */

@@ -5,13 +5,6 @@
 
 #include "replication.h"
 
-/* A deliberate mistake for the simulator to find: see testing/sim/mutants.py. */
-#ifdef P2PKV_MUTANTS
-#define MUTANT(name) (getenv("P2PKV_TEST_MUTANT") && !strcmp(getenv("P2PKV_TEST_MUTANT"), #name))
-#else
-#define MUTANT(name) false
-#endif
-
 enum {
     /* flags that travel */
     COPIED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY,

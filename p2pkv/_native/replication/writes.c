@@ -53,6 +53,7 @@ struct prospect {
     bool there;
     uint32_t flags;
     struct entry *by; /* NULL: it is committed */
+    bool on_disk;     /* and not in memory */
 };
 
 static struct prospect prospect_of(Logs *logs, const struct p2pkv_key *key, uint64_t now) {
@@ -60,7 +61,9 @@ static struct prospect prospect_of(Logs *logs, const struct p2pkv_key *key, uint
     if (entry)
         return (struct prospect){entry->op.kind == P2PKV_OP_PUT, (uint32_t)entry->op.flags, entry};
     p2pkv_ref ref = p2pkv_find(logs->store, key, now);
-    return (struct prospect){ref != 0, ref ? p2pkv_object_of(logs->store, ref).flags : 0};
+    uint32_t flags = ref ? p2pkv_object_of(logs->store, ref).flags : 0;
+    bool on_disk = !ref && p2pkv_is_on_disk(logs->store, key, &flags, now);
+    return (struct prospect){ref || on_disk, flags, NULL, on_disk};
 }
 
 /* -- appending and answering */
@@ -184,7 +187,7 @@ void p2pkv_submit(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *re
         struct prospect old = prospect_of(logs, &op->key, now);
         /* What is not here is deleted too: another copy may have kept what this one evicted. */
         bool missed = op->kind == P2PKV_OP_DELETE && !old.there;
-        if (op->kind == P2PKV_OP_EXPIRE && !old.there)
+        if (op->kind == P2PKV_OP_EXPIRE && (!old.there || old.on_disk)) /* to be loaded first */
             decline(logs, op, old.by, P2PKV_MISS, result);
         else
             append(logs, op, missed ? P2PKV_MISS : P2PKV_OK, result, now);
@@ -241,6 +244,8 @@ bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint
         return false;
     p2pkv_ref there = p2pkv_find(logs->store, key, now);
     if (there ? value != there : value && !p2pkv_is_allocated(logs->store, value))
+        return false;
+    if (!there && p2pkv_is_on_disk(logs->store, key, NULL, now))
         return false;
     if (value && !there && log == logs->compared && *written(logs, key))
         return false;

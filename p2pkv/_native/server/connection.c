@@ -137,6 +137,7 @@ static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session
     enum p2pkv_fate fate = c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
     p2pkv_remember(session, c->frame.number, fate, P2PKV_KIND_STATUSES, c->body.bytes,
                    c->body.length);
+    c->acknowledges = true;
     return answer_outcome(c, now);
 }
 
@@ -161,7 +162,7 @@ static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, 
         return log_write(c, session, now) ? P2PKV_STEP_LOGGED : P2PKV_STEP_PASSED;
     if (!p2pkv_look_up(c->service, &c->request, now))
         return P2PKV_STEP_PASSED;
-    p2pkv_delete_values(store, &c->request);
+    p2pkv_delete_values(store, &c->request, now);
     return answer_write(c, session, now);
 }
 
@@ -278,6 +279,9 @@ static enum p2pkv_step locked(enum p2pkv_step (*run)(Connection *, uint64_t), Co
     p2pkv_lock(c->service->store);
     enum p2pkv_step step = run(c, now);
     p2pkv_unlock(c->service->store);
+    if (c->acknowledges)
+        p2pkv_settle(c->service->store);
+    c->acknowledges = false;
     return step;
 }
 

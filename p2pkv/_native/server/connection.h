@@ -66,6 +66,7 @@ struct p2pkv_connection { /* zeroed at first, but for the first three */
     struct p2pkv_request request;
     uint64_t began;
     struct p2pkv_packer body; /* of its answer */
+    bool acknowledges;        /* a write, in this step */
 
     struct p2pkv_input {
         uint8_t *bytes;

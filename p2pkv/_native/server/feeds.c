@@ -97,6 +97,7 @@ bool feeds_flush(struct poller *by) {
     bool all = send_due(by->server);
     for (struct p2pkv_asker asker; p2pkv_answer_finished(service, &asker, &body);) {
         p2pkv_unlock(service->store);
+        p2pkv_settle(service->store);
         answer(by, &asker, &body);
         p2pkv_lock(service->store);
     }

@@ -26,16 +26,19 @@ bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_requ
 bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *request,
                    uint64_t now) {
     struct p2pkv_store *store = service->store;
-    bool none_expired = true;
+    bool get = request->kind == P2PKV_KIND_GET, decided = true;
     P2PKV_EACH(item, request) {
         p2pkv_ref ref = p2pkv_find(store, &item->key, now);
-        none_expired &= ref || !p2pkv_find(store, &item->key, 0);
+        decided &= ref || !p2pkv_find(store, &item->key, 0);
         if (item->status && copy_will_do(service, request, &item->key, now))
             item->status = P2PKV_OK;
-        if (!item->status)
-            item->ref = ref, item->status = ref ? P2PKV_OK : P2PKV_MISS;
+        if (item->status)
+            continue;
+        item->on_disk = !ref && p2pkv_is_on_disk(store, &item->key, NULL, now);
+        item->ref = ref, item->status = ref || (item->on_disk && !get) ? P2PKV_OK : P2PKV_MISS;
+        decided &= !(item->on_disk && (get || request->prefetch || request->within_ms));
     }
-    return none_expired;
+    return decided;
 }
 
 /* -- GET */
@@ -127,7 +130,10 @@ uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_requ
     else
         p2pkv_add_outcome(body, request, (struct p2pkv_reservation){0});
     P2PKV_EACH(item, request) {
-        if ((get || request->touch) && (item->ref || item->status == P2PKV_MISS))
+        bool counts = item->ref || (item->status == P2PKV_MISS && !item->on_disk);
+        if (request->prefetch) /* the get that follows is what counts */
+            p2pkv_mark(service->store, item->ref, now);
+        else if ((get || request->touch) && counts)
             p2pkv_use(service->store, item->ref, now);
         if (!get || item->status)
             item->ref = 0;

@@ -35,6 +35,7 @@ struct p2pkv_item {
     uint64_t offset; /* of the value in the arena */
     uint8_t status;  /* if it is set beforehand, the key is refused */
     bool located;    /* the reader gets the value's place, not its bytes */
+    bool on_disk;    /* and not in memory */
 };
 
 #define P2PKV_TO_THE_END UINT64_MAX /* the size of a range */
@@ -81,8 +82,8 @@ bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_reques
 bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_request *request,
                     uint64_t now);
 
-/* Finds each key's object. False: some have expired, which only Python may tell, as it may be
- * prolonging them at this moment. */
+/* Finds each key's object. False: Python has to answer, as some are to be loaded from disk, or have
+ * expired while it may be prolonging them. */
 bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *request,
                    uint64_t now);
 
@@ -109,7 +110,7 @@ void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
 void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put);
 
 /* Deletes what was looked up. */
-void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request);
+void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now);
 
 /* Replaces a reservation that has not `wants` bytes left; 0: by none. */
 void p2pkv_renew(struct p2pkv_store *store, struct p2pkv_reservation *reservation, uint64_t wants,

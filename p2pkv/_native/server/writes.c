@@ -92,9 +92,9 @@ void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put) {
     }
 }
 
-void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request) {
+void p2pkv_delete_values(struct p2pkv_store *store, struct p2pkv_request *request, uint64_t now) {
     P2PKV_EACH(item, request) {
-        item->status = p2pkv_remove(store, item->ref, P2PKV_DELETED);
+        item->status = p2pkv_delete(store, &item->key, P2PKV_DELETED, now);
         item->ref = 0;
     }
 }

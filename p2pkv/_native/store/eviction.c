@@ -40,6 +40,7 @@ static bool take_mark(Store *store, uint32_t id, uint64_t now) {
     if (!read)
         return false;
     atomic_store_explicit(mark, 0, memory_order_relaxed);
+    tier_admit(store, id);
     uint16_t written = store->records[id].written;
     return (uint16_t)(read - written) >= EARLY_S ||
            (uint16_t)(p2pkv_second(now) - written) < YOUNG_S;
@@ -99,6 +100,7 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
     while (count < steps && expire_one(store, expired))
         if (++count % TURN == 0)
             p2pkv_yield(store);
+    tier_sweep(store, steps);
     const struct figures *figures = &store->figures;
     bool full = (!store->growing && figures->free_bytes < store->usable / 8) ||
                 figures->metadata_bytes > store->options.metadata_bytes / 8 * 7;
@@ -197,7 +199,8 @@ uint32_t make_room_ahead(Store *store, uint64_t length, uint64_t now) {
 
 bool has_room_soon(const Store *store, uint64_t length) {
     /* With less memory than clients were told of, the rest of their own batch may be in the way. */
-    enum obstacle passing = store->usable < store->options.arena_bytes ? BUSY : UNDER_WAY;
+    bool lacks_memory = store->usable < store->options.arena_bytes;
+    enum obstacle passing = lacks_memory || store->tier.holds ? BUSY : UNDER_WAY;
     return store->growing || (!is_too_long(store, length) && window_for(store, length, passing));
 }
 

@@ -7,13 +7,19 @@ enum { NOTES_MAX = 64 << 20 }; /* bytes of changes or losses that nobody has tak
 
 /* -- an object's part in each structure; `sign` is 1 as it enters and -1 as it leaves */
 
-static void note_change(Store *store, const struct p2pkv_key *key) {
+void note_change(Store *store, const struct p2pkv_key *key) {
     struct bucket *bucket = &store->buckets[key->bucket];
     if (bucket->watched) {
         bucket->changes.packed.failed |= bucket->changes.packed.length > NOTES_MAX;
         p2pkv_add_bytes(&bucket->changes.packed, key->bytes, key->length);
         bucket->changes.count++;
     }
+}
+
+static void note_write(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    note_change(store, key);
+    if (store->tier.disk)
+        tier_replace(store, id, key);
 }
 
 /* What expires is in the heap, and in no digest: each copy lets it go by its own clock. */
@@ -129,7 +135,6 @@ static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
     count_value(store, id, -1);
     curve_leave(store, id, reason);
     note_departure(store, id, key, reason);
-    note_removal(store, key, reason);
     return retire(store, id);
 }
 
@@ -153,10 +158,23 @@ uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
     struct p2pkv_key key = key_read(store, id, bytes);
     table_replace(store, id, 0);
     note_change(store, &key);
+    note_removal(store, &key, reason);
+    if (reason == P2PKV_DELETED)
+        p2pkv_void(store, &key);
     return leave(store, id, &key, reason);
 }
 
+/* To everybody else its key is as it was. */
+static uint32_t leave_for_disk(Store *store, uint32_t id) {
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    table_replace(store, id, 0);
+    return leave(store, id, &key, P2PKV_EVICTED);
+}
+
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason) {
+    if (store->tier.disk && reason == P2PKV_EVICTED && tier_keeps(store, id))
+        return leave_for_disk(store, id);
     struct p2pkv_packer *out = &store->losses.packed;
     /* What is not noted is found when copies are compared. */
     if (!bucket_of(store, id)->alone && out->length < NOTES_MAX) {
@@ -182,6 +200,21 @@ enum p2pkv_status p2pkv_remove(Store *store, p2pkv_ref ref, enum p2pkv_reason re
         return P2PKV_MISS;
     (reason == P2PKV_CORRUPTED ? object_lose : object_remove)(store, id, reason);
     return P2PKV_OK;
+}
+
+enum p2pkv_status p2pkv_delete(Store *store, const struct p2pkv_key *key, enum p2pkv_reason reason,
+                               uint64_t now) {
+    enum p2pkv_status status = p2pkv_remove(store, p2pkv_find(store, key, now), reason);
+    if (status && p2pkv_is_on_disk(store, key, NULL, now)) {
+        struct departure *last = departure_of(store, key);
+        uint32_t hash = p2pkv_chain_hash(key), left = store->now / SECOND;
+        *last = (struct departure){hash, reason, last->hash == hash ? last->written : left, left};
+        note_removal(store, key, reason);
+        status = P2PKV_OK;
+    }
+    if (!MUTANT(keepdeleted))
+        p2pkv_void(store, key);
+    return status;
 }
 
 /* -- coming */
@@ -242,9 +275,16 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
     count_life(store, id, key, 1);
     count_value(store, id, 1);
     table_replace(store, old, id);
-    note_change(store, key);
-    if (old)
-        leave(store, old, key, has_expired(store, old, now) ? P2PKV_EXPIRED : P2PKV_OVERWRITTEN);
+    if (old) {
+        enum p2pkv_reason reason = has_expired(store, old, now) ? P2PKV_EXPIRED : P2PKV_OVERWRITTEN;
+        note_removal(store, key, reason);
+        leave(store, old, key, reason);
+    }
+    if (store->records[id].flags & LOADED) {
+        tier_admit(store, id);
+        return;
+    }
+    note_write(store, id, key);
     store->counters.puts++;
     store->counters.put_bytes += entry->size;
 }
@@ -260,7 +300,7 @@ static enum p2pkv_status rewrite(Store *store, uint32_t id, uint64_t expires_at,
     change_end(chain);
     store->records[id].stamp = stamp;
     count_life(store, id, &key, 1);
-    note_change(store, &key);
+    note_write(store, id, &key);
     return P2PKV_OK;
 }
 
@@ -304,6 +344,12 @@ void p2pkv_use(Store *store, p2pkv_ref ref, uint64_t now) {
     if (ref)
         curve_read(store, (uint32_t)ref, now);
     ++*(ref ? &store->counters.hits : &store->counters.misses);
+}
+
+/* As of a second ago, since the curve hears only of the first mark in each second. */
+void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
+    if (ref && p2pkv_marks(store->index)[(uint32_t)ref] != p2pkv_second(now))
+        p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);
 }
 
 p2pkv_ref p2pkv_get(Store *store, const struct p2pkv_key *key, uint64_t now) {

@@ -106,8 +106,10 @@ bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t 
             continue;
         }
         id = id ? id : (uint32_t)p2pkv_next(store, range, NULL, 0);
-        if (!id || *count >= limit)
+        if (!id || *count >= limit) {
+            p2pkv_void_prefix(store, range);
             return id != 0;
+        }
         bool expired = has_expired(store, id, now);
         object_remove(store, id, expired ? P2PKV_EXPIRED : P2PKV_DELETED);
         *count += !expired;

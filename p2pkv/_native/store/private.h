@@ -4,7 +4,7 @@
 /*
  * What the files of the store share. From the bottom up: table.c (numbers, keys, chains),
  * extents.c, expiry.c, order.c, stack.c, curve.c, objects.c (coming and going), compaction.c,
- * eviction.c, put.c.
+ * eviction.c, put.c. For the disk: tier.c, writer.c, loads.c.
  *
  * Every extent of the arena, free or not, has a number: that of its entry in the index and of its
  * private record.
@@ -12,6 +12,7 @@
 
 #include <pthread.h>
 
+#include "disk/disk_api.h"
 #include "stack.h"
 #include "store.h"
 
@@ -24,7 +25,8 @@ enum link {
 };
 enum { BEFORE, AFTER };
 enum { MILLISECOND = 1000000, SECOND = 1000000000 };
-enum { SORTED = 2048, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
+enum { LOADED = 512, ADMITTED = 1024 }; /* flags: it came from the disk; it is to go there */
+enum { SORTED = 4096, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
 enum { BINS = 640, TURN = 64 /* steps between two yields */ };
 
 struct record {
@@ -101,6 +103,21 @@ struct curve {
     struct stack stack;
 };
 
+struct tier {
+    struct p2pkv_disk *disk; /* NULL: there is none */
+    struct p2pkv_tier_options options;
+    struct tier_counts { /* objects.TierCounts */
+        uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
+    } counts;
+    p2pkv_ref *queue; /* to be written; not held */
+    uint16_t *ghosts;
+    uint32_t swept;
+    uint64_t holds; /* of writes and loads, which end in a moment */
+    bool writing;   /* by this thread */
+    pthread_t writer;
+    pthread_cond_t wake;
+};
+
 struct p2pkv_store {
     struct p2pkv_store_options options;
     uint8_t *arena;
@@ -131,6 +148,7 @@ struct p2pkv_store {
     struct departure *departures;
     uint64_t *removals, removed; /* a ring of key hashes, once it was asked for, and its position */
     uint64_t now; /* of the last commit or `p2pkv_tidy`: good enough for ages */
+    struct tier tier;
     struct curve curve;
 };
 
@@ -199,7 +217,7 @@ static inline enum ring ring_of(const Store *store, uint32_t id) {
     uint32_t flags = store->records[id].flags;
     if (flags & (HARD | P2PKV_SOFT_PIN))
         return flags & HARD ? RINGS : SOFT_RING;
-    return flags & P2PKV_BATCH ? BATCH_RING : MAIN_RING;
+    return flags & (P2PKV_BATCH | P2PKV_COLD) ? BATCH_RING : MAIN_RING;
 }
 
 /* Puts it before `next`; 0: at the end. */
@@ -289,6 +307,8 @@ static inline void curve_leave(Store *store, uint32_t id, enum p2pkv_reason reas
 
 /* -- objects.c; those that free an extent give its hole, or 0 while it is held */
 
+/* For who watches the bucket. An empty key: any of those on disk may have gone. */
+void note_change(Store *store, const struct p2pkv_key *key);
 bool quota_allows(Store *store, uint64_t length);
 void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
 void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
@@ -296,8 +316,27 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
 /* Begins to fetch what removing the next ones of its list will touch. */
 void object_prefetch_next(const Store *store, uint32_t id, enum link by);
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
-/* The same, where other copies have to hear of it. */
+/* The same, where other copies have to hear of it, unless it stays on disk. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
+
+/* -- tier.c */
+
+bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
+               uint64_t now);
+/* It is to be written, or written anew if its block has grown old. */
+void tier_admit(Store *store, uint32_t id);
+/* Admits what was read, among so many objects. */
+void tier_sweep(Store *store, uint64_t steps);
+/* These two want a disk. The key has a new value, end or stamp; whether a victim stays on disk. */
+void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key);
+bool tier_keeps(Store *store, uint32_t id);
+
+/* -- writer.c */
+
+bool writer_start(Store *store);
+void writer_wake(Store *store);
+/* Without the lock. It writes what waits first. */
+void writer_stop(Store *store);
 
 /* -- compaction.c */
 

@@ -17,12 +17,14 @@ bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *told) {
     return true;
 }
 
-static bool old_stays(Store *store, uint32_t old, uint32_t flags, enum p2pkv_status *told,
-                      uint64_t now) {
-    if (old) /* for when it leaves */
-        __builtin_prefetch(header_of(store, old), 1);
-    if (!old || has_expired(store, old, now) ||
-        !p2pkv_keeps_old(store->records[old].flags, flags, told))
+static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, uint32_t flags,
+                      enum p2pkv_status *told, uint64_t now) {
+    uint32_t stored;
+    if (!old)
+        return store->tier.disk && p2pkv_is_on_disk(store, key, &stored, now) &&
+               p2pkv_keeps_old(stored, flags, told);
+    __builtin_prefetch(header_of(store, old), 1); /* for when it leaves */
+    if (has_expired(store, old, now) || !p2pkv_keeps_old(store->records[old].flags, flags, told))
         return false;
     if (*told == P2PKV_OK)
         p2pkv_index_mark(store->index, old, now);
@@ -42,7 +44,7 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, enum p2pkv_sta
     else if (put->size > store->options.value_bytes_max)
         *told = P2PKV_TOO_LARGE, store->counters.refused_size++;
     else if (!store->buckets[put->key.bucket].deleting &&
-             old_stays(store, table_find(store, &put->key), put->flags, told, now))
+             old_stays(store, &put->key, table_find(store, &put->key), put->flags, told, now))
         return true;
     else if (put->flags & HARD && !quota_allows(store, p2pkv_extent_bytes(put->size)))
         *told = P2PKV_QUOTA;
@@ -199,7 +201,7 @@ enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pk
     struct p2pkv_key key = key_read(store, id, bytes);
     uint32_t old = table_find(store, &key);
     enum p2pkv_status told;
-    if (!stamp && old_stays(store, old, record->flags, &told, now)) { /* it came meanwhile */
+    if (!stamp && old_stays(store, &key, old, record->flags, &told, now)) { /* it came meanwhile */
         p2pkv_abort(store, ref);
         return told;
     }

@@ -291,7 +291,7 @@ METHOD(delete) {
     uint64_t now = number(c);
     EACH {
         struct p2pkv_key key = row_key(c);
-        give(c, p2pkv_remove(store, p2pkv_find(store, &key, now), P2PKV_DELETED));
+        give(c, p2pkv_delete(store, &key, P2PKV_DELETED, now));
     }
 }
 
@@ -316,4 +316,65 @@ METHOD(restamp) {
 METHOD(repin) {
     uint64_t ref = number(c), set = number(c), clear = number(c);
     give(c, p2pkv_repin(store, ref, (uint32_t)set, (uint32_t)clear));
+}
+
+/* -- the disk tier */
+
+METHOD(open_tier) {
+    struct p2pkv_tier_options options;
+    TAKE(options);
+    give(c, !c->in.failed && p2pkv_tier_open(store, &options));
+}
+
+METHOD(write) {
+    give(c, p2pkv_tier_write(store, number(c)));
+}
+
+METHOD(tier_counts) {
+    GIVE(store->tier.counts);
+}
+
+/* For each key an objects.Presence, or None. */
+METHOD(presence) {
+    uint64_t now = number(c), use = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        struct p2pkv_block block;
+        uint32_t id = (uint32_t)p2pkv_find(store, &key, now);
+        if (use)
+            p2pkv_mark(store, id, now);
+        if (id)
+            block.size = store->entries[id].size, block.stamp = store->records[id].stamp;
+        if (id || tier_find(store, &key, &block, now))
+            p2pkv_add_uints(&c->out, (uint64_t[]){block.size, block.stamp, !id}, 3);
+        else
+            p2pkv_add_nil(&c->out);
+    }
+}
+
+METHOD(load) {
+    uint64_t now = number(c), pipe = number(c);
+    struct p2pkv_unpacker ahead = c->in;
+    size_t keys = p2pkv_unpack_array(&ahead);
+    struct p2pkv_load *load = p2pkv_load_new(keys, (size_t)(ahead.end - ahead.at), (int)pipe);
+    if ((c->out.failed = load == NULL))
+        return;
+    p2pkv_add_array(&c->out, 2);
+    give(c, (uintptr_t)load);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        give(c, p2pkv_load_add(store, load, &key, now));
+        if (rows % TURN == 0)
+            p2pkv_yield(store);
+    }
+    p2pkv_load_start(store, load);
+}
+
+METHOD(commit_load) {
+    uintptr_t load = number(c);
+    p2pkv_load_commit(store, (void *)load, number(c));
+}
+
+METHOD(end_load) {
+    p2pkv_load_end(store, (void *)(uintptr_t)number(c));
 }

@@ -19,6 +19,13 @@
 #include "index.h"
 #include "packer.h"
 
+/* A deliberate mistake for the simulator to find: see testing/sim/mutants.py. */
+#ifdef P2PKV_MUTANTS
+#define MUTANT(name) (getenv("P2PKV_TEST_MUTANT") && !strcmp(getenv("P2PKV_TEST_MUTANT"), #name))
+#else
+#define MUTANT(name) false
+#endif
+
 struct p2pkv_store;
 
 /* Names an object or a reservation, and nothing once that is gone. 0: none. */
@@ -52,7 +59,8 @@ enum { /* flags of objects */
     P2PKV_IF_ABSENT = 16,
     P2PKV_DECIDED = 32,    /* it replaces whatever is there */
     P2PKV_BATCH = 64,      /* of an offline job: evicted first, down to their share */
-    P2PKV_COSTLY = 128     /* dear to compute again: eviction passes it once more */
+    P2PKV_COSTLY = 128,    /* dear to compute again: eviction passes it once more */
+    P2PKV_COLD = 256       /* on its way from another node's disk to ours, in the batch pool */
 };
 
 enum p2pkv_reason { /* why an object left: objects.Reason */
@@ -194,6 +202,8 @@ p2pkv_ref p2pkv_find(const struct p2pkv_store *store, const struct p2pkv_key *ke
 p2pkv_ref p2pkv_get(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
 /* Counts what was found, or 0, in that way. */
 void p2pkv_use(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
+/* Only tells eviction that it will be read. */
+void p2pkv_mark(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
 
 /* An object, which must not be gone, as it is now. */
 struct p2pkv_object {
@@ -214,6 +224,9 @@ bool p2pkv_release(struct p2pkv_store *store, p2pkv_ref ref);
 /* -- changing what is committed; anything else gives MISS */
 
 enum p2pkv_status p2pkv_remove(struct p2pkv_store *store, p2pkv_ref ref, enum p2pkv_reason reason);
+/* The key's value, be it in memory or on disk. */
+enum p2pkv_status p2pkv_delete(struct p2pkv_store *store, const struct p2pkv_key *key,
+                               enum p2pkv_reason reason, uint64_t now);
 enum p2pkv_status p2pkv_expire(struct p2pkv_store *store, p2pkv_ref ref, uint64_t expires_at);
 enum p2pkv_status p2pkv_restamp(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp);
 /* Sets and clears flags of pins and of the batch pool; or QUOTA. */
@@ -254,6 +267,39 @@ p2pkv_ref p2pkv_next(const struct p2pkv_store *store, const struct p2pkv_range *
 /* Deletes, in no order, until `*count` is `limit`; whether there may be more. Yields. */
 bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now);
+
+/* -- the disk below the memory. Without one, nothing is found or voided. */
+
+struct p2pkv_tier_options {
+    uint64_t disk;   /* a `struct p2pkv_disk *`, which outlives the store */
+    uint64_t ghosts; /* so many evicted keys are remembered for a second use; 0: all is written */
+    uint64_t thread; /* whether one is to call `p2pkv_tier_write` */
+};
+
+/* Before a bucket is open. False: there is no memory or thread. */
+bool p2pkv_tier_open(struct p2pkv_store *store, const struct p2pkv_tier_options *options);
+/* Writes some of what waits, giving up the lock meanwhile; whether it got on. */
+bool p2pkv_tier_write(struct p2pkv_store *store, uint64_t now);
+
+/* Sets `*flags` if it is, unless that is NULL. */
+bool p2pkv_is_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key, uint32_t *flags,
+                      uint64_t now);
+void p2pkv_void(struct p2pkv_store *store, const struct p2pkv_key *key);
+/* Also behind the range's `last`, where its next turn would go on. */
+void p2pkv_void_prefix(struct p2pkv_store *store, const struct p2pkv_range *range);
+/* Without the lock, before a write is acknowledged: waits until no power cut undoes a void. */
+void p2pkv_settle(const struct p2pkv_store *store);
+
+/* Blocks on their way into memory, in these steps. Once it is started and all are read, its address
+ * is written to `pipe`. The values are held until its end. NULL: there is no memory. */
+struct p2pkv_load *p2pkv_load_new(size_t keys, size_t key_bytes, int pipe);
+/* MISS: it is not on disk alone. Else as `p2pkv_allocate`. */
+enum p2pkv_status p2pkv_load_add(struct p2pkv_store *store, struct p2pkv_load *load,
+                                 const struct p2pkv_key *key, uint64_t now);
+void p2pkv_load_start(struct p2pkv_store *store, struct p2pkv_load *load);
+/* Yields. */
+void p2pkv_load_commit(struct p2pkv_store *store, struct p2pkv_load *load, uint64_t now);
+void p2pkv_load_end(struct p2pkv_store *store, struct p2pkv_load *load);
 
 /* The first disagreement among index, extents, rings and figures, or NULL. Slow; for tests. */
 const char *p2pkv_audit(const struct p2pkv_store *store);

@@ -20,6 +20,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=int, default=1000, help="how many schedules")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--links", action="store_true", help="short schedules of failing links")
+    parser.add_argument("--disks", action="store_true", help="nodes with disks")
     parser.add_argument(
         "--mutant", default="", choices=["", *MUTANTS, *SWITCHES], help="a mistake to plant"
     )
@@ -33,11 +34,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             os.environ["PYTHONHASHSEED"] = "0"
             os.execv(sys.executable, [sys.executable, "-m", "p2pkv.testing.sim", *sys.argv[1:]])
         make_replayable()
-        return _trace(Order(options.first, options.mutant, options.links))
+        return _trace(Order(options.first, options.mutant, options.links, options.disks))
     started = time.monotonic()
     seeds = range(options.first, options.first + options.seeds)
     verdicts, bad = [], []
-    for verdict in run_many(seeds, options.mutant, options.processes, options.links):
+    for verdict in run_many(seeds, options.mutant, options.processes, options.links, options.disks):
         verdicts.append(verdict)
         if verdict.violation:
             bad.append(verdict)
@@ -52,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _report(verdicts: list[Verdict], bad: list[Verdict], seconds: float) -> dict[str, object]:
     count = max(1, len(verdicts))
-    names = ("acknowledged", "committed", "records", "generations")
+    names = ("acknowledged", "committed", "records", "generations", "recovered")
     means = {name: round(sum(getattr(v, name) for v in verdicts) / count, 2) for name in names}
     healed = sorted(v.healed_ns for v in verdicts if v.healed_ns)
     return {

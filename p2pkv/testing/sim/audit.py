@@ -46,7 +46,8 @@ class History:
 class Auditor:
     """Raises Violation."""
 
-    def __init__(self, etcd: EtcdModel) -> None:
+    def __init__(self, etcd: EtcdModel, disks: bool = False) -> None:
+        self._disks = disks
         self.etcd = etcd
         self.lives: dict[Member, Audited] = {}
         """Those whose process is there, paused or not."""
@@ -63,6 +64,8 @@ class Auditor:
         found = self.histories.get(key)
         if found is None:
             found = self.histories[key] = History()
+            if self._disks and generation > 1:
+                found.states[0] = self._history(bucket, generation - 1).states[-1]
         return found
 
     # -- committing
@@ -107,7 +110,8 @@ class Auditor:
         states, seq = self._history(bucket, replica.generation).states, replica.log.applied
         if seq >= len(states):
             raise Violation(f"early-commit: {life.me} learned {seq} of {bucket}")
-        if (content := life.objects.content(bucket)) != states[seq]:
+        content = life.objects.content(bucket)
+        if not (content.items() <= states[seq].items() if self._disks else content == states[seq]):
             raise Violation(
                 f"content: {life.me} has {content} of bucket {bucket} after {seq}, "
                 f"not {states[seq]}"

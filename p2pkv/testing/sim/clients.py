@@ -208,7 +208,7 @@ class Served:
             self._row(Kind.DELETE, key)
         answer = self._answer(lambda _: [key in prospect for key in keys])
         count, *_ = life.replicas.logs.submit_range(self.bucket, b"b", len(keys), answer, life.now)
-        if count != len(prospect):
+        if count != len(prospect) and not life.node.around.plan.disks:
             raise Violation(f"count: {life.me} deletes {count} keys of {prospect}")
 
     def _expire(self) -> None:

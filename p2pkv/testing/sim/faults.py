@@ -25,6 +25,7 @@ class Faults:
         self.world = around.world
         self.nodes = nodes
         self.healed = False
+        self.weights = dict(WEIGHTS)
 
     def begin(self) -> None:
         gap = self.world.rng.expovariate(1.0) * self.around.plan.fault_gap_ns
@@ -34,7 +35,7 @@ class Faults:
         if self.healed:
             return
         rng = self.world.rng
-        kind = rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
+        kind = rng.choices(list(self.weights), list(self.weights.values()))[0]
         duration = rng.choice([60, 200, 500, 1200]) * rng.uniform(0.5, 1.5) * MILLISECOND_NS
         if rng.random() < 0.3 and not self.around.etcd.down:
             self.around.etcd.back_up()

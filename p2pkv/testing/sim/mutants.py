@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2pkv._native.library import FLAVOUR
+from p2pkv.disk.blocks import Disk
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement import cluster_view
 from p2pkv.placement.detours import Detours
@@ -28,6 +29,7 @@ from p2pkv.replication import (
     Follower,
     Replica,
 )
+from p2pkv.store import recovery
 from p2pkv.testing.linearizability import Kind
 from p2pkv.testing.sim import etcd_model, node
 from p2pkv.testing.sim.clients import NOT_HERE, Served
@@ -37,7 +39,15 @@ Patch = tuple[Any, str, Any]
 """A class or module, and what to put in place of one of its names."""
 MUTANTS: dict[str, tuple[str, Callable[[], list[Patch]]]] = {}
 """By name: what is wrong, and the methods that make it so."""
-SWITCHES = {
+DISK_SWITCHES = {
+    "keepold": "a new value or end leaves the key's block on disk",
+    "keepdeleted": "a delete leaves what is on disk alone",
+    "keeprange": "the delete of a range does",
+    "keepend": "a new time to live does",
+    "quietvoid": "a snapshot does not hear that a block was voided",
+    "lateload": "a block is committed though its key changed while it was read",
+}
+SWITCHES = DISK_SWITCHES | {
     "anyprimary": "operations are taken from anybody, in any epoch (I2)",
     "lateexpand": "a learner has to acknowledge only when it is known to be in sync (I3)",
     "unconfirmed": "a follower that is not in step yet is not waited for (I4)",
@@ -55,7 +65,7 @@ SWITCHES = {
     "abandonok": "a deposed primary answers as if it had committed (I13)",
     "bound": "below min_in_sync is committed what an eligible member lacks (I15)",
 }
-"""By name what is wrong where ``_native/replication`` says ``MUTANT(name)``."""
+"""By name what is wrong where ``_native`` says ``MUTANT(name)``."""
 
 
 @contextmanager
@@ -431,3 +441,43 @@ def readstaged() -> list[Patch]:
             self.reply(NOT_HERE)
 
     return [(Served, "_get", get)]
+
+
+# -- disks
+
+
+@mutant("any disk counts where its bucket starts anew")
+def anyheir() -> list[Patch]:
+    return [(recovery, "is_heir", lambda note, epoch: epoch > 0)]
+
+
+@mutant("the last primary's disk counts though another epoch lay between")
+def skippedepoch() -> list[Patch]:
+    is_heir = recovery.is_heir
+    return [(recovery, "is_heir", lambda note, e: is_heir(note, e) or is_heir(note, e - 1))]
+
+
+@mutant("a new primary notes its epoch before it has committed what it inherits")
+def earlynote() -> list[Patch]:
+    begin = Replica._begin_tenure
+
+    def beginning(self: Any, record: Any, now: int) -> None:
+        self.log.note_epoch(record.epoch)
+        begin(self, record, now)
+
+    return [(Replica, "_begin_tenure", beginning)]
+
+
+@mutant("a learner trusts its disk")
+def nodoubt() -> list[Patch]:
+    return [(Disk, "doubt", lambda self, bucket: None)]
+
+
+@mutant("what was not offered to a learner stays on its disk, for the next life to find")
+def keepdoubted() -> list[Patch]:
+    return [(Disk, "drop_doubted", lambda self, bucket: None)]
+
+
+@mutant("writes are acknowledged before the dirty bit is synced")
+def unsettled() -> list[Patch]:
+    return [(Disk, "settle", lambda self: None)]

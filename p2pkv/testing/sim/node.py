@@ -24,7 +24,7 @@ from p2pkv.placement.records import (
 from p2pkv.protocol.replica_messages import PrepareAck, Talk
 from p2pkv.protocol.wire import Replicate, Status
 from p2pkv.replicas.local_replicas import Pace, Replicas
-from p2pkv.replication import Settings, Timing
+from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.replication_log import Arrival, Batch, LogOptions
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Auditor
@@ -39,6 +39,7 @@ LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 WAY_OF = {
     "take_talk": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS, "take_ping": REQUESTS,
     "take_acks": REPLIES, "take_piece_ack": REPLIES, "take_pong": REPLIES,
+    "take_request": REQUESTS, "take_reply": REPLIES,
 }  # fmt: skip
 PATIENCE = replace(
     Patience.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
@@ -124,8 +125,11 @@ class SimNode:
             return
         member = etcd.register(self.name)
         self.around.world.note(member, "boots")
-        self.life = Life(self, member)
+        self.life = self.new_life(member)
         self.life.start()
+
+    def new_life(self, member: Member) -> Life:
+        return Life(self, member, SimObjects(measures.BUCKETS))
 
     def crash(self) -> None:
         if self.life is not None:
@@ -140,14 +144,14 @@ class SimNode:
 class Life:
     """One process."""
 
-    def __init__(self, node: SimNode, me: Member) -> None:
+    def __init__(self, node: SimNode, me: Member, objects: SimObjects) -> None:
         around = node.around
         self.node = node
         self.me = me
         self.world, self.network = around.world, around.network
         self.etcd, self.auditor = around.etcd, around.auditor
         self.round_trips = around.plan.round_trips
-        self.objects = SimObjects(measures.BUCKETS)
+        self.objects = objects
         self._generations: dict[int, int] = {}
         """Of the buckets here, after the last step."""
         timing = Timing(
@@ -250,7 +254,7 @@ class Life:
         for student in list(self.students.values()):
             student.tick(now)
         self.flush()
-        if not self.node.around.plan.short or self.world.rng.random() < 0.1:
+        if not self.over and (not self.node.around.plan.short or self.world.rng.random() < 0.1):
             self.auditor.check(self)
 
     def _adopt_links(self) -> None:
@@ -308,7 +312,10 @@ class Life:
             self.propose(change)
         copies, self.replicas.copies = self.replicas.copies, []
         for copy in copies:
-            self.copiers[copy.bucket] = Copier(self, copy)
+            self.start_copy(copy)
+
+    def start_copy(self, copy: Copy) -> None:
+        self.copiers[copy.bucket] = Copier(self, copy)
 
     def _audit(self) -> None:
         if self.objects.traced:

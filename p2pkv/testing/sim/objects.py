@@ -10,6 +10,7 @@ from p2pkv.replication_log import Event, Row, Traced
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import DECIDED, Object
 from p2pkv.store.store import Store
+from p2pkv.store.tier import TierOptions
 
 ARENA_BYTES = 64 << 10
 VALUE_BYTES = 4
@@ -47,8 +48,10 @@ def _arena() -> Arena:
 class SimObjects:
     """See ``p2pkv.replicas.local_replicas.Objects``."""
 
-    def __init__(self, buckets: int) -> None:
-        self.store = Store(_arena(), bucket_count=buckets, metadata_limit_bytes=ARENA_BYTES)
+    def __init__(self, buckets: int, tier: TierOptions | None = None) -> None:
+        self.store = Store(
+            _arena(), bucket_count=buckets, metadata_limit_bytes=ARENA_BYTES, tier=tier
+        )
         self.close = weakref.finalize(self, _spare.append, self.store)
         self.traced: list[Traced] = []
 

@@ -64,6 +64,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     short: bool = False
     """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
     nodes are looked at after a tenth of their ticks."""
+    disks: bool = False
+    """One of ``disks``: values get lost, and outlive generations."""
 
 
 def draw(rng: Random, seed: int) -> Plan:

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from p2pkv._native import _build
 from p2pkv.testing.sim.bad_links import BadLinks
+from p2pkv.testing.sim.disks import Disks
 from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.simulation import Simulation, Verdict
 from p2pkv.types import Member
@@ -23,9 +24,10 @@ class Order(NamedTuple):
     mutant: str = ""
     links: bool = False
     """A short one of ``bad_links``."""
+    disks: bool = False
 
     def simulation(self, tracing: bool = False) -> Simulation:
-        return (BadLinks if self.links else Simulation)(self.seed, tracing)
+        return (Disks if self.disks else BadLinks if self.links else Simulation)(self.seed, tracing)
 
 
 def run(order: Order) -> Verdict:
@@ -61,9 +63,13 @@ def new_pool(processes: int | None = None, switches: bool = False) -> Pool:
 
 
 def run_many(
-    seeds: Sequence[int], mutant: str = "", processes: int | None = None, links: bool = False
+    seeds: Sequence[int],
+    mutant: str = "",
+    processes: int | None = None,
+    links: bool = False,
+    disks: bool = False,
 ) -> Iterator[Verdict]:
     """Verdicts in any order, from several processes."""
     with new_pool(processes, mutant in SWITCHES) as pool:
-        orders = [Order(seed, mutant, links) for seed in seeds]
+        orders = [Order(seed, mutant, links, disks) for seed in seeds]
         yield from pool.imap_unordered(run, orders, chunksize=4)

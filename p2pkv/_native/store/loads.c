@@ -1,0 +1,94 @@
+/* Blocks come back from the disk as values do from a client: allocate, the bytes come, commit. */
+
+#include <errno.h>
+#include <unistd.h>
+
+#include "private.h"
+
+struct p2pkv_load {
+    _Atomic size_t pending;
+    size_t count;
+    int pipe;
+    p2pkv_ref *refs; /* held */
+    uint8_t *keys;   /* where the next one is kept */
+    struct p2pkv_disk_read reads[];
+};
+
+struct p2pkv_load *p2pkv_load_new(size_t keys, size_t key_bytes, int pipe) {
+    struct p2pkv_load *load =
+        calloc(1, sizeof *load + keys * (sizeof *load->reads + sizeof *load->refs) + key_bytes);
+    if (load == NULL)
+        return NULL;
+    load->pipe = pipe;
+    load->refs = (void *)(load->reads + keys);
+    load->keys = (void *)(load->refs + keys);
+    return load;
+}
+
+static void count_down(struct p2pkv_load *load) {
+    int pipe = load->pipe;
+    if (--load->pending == 0)
+        while (write(pipe, &load, sizeof load) < 0 && errno == EINTR)
+            continue;
+}
+
+static void on_read(struct p2pkv_disk_read *read) {
+    count_down(read->context);
+}
+
+enum p2pkv_status p2pkv_load_add(Store *store, struct p2pkv_load *load, const struct p2pkv_key *key,
+                                 uint64_t now) {
+    struct p2pkv_block block;
+    if (table_find(store, key) || !tier_find(store, key, &block, now))
+        return P2PKV_MISS;
+    struct p2pkv_put put = {*key, block.size, 0, block.flags | P2PKV_DECIDED | LOADED, true};
+    struct p2pkv_allocation made = p2pkv_allocate(store, &put, NULL, now);
+    if (!p2pkv_hold(store, made.ref))
+        return made.status;
+    store->tier.holds++;
+    block.key = memcpy(load->keys, key->bytes, key->length);
+    load->keys += key->length;
+    load->refs[load->count] = made.ref;
+    load->reads[load->count++] =
+        (struct p2pkv_disk_read){block, store->arena + made.offset, on_read, load};
+    return P2PKV_OK;
+}
+
+void p2pkv_load_start(Store *store, struct p2pkv_load *load) {
+    load->pending = load->count + 1;
+    p2pkv_disk_read(store->tier.disk, load->reads, load->count);
+    count_down(load);
+}
+
+/* Whatever has changed the key since the read began has voided that block. */
+static bool is_current(const Store *store, const struct p2pkv_block *read, uint64_t now) {
+    struct p2pkv_key key = p2pkv_key_in(read->bucket, read->key, read->key_length);
+    struct p2pkv_block found;
+    return MUTANT(lateload) || (!table_find(store, &key) && tier_find(store, &key, &found, now) &&
+                                found.position == read->position);
+}
+
+void p2pkv_load_commit(Store *store, struct p2pkv_load *load, uint64_t now) {
+    for (size_t i = 0; i < load->count; i++) {
+        if (i % TURN == TURN - 1)
+            p2pkv_yield(store);
+        const struct p2pkv_block *block = &load->reads[i].block;
+        p2pkv_ref ref = load->refs[i];
+        if (load->reads[i].status != P2PKV_READ_OK || !p2pkv_is_allocated(store, ref) ||
+            !is_current(store, block, now))
+            continue;
+        store->entries[(uint32_t)ref].expires_at = block->expires_at ? block->expires_at - now : 0;
+        p2pkv_seal(store, ref, block->checksum);
+        p2pkv_commit(store, ref, block->stamp, i ? load->refs[i - 1] : 0, now);
+        store->tier.counts.loaded++, store->tier.counts.loaded_bytes += block->size;
+    }
+}
+
+void p2pkv_load_end(Store *store, struct p2pkv_load *load) {
+    for (size_t i = 0; i < load->count; i++) {
+        p2pkv_abort(store, load->refs[i]);
+        p2pkv_release(store, load->refs[i]);
+    }
+    store->tier.holds -= load->count;
+    free(load);
+}

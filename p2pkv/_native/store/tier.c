@@ -1,0 +1,201 @@
+/*
+ * What is written to the disk below the memory, and what is voided there.
+ *
+ * One rule: a block that the disk finds, of an open bucket, is its key's committed value. So each
+ * change voids the key's block in the same step, and a block is begun only of a committed object,
+ * both under the store's lock.
+ *
+ * Values are written soon after their commit. Then a crash loses little, and eviction never waits.
+ */
+
+#include "private.h"
+
+enum {
+    QUEUE_MAX = 1 << 18,   /* what finds no place there is written as it is evicted, */
+    COPIED_MAX = 1 << 20,  /* if it has no more bytes than may be copied under the lock */
+    KEPT = P2PKV_WRITE_ONCE | P2PKV_BATCH /* flags; pins are a matter of the memory */
+};
+
+bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
+    struct tier *tier = &store->tier;
+    tier->options = *options;
+    tier->queue = calloc(QUEUE_MAX, sizeof *tier->queue);
+    tier->ghosts = calloc(options->ghosts + 1, sizeof *tier->ghosts);
+    if (tier->queue == NULL || tier->ghosts == NULL)
+        return false;
+    tier->disk = (void *)(uintptr_t)options->disk;
+    store->entries[0].expires_at = 1; /* see index.h */
+    return !options->thread || writer_start(store);
+}
+
+/* -- finding */
+
+bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
+               uint64_t now) {
+    if (!store->tier.disk || !is_open(store, key->bucket))
+        return false;
+    *block = (struct p2pkv_block){key->bytes, key->length, key->bucket};
+    return p2pkv_disk_find(store->tier.disk, block, now);
+}
+
+bool p2pkv_is_on_disk(const Store *store, const struct p2pkv_key *key, uint32_t *flags,
+                      uint64_t now) {
+    struct p2pkv_block block;
+    bool found = tier_find(store, key, &block, now);
+    if (found && flags != NULL)
+        *flags = block.flags;
+    return found;
+}
+
+/* -- voiding */
+
+void p2pkv_void(Store *store, const struct p2pkv_key *key) {
+    if (!store->tier.disk || !is_open(store, key->bucket))
+        return;
+    p2pkv_disk_void(store->tier.disk, key->bucket, key->bytes, key->length);
+    /* Even without a block: the disk may have given it up since it was sent to a learner. */
+    if (!MUTANT(quietvoid))
+        note_change(store, key);
+}
+
+void p2pkv_void_prefix(Store *store, const struct p2pkv_range *range) {
+    if (!store->tier.disk || !is_open(store, range->bucket) || MUTANT(keeprange))
+        return;
+    struct p2pkv_disk_range all = {range->prefix, range->prefix, (uint32_t)range->prefix_length, 0};
+    p2pkv_disk_void_range(store->tier.disk, range->bucket, &all, UINT64_MAX);
+    note_change(store, &(struct p2pkv_key){range->prefix, 0, range->bucket});
+}
+
+void p2pkv_settle(const Store *store) {
+    if (store->tier.disk)
+        p2pkv_disk_settle(store->tier.disk);
+}
+
+/* -- admission */
+
+/* Where a key is remembered that left without a second use, and as what. */
+static uint16_t *ghost_of(const Store *store, const struct p2pkv_key *key, uint16_t *name) {
+    *name = (uint16_t)(key->hash >> 16) | 1;
+    return &store->tier.ghosts[p2pkv_chain_hash(key) % store->tier.options.ghosts];
+}
+
+static bool is_admitted(const Store *store, uint32_t id, const struct p2pkv_key *key) {
+    uint32_t proven = ADMITTED | LOADED | P2PKV_COLD | P2PKV_COSTLY;
+    if (!store->tier.options.ghosts || store->records[id].flags & proven)
+        return true;
+    uint16_t name, *ghost = ghost_of(store, key, &name);
+    return *ghost == name;
+}
+
+void tier_admit(Store *store, uint32_t id) {
+    struct tier *tier = &store->tier;
+    if (!tier->disk)
+        return;
+    store->records[id].flags |= ADMITTED;
+    if (tier->counts.queued - tier->counts.taken < QUEUE_MAX)
+        tier->queue[tier->counts.queued++ % QUEUE_MAX] = ref_of(store, id);
+    writer_wake(store);
+}
+
+void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    if (!MUTANT(keepold))
+        p2pkv_void(store, key);
+    if (is_admitted(store, id, key))
+        tier_admit(store, id);
+}
+
+/* Readers only leave marks, at which eviction would not look before the memory is full. */
+void tier_sweep(Store *store, uint64_t steps) {
+    struct tier *tier = &store->tier;
+    for (steps = tier->options.ghosts ? min(steps, store->numbers.used) : 0; steps > 0; steps--) {
+        uint32_t id = tier->swept = (tier->swept + 1) % store->numbers.used;
+        const struct record *record = &store->records[id];
+        if (p2pkv_marks(store->index)[id] && record->state == COMMITTED &&
+            !(record->flags & ADMITTED))
+            tier_admit(store, id);
+    }
+}
+
+/* -- writing */
+
+static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_block *block,
+                                    uint64_t now) {
+    uint8_t key[P2PKV_KEY_MAX];
+    struct p2pkv_object object = p2pkv_object_of(store, id);
+    *block = (struct p2pkv_block){
+        .key = key,
+        .key_length = (uint32_t)p2pkv_copy_key(store, id, key),
+        .bucket = object.bucket,
+        .stamp = object.stamp,
+        .size = object.size,
+        .expires_at = object.expires_at,
+        .checksum = p2pkv_checksum_of(store, id),
+        .flags = object.flags & KEPT,
+    };
+    enum p2pkv_disk_answer answer = p2pkv_disk_begin(store->tier.disk, block, now);
+    block->key = NULL;
+    return answer;
+}
+
+bool tier_keeps(Store *store, uint32_t id) {
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    struct p2pkv_block block;
+    if (tier_find(store, &key, &block, store->now))
+        return true;
+    if (!is_admitted(store, id, &key)) {
+        uint16_t name, *ghost = ghost_of(store, &key, &name);
+        *ghost = name;
+        return false;
+    }
+    bool begun = store->entries[id].size <= COPIED_MAX &&
+                 begin(store, id, &block, store->now) == P2PKV_DISK_BEGUN;
+    if (begun)
+        p2pkv_disk_fill(store->tier.disk, &block, header_of(store, id) + 1);
+    store->tier.counts.skipped += !begun;
+    return begun;
+}
+
+struct write {
+    p2pkv_ref ref; /* held */
+    const void *value;
+    struct p2pkv_block block;
+};
+
+/* How many of a turn's worth are begun. What the disk cannot take yet stays first in the queue. */
+static size_t begin_queued(Store *store, struct write writes[TURN], uint64_t now) {
+    struct tier_counts *counts = &store->tier.counts;
+    uint64_t end = min(counts->queued, counts->taken + TURN), count = 0, bytes = 0;
+    for (; counts->taken < end && bytes < COPIED_MAX; counts->taken++) {
+        struct write *write = &writes[count];
+        write->ref = store->tier.queue[counts->taken % QUEUE_MAX];
+        uint32_t id = id_of(store, write->ref, COMMITTED, COMMITTED);
+        if (!id || has_expired(store, id, now))
+            continue;
+        enum p2pkv_disk_answer answer = begin(store, id, &write->block, now);
+        counts->over_budget = answer == P2PKV_DISK_OVER_BUDGET;
+        if (counts->over_budget || answer == P2PKV_DISK_BUSY)
+            break;
+        if (answer == P2PKV_DISK_BEGUN) {
+            p2pkv_hold(store, write->ref);
+            write->value = header_of(store, id) + 1;
+            bytes += write->block.size, count++;
+        }
+    }
+    return count;
+}
+
+bool p2pkv_tier_write(Store *store, uint64_t now) {
+    struct tier *tier = &store->tier;
+    struct write writes[TURN];
+    uint64_t before = tier->counts.taken, count = begin_queued(store, writes, now);
+    tier->holds += count;
+    p2pkv_unlock(store);
+    for (size_t i = 0; i < count; i++)
+        p2pkv_disk_fill(tier->disk, &writes[i].block, writes[i].value);
+    p2pkv_lock(store);
+    for (size_t i = 0; i < count; i++)
+        p2pkv_release(store, writes[i].ref);
+    tier->holds -= count;
+    return tier->counts.taken > before;
+}

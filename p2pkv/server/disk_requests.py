@@ -1,0 +1,215 @@
+"""Requests that wait for the disk, and then go to their usual handlers, which know only memory.
+
+One that needs values has them loaded first. What its handler still misses, though it is there, is
+answered as DEFERRED: so a batch of any size comes up piece by piece. A write has not begun while it
+waits, and can be cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from p2pkv import ring
+from p2pkv.clock import MILLISECOND_NS, monotonic
+from p2pkv.disk.blocks import Block
+from p2pkv.protocol import wire
+from p2pkv.protocol.responses import Deferred, Response, mapped
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.server.admission import Admission
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.ranges import Ranges
+from p2pkv.server.sessions import Session
+from p2pkv.store.loads import Place
+from p2pkv.store.objects import COLD, extent_bytes
+from p2pkv.store.store import Store
+from p2pkv.store.tier import Tier
+
+PATIENCE_MS: Final = 3000
+"""A disk that hangs makes misses, before clients give up."""
+BACKLOG_POLL_S, BACKLOG_POLLS = 0.002, 500
+
+Answer = Response | Deferred
+Run = Callable[[Handler, int], Answer]
+"""Runs the request by this handler, at this time."""
+
+
+class DiskRequests:
+    """``handlers`` are the usual ones, by kind."""
+
+    def __init__(
+        self,
+        store: Store,
+        tier: Tier,
+        admission: Admission,
+        ranges: Ranges,
+        handlers: Mapping[int, Handler],
+    ) -> None:
+        self.late = 0
+        """Blocks that were answered as not there, as they would not have come in time."""
+        self.kinds: dict[int, Callable[[int, Any, Run, int], Answer]] = {
+            **dict.fromkeys((Kind.GET, Kind.OPEN, Kind.PIN, Kind.EXPIRE), self._load),
+            **dict.fromkeys((Kind.EXISTS, Kind.MATCH), self._look_up),
+            Kind.SCAN: self._scan,
+            Kind.DELETE_RANGE: self._delete_range,
+            Kind.SNAPSHOT: self._learn,
+        }
+        self._store = store
+        self._tier = tier
+        self._admission = admission
+        self._ranges = ranges
+        self._handlers = handlers
+
+    async def run(self) -> None:
+        """Finish loads until cancelled."""
+        loop, loads = asyncio.get_running_loop(), self._tier.loads
+        loop.add_reader(loads.fd, lambda: loads.finish(monotonic()))
+        try:
+            await loop.create_future()
+        finally:
+            loop.remove_reader(loads.fd)
+
+    # -- keys
+
+    def _on_disk(
+        self, keys: Sequence[bytes], within_ms: int, now: int, *, use: bool
+    ) -> tuple[dict[Place, int], set[bytes]]:
+        """The sizes of what is served here and must be loaded; and the keys that would be late."""
+        buckets, served = ring.buckets_of(keys, self._store.bucket_count), self._admission.primary
+        found = self._store.presence(buckets, keys, now, use=use)
+        rows = zip(buckets, keys, found, strict=True)
+        sizes = {(b, key): p.size for b, key, p in rows if p and p.on_disk and b in served}
+        late = self._tier.loads.late(sizes, within_ms * MILLISECOND_NS) if within_ms else []
+        self.late += len(late)
+        for place in late:
+            del sizes[place]
+        return sizes, {key for _, key in late}
+
+    def _ask(self, sizes: dict[Place, int], then: Callable[[list[bytes]], None], now: int) -> None:
+        self._store.take_pages(sum(map(extent_bytes, sizes.values())))
+        self._tier.loads.ask(sizes, then, now)
+
+    def _load(self, kind: int, body: Any, run: Run, now: int) -> Answer:
+        within_ms = body.within_ms if isinstance(body, wire.TimedGet) else 0
+        sizes, given_up = self._on_disk(body.keys, within_ms, now, use=True)
+        handler = partial(self._handle_loaded, kind, given_up)
+        if not sizes:
+            return run(handler, now)
+        answer = Deferred()
+
+        def go_on(lacking: list[bytes]) -> None:
+            if sizes and self._store.address:
+                sizes.clear()
+                timer.cancel()
+                given_up.update(lacking)
+                answer.follow(run(handler, monotonic()))
+
+        def overdue() -> None:
+            self.late += len(sizes)
+            go_on([] if kind in wire.MUTATING else body.keys)
+
+        timer = asyncio.get_running_loop().call_later((within_ms or PATIENCE_MS) / 1000, overdue)
+        self._ask(sizes, go_on, now)
+        return answer
+
+    def _handle_loaded(
+        self, kind: int, given_up: set[bytes], session: Session, body: Any, frames: Frames, now: int
+    ) -> Answer:
+        # Who opens one large value takes DEFERRED for an error.
+        again = Status.STALLED if kind == Kind.OPEN and not body.view else Status.DEFERRED
+        never = Status.OUT_OF_MEMORY if kind in wire.MUTATING else Status.MISS
+
+        def amend(response: Response) -> Response:
+            told, content, payload = response
+            statuses = bytearray(content.statuses)
+            missed = [i for i, status in enumerate(statuses) if status == Status.MISS]
+            keys = [body.keys[i] for i in missed]
+            found = self._store.presence(ring.buckets_of(keys, self._store.bucket_count), keys, now)
+            for i, key, there in zip(missed, keys, found, strict=True):
+                if there:
+                    statuses[i] = never if key in given_up else again
+            return told, replace(content, statuses=bytes(statuses)), payload
+
+        return mapped(self._handlers[kind](session, body, frames, now), amend)
+
+    def _look_up(self, kind: int, body: Any, run: Run, now: int) -> Answer:
+        answer = run(self._handlers[kind], now)
+        assert not isinstance(answer, Deferred)
+        told, content, _ = answer
+        if not isinstance(body, wire.Lookup) or told == Kind.ERROR:
+            return answer
+        keys = body.keys[: content.count] if kind == Kind.MATCH else body.keys
+        sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch)
+        if body.prefetch and sizes:
+            self._ask(sizes, lambda _: None, now)
+        if not late:
+            return answer
+        if kind == Kind.MATCH:
+            return told, wire.Matched([key in late for key in keys].index(True), Status.MISS), ()
+        rows = zip(keys, content.statuses or bytes(len(keys)), strict=True)
+        return told, wire.Statuses(bytes(s or Status.MISS * (key in late) for key, s in rows)), ()
+
+    # -- ranges, for which the keys must be read
+
+    def _listed(
+        self, buckets: Sequence[int], prefix: bytes, then: Callable[[list[Block]], Answer]
+    ) -> Answer:
+        disk, answer = self._tier.disk, Deferred()
+        buckets = [b for b in buckets if b in self._admission.primary and disk.count(b)]
+        if not buckets:
+            return then([])
+
+        def go_on(listing: asyncio.Future[list[Block]]) -> None:
+            if self._store.address:
+                answer.follow(then(listing.result()))
+
+        # One by one, which costs by their blocks and not by the disk's size.
+        blocks = (block for b in buckets for block in disk.blocks([b], monotonic(), prefix))
+        listing = self._tier.threads.submit(lambda: list(blocks))
+        asyncio.wrap_future(listing).add_done_callback(go_on)
+        return answer
+
+    def _scan(self, kind: int, body: wire.Scan, run: Run, now: int) -> Answer:
+        """Memory first: a key that leaves it meanwhile is on disk, and none leaves the disk so."""
+
+        def complete(response: Response) -> Answer:
+            if response[0] != Kind.PAGE:
+                return response
+            buckets = self._ranges.buckets_of(body, response[1])
+            return self._listed(
+                buckets, body.prefix, partial(self._ranges.merge, body, response[1])
+            )
+
+        return mapped(run(self._handlers[kind], now), complete)
+
+    def _delete_range(self, kind: int, body: wire.DeleteRange, run: Run, now: int) -> Answer:
+        stored: dict[int, list[bytes]] = {b: [] for b in self._ranges.in_turn(body.buckets)}
+
+        def delete(blocks: list[Block]) -> Answer:
+            for block in blocks:
+                stored[block.bucket].append(block.key)
+            return run(partial(self._ranges.delete, stored=stored), monotonic())
+
+        return self._listed(list(stored), body.prefix, delete)
+
+    # -- snapshots
+
+    def _learn(self, kind: int, body: wire.Snapshot, run: Run, now: int) -> Answer:
+        """Another disk's blocks must not come faster than this one takes them."""
+        ack, answer = run(self._handlers[kind], now), Deferred()
+        if not any(entry.flags & COLD for entry in body.entries):
+            return ack
+
+        def poll(queued: int, left: int) -> None:
+            counts = self._tier.counts() if self._store.address else None
+            if counts and counts.taken < queued and not counts.over_budget and left:
+                asyncio.get_running_loop().call_later(BACKLOG_POLL_S, poll, queued, left - 1)
+            elif counts:
+                answer.follow(ack)
+
+        poll(self._tier.counts().queued, BACKLOG_POLLS)
+        return answer

@@ -1,0 +1,141 @@
+"""Blocks on their way from disk into memory: each is read once, however many wait for it."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from p2pkv.disk.blocks import Disk
+from p2pkv.protocol.wire import Status
+from p2pkv.store.objects import extent_bytes
+
+LOADS_MAX: Final = 256
+"""Under way; their addresses fit into the smallest pipe."""
+WAITING_MAX: Final = 4096
+SHARE: Final = 8
+"""A load takes one part in so many of the memory, and none begins while two parts are taken."""
+LOAD_BYTES_MAX: Final = 256 << 20
+
+Place = tuple[int, bytes]
+"""Bucket and key."""
+
+
+class _Wish(msgspec.Struct):
+    sizes: dict[Place, int]
+    then: Callable[[list[bytes]], object]
+    no_room: list[bytes] = []
+    loads: int = 0
+
+
+class _Load(msgspec.Struct):
+    sizes: dict[Place, int]
+    wishes: list[_Wish] = []
+
+
+class Loads:
+    """Call ``finish`` when ``fd`` is readable."""
+
+    def __init__(self, call: Callable[..., Any], disk: Disk, memory_bytes: int) -> None:
+        self.joined = 0
+        """Blocks that were on their way already when they were asked for."""
+        self.fd, self._done = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._call = call
+        self._disk = disk
+        self._share = memory_bytes // SHARE
+        self._waiting: deque[_Wish] = deque()
+        self._loads: dict[int, _Load] = {}
+        self._load_of: dict[Place, int] = {}
+        self._waiting_bytes = self._loading_bytes = 0
+
+    def late(self, sizes: Mapping[Place, int], within_ns: int) -> list[Place]:
+        """Those that would not be there in time, if they are read in their order."""
+        late, ahead = [], self._waiting_bytes
+        for place, size in sizes.items():
+            begun = place in self._load_of
+            ahead += 0 if begun else size
+            if self._disk.estimate_ns(0 if begun else ahead) > within_ns:
+                late.append(place)
+        return late
+
+    def ask(
+        self, sizes: Mapping[Place, int], then: Callable[[list[bytes]], object], now: int
+    ) -> None:
+        """Load the first of these, as far as one load goes, or none if too many wait.
+
+        ``then`` is called while they are held, with the keys for which no room can be made.
+        """
+        if len(self._waiting) >= WAITING_MAX:
+            then([])
+            return
+        wish, room = _Wish({}, then), min(self._share, LOAD_BYTES_MAX)
+        for place, size in sizes.items():
+            room -= (extent := extent_bytes(size))
+            if room < 0 and wish.sizes:
+                break
+            wish.sizes[place] = extent
+        self._waiting_bytes += sum(wish.sizes.values())
+        if wish.sizes.keys() <= self._load_of.keys():
+            self._begin(wish, now)
+        else:
+            self._waiting.append(wish)
+            self._begin_waiting(now)
+
+    def _begin_waiting(self, now: int) -> None:
+        while (
+            self._waiting and self._loading_bytes < 2 * self._share and len(self._loads) < LOADS_MAX
+        ):
+            self._begin(self._waiting.popleft(), now)
+
+    def _begin(self, wish: _Wish, now: int) -> None:
+        self._waiting_bytes -= sum(wish.sizes.values())
+        new = {place: size for place, size in wish.sizes.items() if place not in self._load_of}
+        self.joined += len(wish.sizes) - len(new)
+        if new:
+            address, statuses = self._call("load", now, self._done, list(new))
+            for (_, key), status in zip(new, statuses, strict=True):
+                if status in (Status.OUT_OF_MEMORY, Status.TOO_LARGE):
+                    wish.no_room.append(key)
+            self._loads[address] = _Load(new)
+            self._load_of.update(dict.fromkeys(new, address))
+            self._loading_bytes += sum(new.values())
+        for address in {self._load_of[place] for place in wish.sizes}:
+            self._loads[address].wishes.append(wish)
+            wish.loads += 1
+
+    def finish(self, now: int) -> None:
+        """Commit what has been read, and tell who waits for it."""
+        for address in self._read_done():
+            load = self._loads.pop(address)
+            self._loading_bytes -= sum(load.sizes.values())
+            for place in load.sizes:
+                del self._load_of[place]
+            self._call("commit_load", address, now)
+            try:
+                for wish in load.wishes:
+                    wish.loads -= 1
+                    if not wish.loads:
+                        wish.then(wish.no_room)
+            finally:
+                self._call("end_load", address)
+        self._begin_waiting(now)
+
+    def _read_done(self) -> Iterator[int]:
+        while self._loads:
+            try:
+                yield int.from_bytes(os.read(self.fd, 8), sys.byteorder)
+            except BlockingIOError:
+                return
+
+    def close(self) -> None:
+        """Waits until the disk writes to the arena no more."""
+        os.set_blocking(self.fd, True)
+        for address in self._read_done():
+            del self._loads[address]
+            self._call("end_load", address)
+        os.close(self.fd)
+        os.close(self._done)

@@ -1,0 +1,250 @@
+"""Schedules in which nodes have disks, which outlive kills and power cuts at any write or sync.
+
+Disk, tier and snapshots are the real ones. A copy may lose any value here, so one thing is checked
+of its objects: what it has is what the last committed write left, in this generation or before.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import suppress
+from random import Random
+from typing import Any
+
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from p2pkv.clock import MILLISECOND_NS
+from p2pkv.protocol.requests import Exchange, Pause, Reply, Request
+from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.snapshots import Failed, Outgoing, Steps, Wait
+from p2pkv.replication import Copy
+from p2pkv.replication_log import Event, LostCopy, Row
+from p2pkv.store.objects import Object
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.tier import TierOptions
+from p2pkv.testing.memory_device import Fault, MemoryDevice
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.clients import key_of
+from p2pkv.testing.sim.node import Answer, Life, SimNode, Surroundings
+from p2pkv.testing.sim.objects import ARENA_BYTES, VALUE_BYTES, Content, SimObjects
+from p2pkv.testing.sim.simulation import Simulation, Verdict
+from p2pkv.types import Member
+
+WALL_NS = 10**18
+FAULTS: tuple[Fault, ...] = ("kill", "kill", "kill", "kill", "short", "eio", "enospc", "broken")
+
+
+class DiskObjects(SimObjects):
+    """A value is known by its real checksum, which the disk verifies."""
+
+    def take(self, event: Event, now: int) -> None:
+        if not isinstance(event, LostCopy):
+            super().take(event, now)
+
+    def stage(self, bucket: int, key: bytes, value: int, flags: int = 0) -> Row | None:
+        row = super().stage(bucket, key, value, flags)
+        return row and (*row[:3], xxh3_64_intdigest(value.to_bytes(VALUE_BYTES)))
+
+    def content(self, bucket: int) -> Content:
+        """A block hides what is in memory, as it will be served once that is evicted."""
+        store, tier = self.store, self.store.tier
+        found = {o.key: (bytes(store.value(o)), o.expires_at) for o in store.objects(bucket, 0)}
+        for number in range(measures.KEYS):
+            value = bytearray(VALUE_BYTES)
+            block = tier.disk.find(bucket, key_of(bucket, number), 0) if tier else None
+            if tier and block and tier.disk.read([block], [value]) != [None]:
+                found[block.key] = bytes(value), block.expires_at
+        return {key: (xxh3_64_intdigest(value), end > 0) for key, (value, end) in found.items()}
+
+    def evict(self, now: int) -> None:
+        for bucket in sorted(self.store.buckets)[:1]:
+            sizes = [ARENA_BYTES >> shift for shift in range(1, 14) for _ in range(2)]
+            made = self.store.allocate_batch([bucket] * len(sizes), [b"-"] * len(sizes), sizes, now)
+            self.store.abort_batch(item for item in made if isinstance(item, Object))
+
+
+class DiskLife(Life):
+    objects: DiskObjects
+    node: DiskNode
+
+    def __init__(self, node: DiskNode, me: Member) -> None:
+        world, restored = node.around.world, node.around.etcd.backed_up
+        options = None
+        if world.rng.random() < 0.9:
+            disk = node.device.open(measures.BUCKETS, node.clock(), WALL_NS + world.now)
+            admission = world.rng.choice(["all", "all", "all", "second_use"])
+            options = TierOptions(
+                disk, lambda: Lineage(self.view.history.mark, restored), admission, threaded=False
+            )
+        super().__init__(node, me, DiskObjects(measures.BUCKETS, options))
+        self.tier = self.objects.store.tier
+        self._learning = Learning(self.objects.store, self.replicas)
+        self._copies: dict[Copy, Steps] = {}
+
+    @property
+    def killed(self) -> bool:
+        """In the middle of a step, whose rest then has no effect."""
+        return self.tier is not None and self.node.device.killed
+
+    def flush(self) -> None:
+        if self.over:
+            return
+        if self.tier and any(e.bucket in self.replicas.served for e in self.objects.traced):
+            self.tier.disk.settle()  # as before an acknowledgement
+        if self.killed:
+            self.node.restart()
+        else:
+            super().flush()
+
+    def end(self) -> None:
+        for steps in self._copies.values():
+            steps.close()
+        if self.tier:
+            self.world.rng.choice([self.node.device.kill] * 3 + [self.node.device.power_cut])()
+            self.tier.disk.work(self.now)
+            self.tier.loads.finish(self.now)
+            self.node.recovered += self.tier.recovered
+        super().end()
+        if self.tier:
+            self.objects.store.close()
+            self.tier.disk.close()
+
+    def tick(self) -> None:
+        rng, now = self.world.rng, self.now
+        bucket = rng.randrange(measures.BUCKETS)
+        self._learning.reap(now)
+        if tier := self.tier:
+            wish = {(bucket, key_of(bucket, rng.randrange(measures.KEYS))): VALUE_BYTES}
+            match rng.randrange(8):
+                case 0 if self.world.now < measures.FAULTS_NS:
+                    self.objects.evict(now)
+                case 1 if bucket in self.replicas.served:
+                    tier.loads.ask(wish, lambda _: None, now)
+                case 2:
+                    tier.loads.finish(now)
+                case 3 | 4:
+                    tier.write(now)
+                case _:
+                    tier.disk.work(now)
+        super().tick()
+        if not self.over and (replica := self.replicas.get(bucket)) and replica.synced:
+            self.auditor.compare(self, bucket)
+
+    # -- snapshots
+
+    def _has_disk(self, member: Member) -> bool:
+        life = self.auditor.lives.get(member)
+        return life is not None and life.objects.store.tier is not None
+
+    def start_copy(self, copy: Copy) -> None:
+        store, replica = self.objects.store, self.replicas.by_bucket[copy.bucket]
+        pieces = self.world.rng.choice([(VALUE_BYTES - 1, 1), (VALUE_BYTES, 1), (64, 8)])
+        outgoing = Outgoing(store, replica, copy, 1 << 30, *pieces, self._has_disk)
+        self._copies[copy] = outgoing.run(self.node.clock)
+        self._later(0, copy, None)
+
+    def _later(self, delay_ns: float, copy: Copy, result: object) -> None:
+        self.world.after(delay_ns, self.node.do, self, self._go_on, copy, result)
+
+    def _go_on(self, copy: Copy, result: object) -> None:
+        try:
+            effect = self._copies[copy].send(result)
+        except (StopIteration, Failed) as end:
+            tell = self.replicas.copy_failed if isinstance(end, Failed) else self.replicas.copy_done
+            tell(copy.bucket, copy.session, self.now)
+            return
+        if isinstance(effect, Exchange):
+            self._exchange(copy, effect.requests[0])
+        elif isinstance(effect, Wait):
+            self._later(4 * self.network.delay_ns(), copy, effect.call())
+        elif isinstance(effect, Pause):
+            self._later(effect.duration_ns, copy, None)
+        else:
+            self._go_on(copy, self.replicas.copy_cut(copy.bucket, copy.session, self.now))
+
+    def _exchange(self, copy: Copy, request: Request) -> None:
+        waiting = [copy]
+
+        def answer(reply: Reply | None) -> None:
+            if waiting:
+                self._later(0, waiting.pop(), [reply])
+
+        self.send(copy.to, "take_request", self.me, request, answer)
+        self.world.after(2 * measures.PIECE_TIMEOUT_NS, answer, None)
+
+    def take_request(self, sender: Member, request: Request, answer: Answer) -> None:
+        body: Any = request.body
+        if request.to != self.me:
+            return
+        if request.kind == Kind.OFFER:
+            reply = Reply(Kind.STATUSES, self._learning.take_offer(body, sender, self.now), (), 0)
+        else:
+            ack = self._learning.take(body, sender, request.payload, self.now)
+            reply = Reply(Kind.SNAPSHOT_ACK, ack, (), 0)
+        self.send(sender, "take_reply", answer, reply)
+
+    def take_reply(self, answer: Answer, reply: Reply) -> None:
+        answer(reply)
+
+
+class DiskNode(SimNode):
+    def __init__(self, around: Surroundings, number: int) -> None:
+        super().__init__(around, number)
+        self.device = MemoryDevice(around.world.rng)
+        self.recovered = 0
+
+    def new_life(self, member: Member) -> Life:
+        return DiskLife(self, member)
+
+    def restart(self) -> None:
+        world = self.around.world
+        self.crash()
+        world.after(
+            world.rng.choice([10, 100, 700]) * world.rng.random() * MILLISECOND_NS, self.boot
+        )
+
+
+class Disks(Simulation):
+    """Beside the usual faults: those of devices, and all nodes dying together."""
+
+    node_type = DiskNode
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.Plan:
+        plan, copies = measures.draw(rng, seed), rng.choice([1, 1, 2, 2, 3])
+        return replace(
+            plan,
+            nodes=3,
+            replication_factor=copies,
+            min_in_sync=min(plan.min_in_sync, copies),
+            clients=rng.choice([1, 2]),
+            fault_gap_ns=2 * plan.fault_gap_ns,
+            disks=True,
+        )
+
+    def run(self) -> None:
+        self._disks = [node for node in self.nodes if isinstance(node, DiskNode)]
+        if self.world.rng.random() < 0.75:  # else etcd may lose what only the living remember
+            self.faults.weights |= {"restore": 0, "empty": 0}
+            for _ in range(6):
+                self.world.after(self.world.rng.random() * measures.FAULTS_NS, self._strike)
+            for node in self._disks:
+                self.world.after(measures.FAULTS_NS, node.device.fail, 0, "short")
+        super().run()
+
+    def _strike(self) -> None:
+        rng = self.world.rng
+        if rng.random() < 0.3:
+            for node in self._disks:
+                self.world.after(rng.choice([0, 300]) * rng.random() * MILLISECOND_NS, node.restart)
+        else:
+            rng.choice(self._disks).device.fail(rng.randrange(12), rng.choice(FAULTS))
+
+    def verdict(self) -> Verdict:
+        verdict = super().verdict()
+        for life in self.lives() if verdict.violation else ():
+            with suppress(Exception):  # a disk must be closed while its device is there
+                life.end()
+        return dataclasses.replace(verdict, recovered=sum(node.recovered for node in self._disks))

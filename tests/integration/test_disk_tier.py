@@ -1,0 +1,191 @@
+"""Nodes with more on their disks than fits into their memory: read, killed, moved."""
+
+import random
+
+import pytest
+from support import client_of, figure
+
+from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.etcd import restore
+
+KIB, MIB = 1 << 10, 1 << 20
+SMALL = {
+    "bucket_count": 8,
+    "memory_limit_bytes": 4 * MIB,
+    "limits": {"message_bytes_max": MIB},
+    "disk_writes_per_day": 0,
+}
+
+
+def start(cluster, folder, *names):
+    for name in names:
+        cluster.add_node(name, wait=False, disk_path=[str(folder / name)], disk_limit=256 * MIB)
+    cluster.wait_settled()
+
+
+def fill(kv, prefix, count=300, size=32 * KIB, **options):
+    """No faster than the disks take it."""
+    rng = random.Random()
+    items = [(b"%s/%03d" % (prefix, i), rng.randbytes(size)) for i in range(count)]
+    for at in range(0, count, 50):
+        kv.batch_put(items[at : at + 50], **options)
+        wait_for(lambda: not figure(kv, "disk_writes_waiting"), "all is written")
+    return dict(items)
+
+
+def wrong(kv, values):
+    found = kv.batch_get(list(values))
+    return [key for key, value in zip(values, found, strict=True) if value != values[key]]
+
+
+def restart(cluster, *names, **changes):
+    """All at one moment, so that none takes over from another."""
+    nodes = [cluster[name] for name in names]
+    for node in nodes:
+        if node.running:
+            node.pause()
+    for node in nodes:
+        if node.running:
+            node.kill()
+    for node in nodes:
+        node.start(**changes)
+    wait_for(lambda: all(node.serves for node in nodes), "they are back")
+    cluster.wait_settled()
+
+
+def change(kv, values, first):
+    """Three keys and a range of ten, which are on disk alone."""
+    new, gone, ended = (b"k/%03d" % (first + i) for i in range(10, 13))
+    kv.put(new, b"new")
+    assert kv.delete(gone)
+    kv.expire(ended, 0.001)
+    assert kv.delete_range(b"k/%02d" % (first // 10)) == 10
+    values |= {new: b"new", gone: None, ended: None}
+    values |= dict.fromkeys(b"k/%03d" % (first + i) for i in range(10))
+
+
+def outlast_buffers(kv):
+    """What was put before is in the files once later blocks are."""
+    before = {node: s.figures["disk_written_bytes_total"] for node, s in kv.stats().items()}
+
+    def written():
+        fill(kv, b"filler", 100)
+        now = {node: s.figures["disk_written_bytes_total"] for node, s in kv.stats().items()}
+        return all(now[node] > before[node] + 12 * MIB for node in before)
+
+    wait_for(written, "the buffers are written")
+
+
+@pytest.fixture(scope="module")
+def filled(etcd, tmp_path_factory):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster:
+        start(cluster, tmp_path_factory.mktemp("disk"), "n0")
+        with cluster.client(timeout=30) as kv:
+            values = fill(kv, b"large", 1, 3 * MIB // 2) | fill(kv, b"empty", 1, 0) | fill(kv, b"k")
+        yield cluster, values
+
+
+@pytest.mark.parametrize(
+    ("kind", "path"),
+    [("Client", "auto"), ("Client", "tcp"), ("Client", "zmq"), ("AsyncClient", "auto")],
+)
+def test_every_kind_of_read_finds_what_is_on_disk(filled, kind, path):
+    cluster, values = filled
+    keys = list(values)
+    with client_of(kind, cluster, path=path, timeout_s=30) as kv:
+        assert wrong(kv, values) == []
+        loaded = figure(kv, "disk_loaded_total")
+        assert kv.batch_exists([*keys, "none"]) == [True] * len(keys) + [False]
+        assert kv.match_prefix([*keys, "none"]) == len(keys)
+        assert sorted(kv.scan_keys(page=7)) == sorted((k, len(v)) for k, v in values.items())
+        assert figure(kv, "disk_loaded_total") == loaded
+        targets = [bytearray(len(value)) for value in values.values()]
+        kv.batch_get_into(keys, targets)
+        assert targets == list(values.values())
+        assert kv.batch_get_range(keys[2:], [(5, 9)] * 300) == [values[k][5:14] for k in keys[2:]]
+        for key in keys[2::30]:
+            assert kv.get(key, zero_copy=True) == values[key]
+        assert figure(kv, "misses_total") == 0
+
+
+def test_one_copy_comes_back_unless_the_disk_has_missed_a_life(etcd, tmp_path):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0")
+        values = fill(kv, b"timed", 5, ttl=3600) | fill(kv, b"k")
+        change(kv, values, 0)
+        outlast_buffers(kv)
+        change(kv, values, 20)
+        restart(cluster, "n0")
+        assert kv.get(b"k/030") in (values.pop(b"k/030"), None)
+        assert wrong(kv, values) == []
+
+        kv.put(b"last", b"words")
+        assert cluster["n0"].terminate() == 0
+        restart(cluster, "n0")
+        assert wrong(kv, values | {b"last": b"words"}) == []
+
+        config = cluster["n0"].config
+        restart(cluster, "n0", disk_path=(), disk_limit=0)
+        kv.put(b"last", b"but one")
+        restart(cluster, "n0", disk_path=config.disk_path, disk_limit=config.disk_limit)
+        assert list(kv.scan_keys()) == []
+
+
+def test_copies_outlive_a_failover_and_the_death_of_all(etcd, tmp_path):
+    config = SMALL | {"replication_factor": 2, "compare_every_s": 0.1}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0", "n1")
+        values = fill(kv, b"k", 600)
+        change(kv, values, 0)
+        outlast_buffers(kv)
+        cluster["n0"].kill()
+        assert wrong(kv, values) == []
+        change(kv, values, 20)
+
+        sent = figure(kv, "buckets_copied_bytes_total")
+        restart(cluster, "n0")
+        assert figure(kv, "buckets_copied_bytes_total") - sent < 12 * MIB, "of 21"
+        assert wrong(kv, values) == []
+        compared = figure(kv, "copies_compared_total")
+        wait_for(lambda: figure(kv, "copies_compared_total") > compared + 16, "all is compared")
+        wait_for(lambda: not figure(kv, "copies_missing"), "disks count as copies")
+        assert figure(kv, "copies_stale_total") == figure(kv, "copies_extra_total") == 0
+
+        outlast_buffers(kv)
+        restart(cluster, "n0", "n1")
+        assert wrong(kv, values) == []
+
+
+def test_blocks_go_with_their_bucket(etcd, tmp_path):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0")
+        values = fill(kv, b"large", 1, 3 * MIB // 2) | fill(kv, b"k", ttl=3600)
+        start(cluster, tmp_path, "n1")
+        change(kv, values, 0)
+        cluster["n0"].terminate()
+        assert cluster["n0"].drained
+        assert wrong(kv, values) == []
+
+
+@pytest.mark.slow
+def test_an_etcd_restored_while_no_node_lived_brings_no_old_value_back(tmp_path):
+    with Cluster(0, **SMALL) as cluster:
+        start(cluster, tmp_path, "n0")
+        config = cluster["n0"].config
+        with cluster.client(timeout=30) as kv:
+            kv.put("k", b"old")
+            for _ in range(30):  # revisions, by which a restore shows
+                cluster.etcd.ctl("put", "other", "value")
+            cluster.etcd.ctl("snapshot", "save", str(tmp_path / "backup"))
+            cluster["n0"].terminate()
+            restart(cluster, "n0", disk_path=(), disk_limit=0)
+            kv.put("k", b"new")
+        cluster["n0"].kill()
+        restore(cluster.etcd, tmp_path / "backup")
+        restart(cluster, "n0", disk_path=config.disk_path, disk_limit=config.disk_limit)
+        with cluster.client(timeout=30) as kv:
+            assert kv.get("k") is None
+            kv.put("k", b"newer")
+            cluster["n0"].terminate()
+            restart(cluster, "n0")
+            assert kv.get("k") == b"newer"

@@ -1,0 +1,219 @@
+"""Handlers over a real store and disk, whose reads are done only when the test says so."""
+
+import asyncio
+from random import Random
+
+import pytest
+from nodeside import KIB, A, Host, S, answered, batches, flat, leaked_bytes, owned
+
+from p2pkv import ring
+from p2pkv.clock import monotonic
+from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import BATCH
+from p2pkv.protocol.responses import Deferred
+from p2pkv.protocol.wire import Kind, PutOptions, Status
+from p2pkv.store import recovery
+from p2pkv.store.arena import Arena
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.tier import TierOptions
+from p2pkv.testing.memory_device import MemoryDevice
+
+OK, MISS = Status.OK, Status.MISS
+MEMORY = 64 * KIB
+FIRST = Lineage("", 0)
+
+
+class Tiered(Host):
+    def __init__(self, arena, admission):
+        self.device = MemoryDevice(Random(1), 16, 256 * KIB)
+        self.disk = self.device.open(self.BUCKETS, monotonic(), 10**18)
+        tier = TierOptions(self.disk, lambda: FIRST, admission, threaded=False)
+        super().__init__(arena, bucket_count=self.BUCKETS, tier=tier)
+        self.now = monotonic()
+
+    def evict(self):
+        made = self.store.allocate_batch([0], [b"all"], [MEMORY - 64], self.now)
+        self.store.abort_batch(made)
+        self.disk.flush()
+
+    def stow(self, values, options=wire.PLAIN):
+        self.put(values, options)
+        self.evict()
+
+    def begin(self, kind, body):
+        self.requests += 1
+        head, answer = wire.Head(kind, self.requests, 0, body), Deferred()
+        answer.follow(self.handlers.respond(self.session.id, head, (), self.now))
+        return answer
+
+    def work(self):
+        self.disk.work(self.now)
+        self.store.tier.loads.finish(self.now)
+
+    def done(self, kind, body):
+        answer = self.begin(kind, body)
+        self.work()
+        return answer.response
+
+    def read(self, key):
+        return value_of(self.done(Kind.GET, wire.Get([key])))
+
+    def has(self, key):
+        return not self.statuses(Kind.EXISTS, wire.Exists([key]))
+
+
+def value_of(response):
+    statuses = answered(response, Kind.VALUES).statuses
+    return Status(statuses[0]) if statuses else b"".join(flat(response[2]))
+
+
+@pytest.fixture
+def host(request):
+    with Arena.create(MEMORY, prefault=True) as arena:
+        host = Tiered(arena, getattr(request, "param", "all"))
+        yield host
+        host.work()
+        host.store.validate()
+        assert leaked_bytes(host.store) == 0
+        host.store.close()
+        host.disk.close()
+
+
+async def test_a_prefetch_and_two_readers_cause_one_read(host):
+    host.stow({b"k": b"value", b"behind": b"a hole"})
+    match = host.begin(Kind.MATCH, wire.Lookup([b"k", b"none", b"behind"], prefetch=True))
+    assert match.response[1] == wire.Matched(1, MISS)
+    assert host.store.stats().allocated == 1
+    gets = [host.begin(Kind.GET, wire.Get([b"k"])) for _ in range(2)]
+    host.work()
+    assert [value_of(get.response) for get in gets] == [b"value"] * 2
+    assert (host.disk.figures().read_blocks, host.store.tier.loads.joined) == (1, 2)
+
+
+@pytest.mark.parametrize("change", ["put", "delete", "range"])
+async def test_a_change_wins_against_a_block_that_was_read_before(host, change):
+    host.stow({b"k": b"old"})
+    get = host.begin(Kind.GET, wire.Get([b"k"]))
+    host.disk.work(host.now)
+    if change == "put":
+        host.put({b"k": b"new"})
+    elif change == "delete":
+        assert host.statuses(Kind.DELETE, wire.Delete([b"k"])) == []
+    else:
+        host.store.delete_range(ring.bucket_of(b"k", host.BUCKETS), b"k", host.now)
+    host.work()
+    host.evict()
+    assert value_of(get.response) == host.read(b"k") == (b"new" if change == "put" else MISS)
+
+
+async def test_conditions_know_of_the_disk_without_reading_it(host):
+    host.stow({b"plain": b"1"})
+    host.stow({b"once": b"1"}, wire.ONCE)
+    for key, options in (b"plain", PutOptions(if_absent=True)), (b"once", wire.PLAIN):
+        assert host.statuses(Kind.PUT, wire.Put([key], [1], options), [b"2"]) == [Status.EXISTS]
+    host.put({b"once": b"1"}, wire.ONCE)
+    assert host.store.stats().objects == host.disk.figures().read_blocks == 0
+
+
+async def test_pin_and_expire_load_the_value_and_its_end_goes_to_disk(host):
+    host.stow({b"pinned": b"1", b"timed": b"2"})
+    assert host.done(Kind.EXPIRE, wire.Expire([b"timed"], 3_600_000))[1].statuses == b""
+    host.evict()
+    assert host.done(Kind.PIN, wire.Pin([b"pinned"], 1000))[1].statuses == b""
+    assert host.store.stats().hard_pinned == 1
+    assert host.read(b"timed") == b"2"
+    host.now = monotonic() + 3601 * S
+    assert not host.has(b"timed")
+
+
+async def test_a_write_that_waits_for_the_disk_can_be_cancelled(host):
+    host.stow({b"k": b"1"})
+    host.begin(Kind.EXPIRE, wire.Expire([b"k"], 1000))
+    host.sessions.cancel(host.session.id, [host.requests], host.now)
+    host.work()
+    assert host.find(b"k").expires_at == 0
+
+
+async def test_what_would_be_late_is_a_miss_at_once(host, monkeypatch):
+    keys = [b"a", b"b"]
+    host.stow(dict.fromkeys(keys, bytes(10)))
+    monkeypatch.setattr(host.disk, "estimate_ns", lambda size: size * 10**6)
+    assert host.begin(Kind.MATCH, wire.Lookup(keys, within_ms=15)).response[1].count == 1
+    exists = host.begin(Kind.EXISTS, wire.Lookup(keys, within_ms=15))
+    assert list(exists.response[1].statuses) == [OK, MISS]
+    assert value_of(host.begin(Kind.GET, wire.TimedGet(keys, within_ms=5)).response) == MISS
+    assert host.store.stats().allocated == 0
+
+
+async def test_a_disk_that_hangs_makes_a_miss(host):
+    host.stow({b"k": b"1"})
+    answer = asyncio.get_running_loop().create_future()
+    host.begin(Kind.GET, wire.TimedGet([b"k"], within_ms=50)).then(answer.set_result)
+    assert not answer.done()
+    assert value_of(await answer) == MISS
+
+
+async def test_a_failing_disk_fails_no_request_and_says_so_once(host, caplog):
+    host.stow({b"a": b"1", b"b": b"1"})
+    host.device.fail(0, "enospc")
+    host.stow({b"c": b"1"})
+    host.put({b"a": b"2"})
+    assert [host.read(b"a"), host.read(b"b")] == [b"2", MISS]
+    for _ in range(2):
+        host.store.reap(host.now)
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+
+
+async def test_a_block_without_room_is_a_miss_and_stays(host):
+    host.stow({b"k": bytes(MEMORY - KIB)})
+    host.put({b"pinned": bytes(2 * KIB)}, PutOptions(hard_pin=True))
+    assert host.read(b"k") == MISS
+    assert list(host.done(Kind.EXPIRE, wire.Expire([b"k"], 1))[1].statuses) == [
+        Status.OUT_OF_MEMORY
+    ]
+    assert host.has(b"k")
+
+
+@pytest.mark.parametrize("host", ["second_use"], indirect=True)
+async def test_a_second_use_is_a_read_or_a_put_of_what_was_evicted(host):
+    host.put({b"read": b"1", b"again": b"1", b"once": b"1"})
+    host.read(b"read")
+    host.store.reap(host.now)
+    host.store.tier.write(host.now)
+    assert host.disk.figures().blocks == 1
+    host.evict()
+    host.stow({b"again": b"1"})
+    assert [host.has(key) for key in (b"read", b"again", b"once")] == [True, True, False]
+
+
+async def test_an_acknowledged_delete_outlasts_a_power_cut(host):
+    host.stow({b"k": b"1"})
+    for minutes in 1, 2, 3:
+        host.disk.work(host.now + minutes * 60 * S)
+    host.statuses(Kind.DELETE, wire.Delete([b"k"]))
+    steps = host.device.steps
+    host.disk.settle()
+    assert host.device.steps == steps, "there is nothing left to sync"
+
+
+async def test_backups_hear_of_the_batch_pool_but_not_of_what_goes_to_disk(host):
+    host.put({b"k": b"1"})
+    host.share(*range(host.BUCKETS), now=host.now)
+    host.evict()
+    host.ask(Kind.PUT, wire.Put([b"job"], [0], wire.HintedOptions(batch=True)))
+    [batch] = batches(host.replicas, host.now)
+    assert [(op.key, op.flags) for p in batch.body.prepares for op in p.ops] == [(b"job", BATCH)]
+
+
+async def test_a_sole_copy_has_its_epoch_in_its_stamps(host):
+    host.replicas.adopt({b: owned(A, epoch=7, revision=7) for b in range(host.BUCKETS)}, host.now)
+    host.store.commit_batch(host.store.allocate_batch([0], [b"k"], [0], host.now), host.now)
+    assert host.store.find(0, b"k", host.now).stamp >> 40 == 1 << 23 | 7
+
+
+@pytest.mark.parametrize(
+    ("now", "counts"), [(Lineage("a", 4), True), (Lineage("a", 6), False), (Lineage("b", 5), False)]
+)
+def test_a_note_counts_only_in_its_lineage(now, counts):
+    assert recovery.is_comparable(recovery.note_of(Lineage("a", 5), 1), now) is counts
+    assert not recovery.is_comparable(bytes(64), now)
