@@ -221,6 +221,8 @@ class Monitor:
             trace.options = [name for name, flag in _OPTIONS.items() if found.flags & flag]
             if found.expires_at:
                 trace.expires_s = (found.expires_at - now) / clock.SECOND_NS
+        elif there := store.presence([bucket], [body.key], now)[0]:
+            trace.bytes, trace.options = there.size, ["on disk"]
         if past := store.history(bucket, body.key, now):
             trace.written_s, trace.read_s, trace.left_s = past.written_s, past.read_s, past.left_s
             trace.reason = "" if past.reason is None else past.reason.name.lower()
