@@ -52,7 +52,7 @@ class DiskRequests:
         self.late = 0
         """Blocks that were answered as not there, as they would not have come in time."""
         self.kinds: dict[int, Callable[[int, Any, Run, int], Answer]] = {
-            **dict.fromkeys((Kind.GET, Kind.OPEN, Kind.PIN, Kind.EXPIRE), self._load),
+            **dict.fromkeys((Kind.GET, Kind.OPEN, Kind.PIN, Kind.UNPIN, Kind.EXPIRE), self._load),
             **dict.fromkeys((Kind.EXISTS, Kind.MATCH), self._look_up),
             Kind.SCAN: self._scan,
             Kind.DELETE_RANGE: self._delete_range,
@@ -78,13 +78,19 @@ class DiskRequests:
     def _on_disk(
         self, keys: Sequence[bytes], within_ms: int, now: int, *, use: bool
     ) -> tuple[dict[Place, int], set[bytes]]:
-        """The sizes of what is served here and must be loaded; and the keys that would be late."""
+        """The sizes of what is served here and must be loaded; and the keys that would be late.
+
+        ``use``: the values are wanted.
+        """
         buckets, served = ring.buckets_of(keys, self._store.bucket_count), self._admission.primary
         found = self._store.presence(buckets, keys, now, use=use)
         rows = zip(buckets, keys, found, strict=True)
         sizes = {(b, key): p.size for b, key, p in rows if p and p.on_disk and b in served}
         late = self._tier.loads.late(sizes, within_ms * MILLISECOND_NS) if within_ms else []
         self.late += len(late)
+        if use and 0 < len(late) == len(sizes) and self._tier.loads.idle:
+            # Else they would be late each time, and a disk that was slow once never measured again.
+            self._ask(sizes, lambda _: None, now)
         for place in late:
             del sizes[place]
         return sizes, {key for _, key in late}
@@ -190,8 +196,8 @@ class DiskRequests:
         stored: dict[int, list[bytes]] = {b: [] for b in self._ranges.in_turn(body.buckets)}
 
         def delete(blocks: list[Block]) -> Answer:
-            for block in blocks:
-                stored[block.bucket].append(block.key)
+            for bucket, key in {(block.bucket, block.key) for block in blocks}:
+                stored[bucket].append(key)
             return run(partial(self._ranges.delete, stored=stored), monotonic())
 
         return self._listed(list(stored), body.prefix, delete)

@@ -52,6 +52,10 @@ class Loads:
         self._load_of: dict[Place, int] = {}
         self._waiting_bytes = self._loading_bytes = 0
 
+    @property
+    def idle(self) -> bool:
+        return not self._loads
+
     def late(self, sizes: Mapping[Place, int], within_ns: int) -> list[Place]:
         """Those that would not be there in time, if they are read in their order."""
         late, ahead = [], self._waiting_bytes

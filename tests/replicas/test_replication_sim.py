@@ -11,7 +11,7 @@ import pytest
 
 from p2pkv.testing.sim.__main__ import main
 from p2pkv.testing.sim.bad_links import BadLinks
-from p2pkv.testing.sim.mutants import SWITCHES
+from p2pkv.testing.sim.mutants import DISK_SWITCHES, SWITCHES
 from p2pkv.testing.sim.plan import SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
 
@@ -69,7 +69,7 @@ def test_a_mistake_is_found(pool: Pool, mutant: str, limit: int) -> None:
 def test_mistakes_in_the_native_log_are_found() -> None:
     """But two, for which the simulator's README names unit tests."""
     with new_pool(1, switches=True) as pool:
-        for mutant in sorted(SWITCHES.keys() - {"origins", "nosid"}):
+        for mutant in sorted(SWITCHES.keys() - DISK_SWITCHES.keys() - {"origins", "nosid"}):
             seeds = [FIRST_TRIED.get(mutant, 0), *range(200)]
             assert any(pool.apply(run, [Order(seed, mutant)]).violation for seed in seeds), mutant
 

@@ -142,7 +142,8 @@ async def test_what_would_be_late_is_a_miss_at_once(host, monkeypatch):
     exists = host.begin(Kind.EXISTS, wire.Lookup(keys, within_ms=15))
     assert list(exists.response[1].statuses) == [OK, MISS]
     assert value_of(host.begin(Kind.GET, wire.TimedGet(keys, within_ms=5)).response) == MISS
-    assert host.store.stats().allocated == 0
+    host.work()
+    assert host.find(b"a"), "an idle disk brings it for the next time"
 
 
 async def test_a_disk_that_hangs_makes_a_miss(host):

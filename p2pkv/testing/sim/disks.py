@@ -101,6 +101,8 @@ class DiskLife(Life):
     def end(self) -> None:
         for steps in self._copies.values():
             steps.close()
+        for incoming in self._learning.under_way.values():
+            incoming.give_up_large()
         if self.tier:
             self.world.rng.choice([self.node.device.kill] * 3 + [self.node.device.power_cut])()
             self.tier.disk.work(self.now)
