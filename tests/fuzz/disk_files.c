@@ -1,5 +1,5 @@
 /*
- * The files that a killed disk left, changed by three bytes at a time: which structure, where in it,
+ * The files that a killed disk left, changed by triples of bytes: which structure, where in it,
  * and to what. Its checksum is made right again if the first byte says so, or no parser would be
  * reached. Without that, whatever is read is what was written.
  */

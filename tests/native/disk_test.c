@@ -41,7 +41,8 @@ static void get(uint32_t bucket, unsigned first, bool own) {
         struct p2pkv_block block = {keys[key], 2, bucket};
         if (p2pkv_disk_find(disk, &block, 0)) {
             assert(!own || block.stamp == stamps[bucket][key]);
-            reads[n++] = (struct p2pkv_disk_read){block, malloc(block.size), own ? NULL : post, &done};
+            reads[n++] =
+                (struct p2pkv_disk_read){block, malloc(block.size), own ? NULL : post, &done};
         }
     }
     (own ? p2pkv_disk_read_now : p2pkv_disk_read)(disk, reads, n);

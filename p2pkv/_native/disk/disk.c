@@ -28,7 +28,9 @@ static void *keeper(void *argument) {
     Disk *disk = argument;
     lock(disk);
     while (!disk->closing) {
-        disk_sleep(disk, &disk->to_keep, SECOND);
+        if (!disk->crowded)
+            disk_sleep(disk, &disk->to_keep, SECOND);
+        disk->crowded = false;
         keep_house(disk, p2pkv_now_ns());
     }
     unlock(disk);
@@ -164,7 +166,8 @@ struct p2pkv_disk_figures p2pkv_disk_figures(Disk *disk) {
         figures.index_bytes += sizeof *bucket + chains * sizeof *bucket->chains;
     }
     for (uint32_t i = 0; i < disk->rows; i++)
-        figures.index_bytes += sizeof(struct segment) + disk->segments[i].count * sizeof(struct entry);
+        figures.index_bytes +=
+            sizeof(struct segment) + disk->segments[i].count * sizeof(struct entry);
     unlock(disk);
     return figures;
 }

@@ -106,7 +106,7 @@ enum p2pkv_read_status {
 struct p2pkv_disk_read {
     struct p2pkv_block block; /* as it was found */
     void *target;             /* aligned or not */
-    /* Called once and under no lock, never from within `p2pkv_disk_read`. NULL: it is waited for. */
+    /* Called once, under no lock, never from within `p2pkv_disk_read`. NULL: it is waited for. */
     void (*done)(struct p2pkv_disk_read *read);
     void *context;
     enum p2pkv_read_status status;

@@ -1,7 +1,7 @@
 /*
- * The index. Entries lie in arrays, one for each segment. Each bucket chains its own in a table that
- * grows by one chain at a time, as that of index.h does. So a bucket is dropped by forgetting its
- * table: what is left of it in the arrays lies below its floor.
+ * The index. Entries lie in arrays, one for each segment. Each bucket chains its own in a table
+ * that grows by one chain at a time, as that of index.h does. So a bucket is dropped by forgetting
+ * its table: what is left of it in the arrays lies below its floor.
  */
 
 #include "private.h"
@@ -69,7 +69,8 @@ struct entry *disk_live_entry(const Disk *disk, uint64_t position) {
     return entry->live && position >= disk->buckets[entry->bucket].record.floor ? entry : NULL;
 }
 
-static uint64_t search(const Disk *disk, const struct bucket *bucket, uint64_t hash, uint32_t more) {
+static uint64_t search(const Disk *disk, const struct bucket *bucket, uint64_t hash,
+                       uint32_t more) {
     for (uint32_t link = *chain_of(bucket, more), ordinal; link;) {
         const struct segment *segment = follow(disk, link, &ordinal);
         const struct entry *entry = &segment->entries[ordinal];

@@ -36,7 +36,8 @@ void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *foot
         uint32_t length = buffer ? buffer->footer.length : segment_of(disk, serial)->footer_bytes;
         Read *read = &footers[i];
         *read = (Read){.block.position = first_position(serial), .status = P2PKV_READ_GONE,
-                       .offset = footer_offset(disk, length), .length = length, .copy = copy_footer};
+                       .offset = footer_offset(disk, length), .length = length,
+                       .copy = copy_footer};
         if (serial < disk->oldest || !length || !(read->target = disk_need(disk, malloc(length))))
             continue;
         read->status = P2PKV_READ_OK;

@@ -52,7 +52,7 @@ uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
     Read footers[FOOTERS_AT_ONCE];
     size_t n = 0;
     cursor = max(cursor, disk->oldest);
-    for (uint64_t seen = 0; cursor < disk->next && n < FOOTERS_AT_ONCE && seen < SEEN_MAX; cursor++) {
+    for (size_t seen = 0; cursor < disk->next && n < FOOTERS_AT_ONCE && seen < SEEN_MAX; cursor++) {
         seen += 1 + segment_of(disk, cursor)->count;
         if (has_wanted(disk, cursor, wanted))
             serials[n++] = cursor;
@@ -95,8 +95,8 @@ struct heads {
 };
 
 static bool copy_key(const Disk *disk, Read *read, const uint8_t *bytes) {
-    const struct description *found =
-        disk_parse_block(disk, bytes, disk->shape.segment_bytes - read->offset, read->block.position);
+    uint64_t room = disk->shape.segment_bytes - read->offset;
+    const struct description *found = disk_parse_block(disk, bytes, room, read->block.position);
     if (found != NULL)
         memcpy(read->target, found->key, read->block.key_length = found->key_length);
     return found;
@@ -106,7 +106,8 @@ static void read_heads(Disk *disk, const uint64_t *positions, size_t n, struct h
     for (size_t i = 0; i < n; i++) {
         const struct entry *entry = disk_live_entry(disk, positions[i]);
         Read *read = &heads->reads[i];
-        *read = (Read){{heads->keys[i], .position = positions[i]}, heads->keys[i], .copy = copy_key};
+        *read = (Read){{heads->keys[i], .position = positions[i]}, heads->keys[i],
+                       .copy = copy_key};
         if (entry != NULL && !entry->doubted) {
             read->offset = entry->line * LINE;
             read->length = value_offset(P2PKV_KEY_MAX); /* the footer's page follows at least */

@@ -122,6 +122,7 @@ struct p2pkv_disk {
     uint64_t oldest, writing, next;
     uint64_t now, paced_until, flush_to, flushed_to;
     bool appending, unsynced, has_ends, closing;
+    bool crowded; /* a bucket's range marks should be swept at once */
 
     Read *this_pass, *next_pass;
     uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;
@@ -195,7 +196,8 @@ static inline uint64_t sum_of(const Disk *disk, const void *bytes, size_t length
 
 /* files.c. Transfers answer whether the disk is still on. */
 extern const struct p2pkv_device disk_system;
-int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at); /* - */
+int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n,
+                  uint64_t at); /* - */
 bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
 bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
 bool disk_sync(Disk *disk, int file); /* * */

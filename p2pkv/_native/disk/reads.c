@@ -109,7 +109,8 @@ static bool copy_block(const Disk *disk, Read *read, const uint8_t *bytes) {
     if (found == NULL || found->size != wanted->size || found->key_length != wanted->key_length ||
         memcmp(found->key, wanted->key, wanted->key_length))
         return false;
-    wanted->checksum = disk_copy(read->target, bytes + value_offset(found->key_length), found->size);
+    const uint8_t *value = bytes + value_offset(found->key_length);
+    wanted->checksum = disk_copy(read->target, value, found->size);
     return wanted->checksum == ((const struct block_head *)bytes)->checksum;
 }
 
@@ -273,7 +274,8 @@ void p2pkv_disk_read(Disk *disk, Read *reads, size_t n) {
         const struct entry *entry = disk_live_entry(disk, read->block.position);
         uint64_t length = block_bytes(read->block.key_length, read->block.size);
         read->offset = entry ? entry->line * LINE : 0;
-        bool there = entry && entry->size == read->block.size && fits(disk, read->offset + length, 0);
+        bool there =
+            entry && entry->size == read->block.size && fits(disk, read->offset + length, 0);
         read->length = there ? length : 0;
         read->copy = copy_block;
         disk_enqueue(disk, read);

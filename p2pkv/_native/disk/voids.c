@@ -86,7 +86,8 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     lock(disk);
     old.position = disk_lookup(disk, block->bucket, block->key, block->key_length);
     struct entry *entry = disk_live_entry(disk, old.position);
-    bool same = entry && entry->stamp == block->stamp && !entry->ends && !disk_is_covered(disk, &old);
+    bool same =
+        entry && entry->stamp == block->stamp && !entry->ends && !disk_is_covered(disk, &old);
     if (same) {
         disk->buckets[block->bucket].doubted -= entry->doubted;
         entry->doubted = false;
@@ -145,7 +146,8 @@ static bool add_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_
     if (grown == NULL)
         return false;
     struct range_mark *mark = (void *)(grown + at);
-    *mark = (struct range_mark){next_position(disk), stamp, range->prefix_length, range->last_length};
+    *mark = (struct range_mark){next_position(disk), stamp, range->prefix_length,
+                                range->last_length};
     if (range->prefix_length)
         memcpy(mark->keys, range->prefix, range->prefix_length);
     if (range->last_length)
@@ -163,7 +165,8 @@ void p2pkv_disk_void_range(Disk *disk, uint32_t number, const struct p2pkv_disk_
         if (!add_mark(disk, bucket, range, stamp))
             empty(disk, bucket);
         save_change(disk, number);
-        if (bucket->record.range_bytes > PAGE / 8)
+        disk->crowded |= bucket->record.range_bytes > PAGE / 8;
+        if (disk->crowded)
             pthread_cond_signal(&disk->to_keep);
     }
     unlock(disk);

@@ -58,10 +58,11 @@ static uint64_t ends_of(const Disk *disk, const struct p2pkv_block *block) {
 
 static void append(Disk *disk, struct p2pkv_block *block) {
     struct buffer *buffer = buffer_of(disk, disk->next - 1);
-    struct block_head *head = memset(buffer->bytes + buffer->used, 0, value_offset(block->key_length));
+    struct block_head *head = (void *)(buffer->bytes + buffer->used);
+    memset(head, 0, value_offset(block->key_length));
     struct description *described = (void *)head->description;
-    *described = (struct description){block->stamp, ends_of(disk, block), block->flags, buffer->used,
-                                      block->size,  block->bucket,        block->key_length};
+    *described = (struct description){block->stamp, ends_of(disk, block), block->flags,
+                                      buffer->used, block->size, block->bucket, block->key_length};
     memcpy(described->key, block->key, block->key_length);
     p2pkv_add_packed(&buffer->footer, described, described_bytes(block->key_length));
     disk_check(disk, buffer->footer.failed ? ENOMEM : 0);
@@ -183,7 +184,7 @@ static void take_place(Disk *disk, uint64_t serial) {
 
 /* Up to a page's end: no page is written twice, so a torn write harms no earlier block. */
 static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buffer) {
-    uint64_t serial = segment->serial;
+    uint64_t serial = segment->serial, start = start_of(disk, serial);
     uint32_t count = segment->count, end = round_up(buffer->used, PAGE);
     memset(buffer->bytes + buffer->used, 0, end - buffer->used);
     charge(disk, end - buffer->used);
@@ -192,7 +193,7 @@ static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buf
         if (!disk_await_fill(disk, first_position(serial) + i))
             return false;
     for (uint32_t at = buffer->written, n; (n = min(end - at, WRITE_BYTES)); at += n) {
-        if (!disk_put(disk, file_of(disk, serial), buffer->bytes + at, n, start_of(disk, serial) + at))
+        if (!disk_put(disk, file_of(disk, serial), buffer->bytes + at, n, start + at))
             return false;
         disk->figures.written_bytes += n;
     }
