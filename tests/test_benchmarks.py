@@ -15,6 +15,7 @@ BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
 import advice  # noqa: E402
+import replay  # noqa: E402
 import soak  # noqa: E402
 import targets  # noqa: E402
 from compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
@@ -58,16 +59,30 @@ def test_a_working_set_has_two_batches_however_small_it_is_to_be() -> None:
 # -- advice on memory
 
 
-def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> None:
+def conversations(path: Path, turns: int) -> Path:
     chance, lines = Random(1), []
     chains: dict[int, list[int]] = {}
-    for turn in range(1500):
+    for turn in range(turns):
         chain = chains.setdefault(turn // 4 - int(chance.expovariate(1 / 30)), [-1])
         chain.append(turn)
         line = {"timestamp": 2000 * turn, "input_length": 512 * len(chain), "hash_ids": chain}
         lines.append(json.dumps(line))
-    (tmp_path / "trace").write_text("\n".join(lines))
-    trace = list(advice.read_trace(tmp_path / "trace", 128, salt=0))
+    path.write_text("\n".join(lines))
+    return path
+
+
+@pytest.mark.slow
+def test_a_replay_finds_more_with_a_disk_even_across_a_kill(tmp_path: Path, capsys) -> None:
+    trace = conversations(tmp_path / "trace", 400)
+    sizes = ["--block-bytes=64KiB", "--disk-times=150", "--speed=500"]
+    assert replay.main([f"--trace={trace}", "--kill", "--json", *sizes]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert min(found["disk_share"], found["second_half_share"]) > found["memory_share"] > 0
+    assert found["bytes_read"] > 0
+
+
+def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> None:
+    trace = list(advice.read_trace(conversations(tmp_path / "trace", 1500), 128, salt=0))
     runs = {size: advice.replay(trace, 128, int(size), nodes=1) for size in (400.0, 800.0, 1600.0)}
     assert runs[1600][0] > runs[400][0] + 0.1
     assert list(advice.errors(runs).values()) == pytest.approx([0] * 9, abs=2)

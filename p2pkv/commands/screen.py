@@ -16,7 +16,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from p2pkv.monitoring.overview import Overview
+from p2pkv.monitoring.overview import Overview, disk_in_words
 from p2pkv.monitoring.reports import Engine
 from p2pkv.monitoring.words import size
 
@@ -67,6 +67,8 @@ def _totals(shown: Overview) -> Iterator[str]:
         f"memory   {size(totals['memory_used_bytes'])} of {size(totals['memory_limit_bytes'])}; "
         f"{totals['objects']:,} values and copies, {rates['evictions']:,.0f} evicted/s"
     )
+    if totals["disk_limit_bytes"]:
+        yield f"disk     {disk_in_words(totals)}"
     if shown["buckets"]:
         yield f"buckets  {shown['buckets'].total}; {shown['moves']['message']}"
 

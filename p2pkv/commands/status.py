@@ -36,6 +36,7 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "host", "zone", "version", "keys", "rates", "buckets_owned", "buckets_backed_up",
     "buckets_copying", "buckets_lacking_copies", "objects", "memory_used_bytes",
     "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes", "metadata_limit_bytes",
+    "disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total",
     "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", and "seen_as": how many others
     take it for "alive", "suspect", "dead", "left". "gone" has the same of members that were not
     asked.
@@ -68,6 +69,8 @@ _COLUMNS = ("member", "endpoint", "state", "seen as", "primary+backup>", "object
 
 
 def _print_status(report: dict[str, Any]) -> None:
+    from p2pkv.monitoring.overview import disk_in_words
+
     if report["health"] == "ok":
         print("all is well")
     for finding in report["findings"]:
@@ -86,6 +89,8 @@ def _print_status(report: dict[str, Any]) -> None:
             f"{buckets.lost_owner} whose owner is gone, {buckets.short_of_copies} under-replicated "
             f"(replication_factor = {report['replication_factor']})"
         )
+    if report["totals"]["disk_limit_bytes"]:
+        print(f"disk: {disk_in_words(report['totals'])}")
     if report["moves"]["left_s"]:
         print(report["moves"]["message"])
     if node := next((node for node in report["nodes"] if node["http"]), None):

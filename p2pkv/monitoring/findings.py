@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from errno import errorcode
 from statistics import median
 
 import msgspec
@@ -224,7 +225,7 @@ def _values(seen: Observation) -> Findings:
             yield Finding(WARNING, "memory", message, "run `p2pkv scrub`, and test the host's RAM")
 
 
-# -- memory
+# -- memory and disk
 
 
 def _memory(seen: Observation) -> Findings:
@@ -259,7 +260,22 @@ def _shared_memory(seen: Observation) -> Findings:
             yield Finding(WARNING, "memory", message, remedy)
 
 
+def _disk(seen: Observation) -> Findings:
+    for node, said in _each(seen):
+        if error := int(said.figure("disk_errno")):
+            message = f"{node} has turned its disk off ({errorcode.get(error, error)})"
+            remedy = "free or replace the drive, or lower `disk_limit`; then restart the node"
+            yield Finding(WARNING, "disk", message, remedy)
+        elif said.figure("disk_over_budget"):
+            message = f"{node} has used up its budget of writes, so not all values reach its disk"
+            remedy = "set `disk_admission` to `second_use`, or raise `disk_writes_per_day`"
+            yield Finding(NOTE, "disk", message, remedy)
+        if corrupt := said.figure("disk_corrupt_total"):
+            message = f"{node} has found {counted(corrupt, 'bad block', 'bad blocks')} on its disk"
+            yield Finding(WARNING, "disk", message, "stop it and run `p2pkv disk check`")
+
+
 _RULES = (
     _silent, _dead, _etcd, _fenced, _links, _unserved, _copies, _slow, _memory, _shared_memory,
-    _values, _versions, _keys,
+    _disk, _values, _versions, _keys,
 )  # fmt: skip

@@ -10,16 +10,19 @@ from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, Said
 from p2pkv.monitoring.sizing import sizing
-from p2pkv.monitoring.words import duration
+from p2pkv.monitoring.words import duration, size
 from p2pkv.types import NodeId
 
 EVENTS_MAX = 30
+_DISK = ("disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total")
 FIGURES = (
     "buckets_owned", "buckets_backed_up", "buckets_copying", "buckets_lacking_copies", "objects",
     "memory_used_bytes", "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes",
-    "metadata_limit_bytes", "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s",
+    "metadata_limit_bytes", "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", *_DISK,
 )  # fmt: skip
-_SUMMED = ("objects", "memory_used_bytes", "memory_limit_bytes", "hits_total", "misses_total")
+_SUMMED = (
+    "objects", "memory_used_bytes", "memory_limit_bytes", "hits_total", "misses_total", *_DISK,
+)  # fmt: skip
 RATES = ("hits", "misses", "puts", "get_bytes", "put_bytes", "evictions", "refused_puts")
 
 Overview = dict[str, Any]
@@ -45,6 +48,13 @@ def overview(seen: Observation) -> Overview:
         "sizing": sizing(seen),
         "events": _events(seen),
     }
+
+
+def disk_in_words(totals: dict[str, int]) -> str:
+    return (
+        f"{size(totals['disk_value_bytes'])} of {size(totals['disk_limit_bytes'])}; "
+        f"{totals['disk_blocks']:,} values and copies, {totals['disk_loaded_total']:,} loaded"
+    )
 
 
 def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:

@@ -191,3 +191,15 @@ tests:
         exp_samples:
           - {labels: '{alertname="P2pkvCopiesDiffered",instance="a"}', value: 1}
           - {labels: '{alertname="P2pkvCopiesDiffered",instance="b"}', value: 1}
+
+  - name: a disk is full
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_disk_errno{job="p2pkv",instance="a"}', values: 0 28x3}
+      - {series: 'p2pkv_disk_errno{job="p2pkv",instance="b"}', values: 0x4}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="P2pkvDiskOff",instance="a"}', value: 1}

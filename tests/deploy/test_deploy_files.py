@@ -33,6 +33,7 @@ OTHER_CHOICES = {
     "image": {"tag": "next", "pullSecrets": [{"name": "pull"}]},
     "etcd": {"endpoints": ["https://a:1", "https://b:1"], "tlsSecret": "tls", "userSecret": "user"},
     "memoryGiB": 1024,
+    "disk": {"paths": ["/mnt/a", "/mnt/b"], "limitGiB": 4000},
     "sharedMemory": "pod",
     "user": 1000680000,
     "hostNetwork": True,
@@ -61,7 +62,7 @@ def node_config(environ, kill_after_s, **flags):
     config = load(NodeConfig, flags, environ=environ)
     assert config.needs_key
     assert config.replication_factor == 2
-    full_drain_s = config.memory_limit_bytes / config.move_bytes_per_s
+    full_drain_s = (config.memory_limit_bytes + config.disk_limit) / config.move_bytes_per_s
     assert 2 * full_drain_s <= config.drain_timeout_s <= kill_after_s - 30
     return config
 
@@ -114,6 +115,7 @@ def test_the_charts_choices_arrive(other):
     assert (len(config.etcd.endpoints), config.etcd.session_ttl_s) == (2, 8)
     assert (config.etcd.user, config.etcd.password) == ("username", "password")
     assert parse_size(pod["volumes"][0]["emptyDir"]["sizeLimit"]) == shared_bytes(config)
+    assert [volume["hostPath"]["path"] for volume in pod["volumes"][-2:]] == [*config.disk_path]
     assert spec_of("PrometheusRule", other)["groups"][0]["rules"] == ALERTS
     assert {"p2pkv.json": text("monitoring/dashboard.json")} in [m.get("data") for m in other]
 

@@ -118,7 +118,8 @@ def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(tmp
         config = load(ClientConfig, {"key_file": str(secret / "key")}, environ=engine)
         with Client.from_config(config) as kv:
             kv.batch_put(values)
-        new, url = node(CONTAINER["args"], environment(POD, address="127.0.0.3"))
+        disk = {"P2PKV_DISK_PATH": "/dev/shm/disk", "P2PKV_DISK_LIMIT": "256MiB"}
+        new, url = node(CONTAINER["args"], environment(POD, address="127.0.0.3") | disk)
         if ROOTS:
             assert start(CLIENT["spec"]["containers"][0]["args"], engine, secret).wait() == 0
         assert stop(old) == 0

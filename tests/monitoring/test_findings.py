@@ -9,7 +9,7 @@ from p2pkv.monitoring.chronicle import Chronicle
 from p2pkv.monitoring.engines import KEPT_MAX, Engines
 from p2pkv.monitoring.findings import findings, slow_etcd
 from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.overview import overview
+from p2pkv.monitoring.overview import disk_in_words, overview
 from p2pkv.monitoring.reports import Report, Said
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.placement.records import BucketRecord, Meta, NodeRecord, Versioned, View
@@ -82,6 +82,9 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
         (seen(a={"copies_missing": 2}), ["note 2 values lack a copy"]),
         (seen(a={"objects_corrupt_total": 1}), ["warning a has dropped 1 corrupt value"]),
+        (seen(a={"disk_errno": 28}), ["warning a has turned its disk off (ENOSPC)"]),
+        (seen(a={"disk_over_budget": 1}), ["note a has used up its budget of writes"]),
+        (seen(a={"disk_corrupt_total": 2}), ["warning a has found 2 bad blocks"]),
         (seen(a={"hidden_from_clients": 1}), ["warning clients cannot connect to a"]),
         (
             seen(replace(a_view(), copies=4)),
@@ -93,6 +96,13 @@ def test_findings(cluster, expected):
     for finding, begins in zip(findings(cluster), expected, strict=True):
         assert f"{finding.level} {finding}".startswith(begins)
         assert finding.remedy
+
+
+def test_disks_are_summed_where_nodes_have_them():
+    disk = {"disk_limit_bytes": 400, "disk_value_bytes": 30, "disk_blocks": 2}
+    shown = overview(seen(a=disk, b=disk))
+    assert [node["disk_blocks"] for node in shown["nodes"]] == [2, 2, None]
+    assert disk_in_words(shown["totals"]).startswith("60 B of 800 B; 4 values")
 
 
 def test_a_slow_etcd():

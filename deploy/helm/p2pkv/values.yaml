@@ -12,6 +12,8 @@ etcd:
 
 # For values, on each host. The pod's memory, /dev/shm and the time to drain follow from it.
 memoryGiB: 64
+# Folders of the host, one on each drive, that `user` may write to; the limit is for all together.
+disk: {paths: [], limitGiB: 0}
 # Requested. There is no limit: a throttled node misses heartbeats and loses its buckets.
 cpu: 2
 # 0: a minute, and twice what a full node needs at the default move_bytes_per_s.

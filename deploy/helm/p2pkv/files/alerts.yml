@@ -120,6 +120,14 @@ groups:
           description: >-
             Run `p2pkv scrub`, drain the node and test the host's memory.
 
+      - alert: P2pkvDiskOff
+        expr: p2pkv_disk_errno > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has turned its disk tier off"
+          description: >-
+            Free or replace the drive that the node's log names, then restart the node.
+
       - alert: P2pkvCopiesDiffered
         expr: increase(p2pkv_copies_stale_total[1h]) + increase(p2pkv_copies_extra_total[1h]) > 0
         labels: {severity: warning}

@@ -8,7 +8,7 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{- define "p2pkv.drainSeconds" -}}
-{{ .Values.drainSeconds | default (add 60 (mul 4 .Values.memoryGiB)) | int }}
+{{ .Values.drainSeconds | default (add 60 (mul 4 (add .Values.memoryGiB .Values.disk.limitGiB))) | int }}
 {{- end }}
 
 {{/* Fields as variables. By toJson, since Helm prints large numbers with an exponent. */}}

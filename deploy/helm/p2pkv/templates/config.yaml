@@ -5,10 +5,14 @@
 {{- end }}
 {{- end }}
 {{- $node := dict "memory_limit_bytes" (print .Values.memoryGiB "GiB") "drain_timeout_s" (include "p2pkv.drainSeconds" .) }}
+{{- if or .Values.disk.paths .Values.disk.limitGiB }}
+{{- $_ := set $node "disk_path" (join "," .Values.disk.paths) }}
+{{- $_ := set $node "disk_limit" (print .Values.disk.limitGiB "GiB") }}
+{{- end }}
 {{- range $name, $port := omit .Values.ports "http" }}
 {{- $_ := set $node (print $name "_port") $port }}
 {{- end }}
-{{- range concat (keys $client $node) (list "node_id" "host" "bind") }}
+{{- range concat (keys $client $node) (list "node_id" "host" "bind" "disk_path" "disk_limit") }}
 {{- if hasKey $.Values.config . }}
 {{- fail (printf "config.%s: the chart sets it, and what depends on it; see values.yaml" .) }}
 {{- end }}

@@ -1,6 +1,8 @@
 {{- /* The index may take 1/8 of what values have. */}}
 {{- $sharedMiB := mul .Values.memoryGiB 1152 }}
 {{- $memoryMiB := add $sharedMiB (mul .Values.memoryGiB 16) 1024 }}
+{{- /* A MiB of index for each GiB of blocks of 64 KiB, and buffers for each drive. */}}
+{{- $memoryMiB = add $memoryMiB .Values.disk.limitGiB (mul 256 (len .Values.disk.paths)) }}
 {{- $user := int .Values.user }}
 apiVersion: apps/v1
 kind: DaemonSet
@@ -102,6 +104,9 @@ spec:
             {{- if .Values.etcd.tlsSecret }}
             - {name: etcd, mountPath: /etc/p2pkv-etcd, readOnly: true}
             {{- end }}
+            {{- range $number, $path := .Values.disk.paths }}
+            - {name: disk-{{ $number }}, mountPath: {{ quote $path }}}
+            {{- end }}
       volumes:
         - name: shm
           {{- if eq .Values.sharedMemory "host" }}
@@ -115,4 +120,8 @@ spec:
         {{- with .Values.etcd.tlsSecret }}
         - name: etcd
           secret: {secretName: {{ . }}, defaultMode: 288}
+        {{- end }}
+        {{- range $number, $path := .Values.disk.paths }}
+        - name: disk-{{ $number }}
+          hostPath: {path: {{ quote $path }}, type: Directory}
         {{- end }}
