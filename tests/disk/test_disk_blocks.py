@@ -106,6 +106,20 @@ def test_a_power_cut_takes_only_buckets_that_changed_lately(rig, quiet_s, left):
     assert (rig.keys(), rig.disk.figures().dirty_dropped) == (left, 2 - len(left))
 
 
+def test_a_bucket_is_clean_only_when_its_voids_are_synced(rig):
+    for attempt in range(90):
+        rig.put(b"a"), rig.put(b"b")
+        rig.reopen()
+        for key in (b"a", b"b"):
+            rig.disk.void(0, key)
+            rig.disk.settle()
+        rig.device.fail(attempt % 3, "kill")
+        rig.disk.work(31 * SECOND)
+        rig.device.power_cut()
+        rig.reopen()
+        assert rig.keys() == []
+
+
 def test_only_a_buckets_first_void_costs_a_sync_and_an_absent_key_nothing(rig):
     rig.put(b"a"), rig.put(b"b")
     steps = []
@@ -125,7 +139,7 @@ def test_the_oldest_give_way_but_not_those_in_use(rig):
         assert rig.disk.find(0, b"used", 0)
         rig.put(b"used")
     assert set(rig.keys()) == {b"used", *(b"%d" % n for n in range(52, 60))}
-    assert rig.disk.figures().rewritten == 14
+    assert rig.disk.figures().rewritten == 9
 
 
 def test_full_buffers_refuse(rig):

@@ -83,7 +83,7 @@ enum p2pkv_disk_answer {
 
 /* Makes it the key's block, to be found and voided from now on, and sets its position. A different
  * block of the key is voided whatever the answer. The same one is written again if it lies in the
- * older half of the ring: so offer all that leaves memory, and what is in use stays. */
+ * oldest quarter of the ring: so offer what is in use, and it stays. */
 P2PKV_EXPORT enum p2pkv_disk_answer p2pkv_disk_begin(struct p2pkv_disk *disk,
                                                      struct p2pkv_block *block, uint64_t now);
 /* Must follow BEGUN soon, best outside the store's lock: copies the value to a buffer, which is

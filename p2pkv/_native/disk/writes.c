@@ -92,13 +92,19 @@ static uint64_t keep_same(Disk *disk, const struct p2pkv_block *block) {
     return 0;
 }
 
+/* On traces a quarter finds most: with a half the ring fills with second copies, and with an eighth
+ * blocks go between two uses. */
+static bool is_old(const Disk *disk, uint64_t position) {
+    return disk->next - serial_of(position) > disk->shape.segments - disk->shape.segments / 4;
+}
+
 static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
     uint64_t same = block->position = keep_same(disk, block);
     uint64_t described = described_bytes(block->key_length);
     uint64_t bytes = block_bytes(block->key_length, min(block->size, SEGMENT_MAX));
     if (!is_on(disk))
         return P2PKV_DISK_OFF;
-    if (same && disk->next - serial_of(same) <= (disk->shape.segments + 1) / 2)
+    if (same && !is_old(disk, same))
         return P2PKV_DISK_PRESENT;
     if (block->key_length > P2PKV_KEY_MAX || !fits(disk, bytes, 8 + described))
         return P2PKV_DISK_TOO_LARGE;
