@@ -111,9 +111,9 @@ def test_a_bucket_is_clean_only_when_its_voids_are_synced(rig):
         rig.put(b"a"), rig.put(b"b")
         rig.reopen()
         for key in (b"a", b"b"):
-            rig.disk.void(0, key)
+            assert rig.disk.void(0, key)
             rig.disk.settle()
-        rig.device.fail(attempt % 3, "kill")
+        rig.device.fail(attempt // 30, "kill")
         rig.disk.work(31 * SECOND)
         rig.device.power_cut()
         rig.reopen()
