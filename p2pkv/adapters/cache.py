@@ -25,7 +25,16 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.announcing import Announcer
 from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.breaker import BreakerPolicy
-from p2pkv.adapters.history import Fate, History, Note, Reason, WhyMiss, explain
+from p2pkv.adapters.history import (
+    Fate,
+    History,
+    Note,
+    Reason,
+    WhyMiss,
+    explain,
+    explain_present,
+    with_disk,
+)
 from p2pkv.adapters.hits import HitCounter
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
@@ -98,6 +107,8 @@ class Cache:
         self._lock = threading.Lock()
         """Of the history, the pace and the counts."""
         self._history = History(config.history_keys_max)
+        self._late = History(config.history_keys_max)
+        """Keys that their last lookup may have missed for lack of time."""
         self._hits = HitCounter(config.requests_max)
         self._pace = Pace(config.compute_bytes_per_s)
         self._measures = measures
@@ -151,12 +162,19 @@ class Cache:
             within = within or self._pace.budget_s(len(keys))
         outcomes, now = self._look_up(keys, within), clock.monotonic()
         self.count(outcomes, request=request, keys=keys)
+        found, missed = (
+            [key for key, there in zip(keys, outcomes, strict=True) if there is wanted]
+            for wanted in (True, False)
+        )
         with self._lock:
-            if self._measures and False in outcomes:
-                missed = [k for k, there in zip(keys, outcomes, strict=True) if there is False]
+            if self._measures:
                 self._pace.missed(missed, now)
-            if self._pace.pays(outcomes.count(True), now):
+            if within:
+                self._late.note(map(_name, missed), Note(Fate.NOT_IN_TIME, now))
+            if self._pace.pays(len(found), now):
+                self._late.forget(map(_name, found))
                 return outcomes
+            self._late.note(map(_name, found), Note(Fate.DECLINED, now))
         self._notices.tell_declined()
         return [False] * len(keys)
 
@@ -439,15 +457,17 @@ class Cache:
         (there,) = self.ask([key], lambda _: self.client.batch_exists([key], timeout=timeout))
         if isinstance(there, P2PKVError):
             return WhyMiss(Reason.UNREACHABLE, f"{type(there).__name__}: {there}")
-        if there:
-            return WhyMiss(Reason.PRESENT, "it is there now")
+        stats = {}
         with suppress(P2PKVError):  # a new owner's index may answer before the ring tells of it
-            self.client.stats(timeout=timeout)
+            stats = self.client.stats(timeout=timeout)
         (place,) = self.client.locate([key])
         generation = place.generation if place is not None else -1
+        owner = next((s.figures for s in stats.values() if place and s.member == place.member), {})
         with self._lock:
             note, forgotten = self._history.of(_name(key)), self._history.forgotten_total
-        return explain(note, generation, forgotten, clock.monotonic())
+            if there:
+                return explain_present(self._late.of(_name(key)), note, owner)
+        return with_disk(explain(note, generation, forgotten, clock.monotonic()), owner)
 
     def figures(self) -> dict[str, int]:
         """Counts, by name; what only rises ends in ``_total``. Hits and misses are blocks."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import enum
+import os
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 
@@ -15,6 +16,8 @@ class Fate(enum.Enum):
     DROPPED = "its put was dropped"
     FAILED = "its put failed"
     DELETED = "deleted"
+    DECLINED = "found, and not worth loading"
+    NOT_IN_TIME = "missed by a lookup that had a time"
 
 
 class Note(NamedTuple):
@@ -48,6 +51,10 @@ class History:
             notes.popitem(last=False)
             self.forgotten_total += 1
 
+    def forget(self, keys: Iterable[bytes]) -> None:
+        for key in keys if self._notes else ():
+            self._notes.pop(key, None)
+
     def of(self, key: bytes) -> Note | None:
         return self._notes.get(key)
 
@@ -56,6 +63,7 @@ class Reason(enum.Enum):
     """Why a key is a miss."""
 
     PRESENT = "present"
+    LATE = "later than computing"
     NEVER_STORED = "never stored"
     EVICTED = "evicted"
     EXPIRED = "expired"
@@ -72,6 +80,25 @@ class WhyMiss(NamedTuple):
 
     reason: Reason
     text: str
+
+
+def explain_present(lookup: Note | None, put: Note | None, owner: Mapping[str, float]) -> WhyMiss:
+    """Why a key that is there was a miss in its last lookup. ``owner``: its node's figures."""
+    if lookup is not None and lookup.fate is Fate.DECLINED:
+        return WhyMiss(Reason.LATE, "it is there, but loading has been slower than computing")
+    if lookup is not None and owner.get("disk_late_total") and not (put and put.at > lookup.at):
+        text = "it was on disk and would have come later than computing, unless it was stored since"
+        return WhyMiss(Reason.LATE, text)
+    return WhyMiss(Reason.PRESENT, "it is there now")
+
+
+def with_disk(why: WhyMiss, owner: Mapping[str, float]) -> WhyMiss:
+    """With what the owner's disk, if it has one, has to do with it."""
+    error = owner.get("disk_errno")
+    if error is None or why.reason not in (Reason.EVICTED, Reason.NEVER_STORED):
+        return why
+    off = f"its node's disk is off ({os.strerror(int(error))})"
+    return WhyMiss(why.reason, f"{why.text}; {off if error else 'neither memory nor disk has it'}")
 
 
 def explain(note: Note | None, generation: int, forgotten: int, now: int) -> WhyMiss:

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.adapters.history import Fate, History, Note, Reason, explain
+from p2pkv.adapters.history import Fate, History, Note, Reason, explain, with_disk
 from p2pkv.adapters.hits import REPORT_NS, HitCounter
 
 S = 1_000_000_000
@@ -109,3 +109,9 @@ def test_the_first_lookup_and_the_first_hit_are_reported_and_then_each_minute() 
     assert hits.report(REPORT_NS + 2) == ""
     assert hits.report(REPORT_NS + 3) == "found 1 of 6 blocks; for 2 no node answered"
     assert hits.report(9 * REPORT_NS) == ""
+
+
+def test_a_disk_that_is_off_is_named() -> None:
+    why = explain(Note(Fate.STORED, 0), 0, 0, 0)
+    assert with_disk(why, {}) == why
+    assert with_disk(why, {"disk_errno": 28}).text.endswith("is off (No space left on device)")

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
-from support import KINDS, client_of
+from support import KINDS, client_of, figure
 
 from p2pkv import InvalidArgument
-from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.adapters.cache import Cache, CacheConfig, Reason
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations import node_health
@@ -136,3 +137,24 @@ def test_a_cache_declines_hits_that_are_slower_than_its_engine(
             assert cache.match(["k"]) == 1
             cache.load(["k"], [bytearray(100)])
         assert cache.match(["k"]) == hits
+        assert cache.why_miss("k").reason == (Reason.PRESENT if hits else Reason.LATE)
+
+
+def test_a_cache_prefetches_from_disk_and_tells_what_that_would_bring_too_late(
+    etcd: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = {"disk_path": [str(tmp_path)], "disk_limit": 256 << 20, "disk_writes_per_day": 0}
+    keys, config = [f"k{i}" for i in range(96)], CacheConfig(lookup_timeout_s=20.0)
+    with (
+        Cluster(1, etcd=etcd, memory_limit_bytes=16 << 20, **disk) as cluster,
+        Cache(cluster.client(), config, owned=True) as cache,
+    ):
+        for at in range(0, len(keys), 4):
+            cache.client.batch_put(dict.fromkeys(keys[at : at + 4], bytes(1 << 20)))
+            cluster.wait(lambda: not figure(cache.client, "disk_writes_waiting"), "all is written")
+        assert cache.match(keys[:1]) == 1
+        cluster.wait(lambda: figure(cache.client, "disk_loaded_total"), "it comes up without a get")
+        monkeypatch.setattr("p2pkv.adapters.pace.Pace.budget_s", lambda *_: 0.001)
+        why = cache.why_miss(keys[cache.match(keys)])
+        assert (why.reason, "on disk" in why.text) == (Reason.LATE, True)
+        assert "neither memory nor disk" in cache.why_miss("other").text
