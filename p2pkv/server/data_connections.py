@@ -62,6 +62,7 @@ _flush: Final = builtin("p2pkv_py_server_flush")
 _feed_state: Final = builtin("p2pkv_py_server_feed_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
 _tallies: Final = builtin("p2pkv_py_server_tallies")
+_busy_ns: Final = builtin("p2pkv_py_server_busy_ns")
 _EVENTS: Final = Decoder(list[events.Event])
 _TALLIES: Final = Decoder(list[Tally])
 
@@ -192,6 +193,10 @@ class DataServer:
 
     def remote_client_ns(self) -> int:
         return self.survey().remote_client_ns
+
+    def busy_ns(self) -> int:
+        """How long a thread has worked so far, on average."""
+        return int(_busy_ns(self._server)) if self._server else 0
 
     def tallies(self) -> list[Tally]:
         return _TALLIES.decode(_tallies(self._server)) if self._server else []

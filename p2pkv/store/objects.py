@@ -103,6 +103,19 @@ class Summary(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The sum of ``digests.mark`` of those that do not expire, in 64 bits."""
 
 
+class Carried(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What a bucket has cost the node for a while. Readers in shared memory cost it nothing."""
+
+    size: int
+    """Bytes that a move would copy now."""
+    reads: int = 0
+    read_bytes: int = 0
+    puts: int = 0
+    put_bytes: int = 0
+    evicted_bytes: int = 0
+    """By which ``size`` fell for want of room."""
+
+
 class Loss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """An object that nobody wanted to go."""
 

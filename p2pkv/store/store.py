@@ -26,6 +26,7 @@ from p2pkv.store.arena import WAY_OUT, Arena
 from p2pkv.store.curve import Curve
 from p2pkv.store.objects import (
     METADATA_BYTES,
+    Carried,
     Counters,
     History,
     Loss,
@@ -57,6 +58,8 @@ _RESULTS: Final[dict[str, Any]] = {
     "removals": Removed,
     "reserve": Reservation,
     "summary": Summary | None,
+    "take_carried": list[Carried],
+    "take_reads": tuple[int, list[Object | None]],
     "take_losses": list[Loss] | None,
 }
 
@@ -244,6 +247,16 @@ class Store:
         """None: it is not open."""
         summary: Summary | None = self._call("summary", bucket)
         return summary
+
+    def take_carried(self) -> dict[int, Carried]:
+        """By open bucket, since the last call."""
+        buckets = list(self.buckets)
+        return dict(zip(buckets, self._call("take_carried", buckets), strict=True))
+
+    def take_reads(self) -> tuple[int, list[Object | None]]:
+        """How many values were sent since the last call, and a uniform sample; None: it is gone."""
+        reads, sample = self._call("take_reads")
+        return reads, sample
 
     def take_changes(self, bucket: int, *, watch: bool) -> list[bytes] | None:
         """The keys that changed since the last call with ``watch``, some more than once.

@@ -23,6 +23,7 @@ struct poller {
     pthread_t thread;
     bool started;
     bool stirred; /* one of its connections was, since the last flush */
+    _Atomic uint64_t busy_ns;
     struct tally tallies[TALLIED_KINDS][P2PKV_TRANSPORTS];
 };
 

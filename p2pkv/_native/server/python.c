@@ -356,3 +356,7 @@ METHOD(server_tallies) {
     p2pkv_server_tallies(server, &out);
     return packed(&out);
 }
+
+METHOD(server_busy_ns) {
+    return PyLong_FromUnsignedLongLong(p2pkv_server_busy_ns(server));
+}

@@ -135,6 +135,9 @@ uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_requ
             p2pkv_mark(service->store, item->ref, now);
         else if ((get || request->touch) && counts)
             p2pkv_use(service->store, item->ref, now);
+        bool travels = get && !item->status && (!item->located || request->hold);
+        if (item->ref)
+            p2pkv_carry(service->store, item->ref, travels ? item->size : 0);
         if (!get || item->status)
             item->ref = 0;
     }

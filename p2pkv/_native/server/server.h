@@ -65,6 +65,9 @@ struct p2pkv_survey {
 /* Drops the connections that stand still at `now`; 0: only looks. */
 struct p2pkv_survey p2pkv_server_sweep(struct p2pkv_server *server, uint64_t now);
 
+/* How long a thread has worked, on average. Waiting for a core or a lock counts; polling not. */
+uint64_t p2pkv_server_busy_ns(const struct p2pkv_server *server);
+
 /* Adds an array of events.Tally. */
 void p2pkv_server_tallies(const struct p2pkv_server *server, struct p2pkv_packer *out);
 

@@ -55,3 +55,10 @@ void p2pkv_server_tallies(const Server *server, struct p2pkv_packer *out) {
                 add_tally(&all, &server->pollers[i].tallies[kind][over], i, kind, over);
     p2pkv_add_items(out, &all);
 }
+
+uint64_t p2pkv_server_busy_ns(const Server *server) {
+    uint64_t mean = 0;
+    for (size_t i = 1; i <= server->threads; i++)
+        mean += server->pollers[i].busy_ns / server->threads;
+    return mean;
+}

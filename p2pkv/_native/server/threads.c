@@ -179,9 +179,11 @@ static void *run(void *argument) {
         in_vain = count > 0 ? 0 : in_vain + (soon > 0);
         if (count <= 0)
             count = epoll_wait(poller->epoll, ready, READY_MAX, -1);
+        int64_t began = p2pkv_now_ns();
         for (int i = 0; i < count; i++)
             soon = serve(poller, ready[i]);
         flush(poller);
+        poller->busy_ns += (uint64_t)(p2pkv_now_ns() - began);
     }
     return NULL;
 }

@@ -96,6 +96,8 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
                            enum p2pkv_reason reason) {
     uint64_t written = min(header_of(store, id)->written_at, store->now);
     uint64_t age = (store->now - written) / SECOND;
+    if (reason == P2PKV_EVICTED)
+        bucket_of(store, id)->carried.evicted_bytes += store->entries[id].size;
     store->lost.objects[reason]++;
     store->lost.bytes[reason] += store->entries[id].size;
     store->lost.seconds[reason] += age;
@@ -285,6 +287,8 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
         return;
     }
     note_write(store, id, key);
+    bucket_of(store, id)->carried.puts++;
+    bucket_of(store, id)->carried.put_bytes += entry->size;
     store->counters.puts++;
     store->counters.put_bytes += entry->size;
 }
@@ -352,9 +356,27 @@ void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
         p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);
 }
 
+static void sample_read(struct read_sample *sample, p2pkv_ref ref) {
+    uint64_t at = sample->reads++;
+    sample->chance = sample->chance * 6364136223846793005u + 1;
+    if (at >= READS_SAMPLED)
+        at = (uint64_t)((unsigned __int128)sample->chance * sample->reads >> 64);
+    if (at < READS_SAMPLED)
+        sample->refs[at] = ref;
+}
+
+void p2pkv_carry(Store *store, p2pkv_ref ref, uint64_t bytes) {
+    struct carried *carried = &bucket_of(store, (uint32_t)ref)->carried;
+    carried->reads++, carried->read_bytes += bytes;
+    if (bytes)
+        sample_read(&store->read_sample, ref);
+}
+
 p2pkv_ref p2pkv_get(Store *store, const struct p2pkv_key *key, uint64_t now) {
     p2pkv_ref ref = p2pkv_find(store, key, now);
     p2pkv_use(store, ref, now);
+    if (ref)
+        p2pkv_carry(store, ref, store->entries[(uint32_t)ref].size);
     return ref;
 }
 

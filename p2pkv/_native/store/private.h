@@ -50,12 +50,25 @@ struct pool {
     uint32_t used, backed, returned, spare;
 };
 
+struct carried { /* objects.Carried */
+    uint64_t reads, read_bytes, puts, put_bytes, evicted_bytes;
+};
+
+enum { READS_SAMPLED = 512 };
+
+/* A uniform sample of the reads since it was taken last (a reservoir). */
+struct read_sample {
+    uint64_t reads, chance;
+    p2pkv_ref refs[READS_SAMPLED];
+};
+
 struct bucket {
     bool open, deleting, watched;
     uint64_t alone; /* in this epoch */
     struct list allocated, unsorted;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
+    struct carried carried;
     struct p2pkv_items changes; /* keys, while it is watched */
 };
 
@@ -150,6 +163,7 @@ struct p2pkv_store {
     uint64_t now; /* of the last commit or `p2pkv_tidy`: good enough for ages */
     struct tier tier;
     struct curve curve;
+    struct read_sample read_sample;
 };
 
 typedef struct p2pkv_store Store;

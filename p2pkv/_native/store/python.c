@@ -117,6 +117,29 @@ METHOD(summary) {
         p2pkv_add_summary(store, (uint32_t)at, &c->out);
 }
 
+METHOD(take_carried) {
+    EACH {
+        struct bucket *bucket = &store->buckets[number(c) % store->options.buckets];
+        const struct {
+            uint64_t size;
+            struct carried carried;
+        } row = {bucket->value_bytes, bucket->carried};
+        GIVE(row);
+        bucket->carried = (struct carried){0};
+    }
+}
+
+METHOD(take_reads) {
+    struct read_sample *sample = &store->read_sample;
+    uint64_t count = min(sample->reads, READS_SAMPLED);
+    p2pkv_add_array(&c->out, 2);
+    give(c, sample->reads);
+    p2pkv_add_array(&c->out, count);
+    for (uint64_t i = 0; i < count; i++)
+        give_object(c, ref_of(store, id_of(store, sample->refs[i], COMMITTED, COMMITTED)));
+    sample->reads = 0;
+}
+
 METHOD(take_changes) {
     uint64_t bucket = number(c);
     if (is_open(store, bucket)) {

@@ -204,6 +204,8 @@ p2pkv_ref p2pkv_get(struct p2pkv_store *store, const struct p2pkv_key *key, uint
 void p2pkv_use(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
 /* Only tells eviction that it will be read. */
 void p2pkv_mark(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
+/* Counts as load that so many bytes of it go to a reader. `p2pkv_get` does so for all of them. */
+void p2pkv_carry(struct p2pkv_store *store, p2pkv_ref ref, uint64_t bytes);
 
 /* An object, which must not be gone, as it is now. */
 struct p2pkv_object {
