@@ -63,7 +63,7 @@ from p2pkv.server.draining import Draining
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.listeners import Listeners
-from p2pkv.server.load import Load
+from p2pkv.server.load import Load, LoadReporter
 from p2pkv.server.metrics import Metrics
 from p2pkv.server.one_sided import Fabric, OneSided
 from p2pkv.server.reach_reports import ReachReports
@@ -428,7 +428,12 @@ class Node:
         """What says in etcd where buckets belong."""
         view = self._cluster_view
         limits = PlannerLimits(rebuild_delay_s=self.config.rebuild_delay_s)
-        self._planner = ElectedPlanner(authority, view, self._fencing, self._link_monitor, limits)
+        self._planner = ElectedPlanner(
+            authority, view, self._fencing, self._link_monitor, limits, self.config.balance_every_s
+        )
+        self._reporter = LoadReporter(
+            self.config, self._store, self._listeners.data, view, authority.loads, self._random
+        )
         self._write_back = WriteBack(authority, view, self._renewed, self._random)
         self._draining = Draining(authority, view, self._sessions, self.liveness, self._random)
         self._reach = ReachReports(
@@ -504,6 +509,8 @@ class Node:
                 self._follow_keys,
                 self._heartbeats.run,
                 self._planner.run,
+                self._planner.balance,
+                self._reporter.run,
                 self._write_back.run,
                 self._draining.run,
                 self._reach.run,
@@ -651,7 +658,11 @@ class Node:
 
     def stats(self) -> wire.NodeStats:
         """Labels and figures of this node; units end the names, counters end in ``_total``."""
-        return self._last_stats or self._monitor.stats()
+        if self._last_stats:
+            return self._last_stats
+        stats = self._monitor.stats()
+        stats.figures["load_ratio"] = self._reporter.ratio(clock.monotonic())
+        return stats
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """The client's calls, from within this process: no socket for this node's own share."""

@@ -24,6 +24,7 @@ from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.monitoring.findings import ERROR, findings, slow_etcd
 from p2pkv.monitoring.observation import Buckets, Observation
+from p2pkv.placement.balancer import buckets_for
 from p2pkv.placement.etcd_view import Keys
 
 ETCD_RECOMMENDED = (3, 6, 14)
@@ -223,6 +224,7 @@ def cluster(seen: Observation) -> Iterator[Check]:
         with ThreadPoolExecutor(16) as threads:
             yield from filter(None, threads.map(_data_port, [r.data[0] for r in records if r.data]))
         yield _ring(seen.buckets)
+        yield from bucket_count(seen.buckets.total, len(seen.view.nodes))
     for finding in findings(seen):
         state = "failed" if finding.level == ERROR else "note"
         yield Check(finding.topic, state, finding.message, finding.remedy)
@@ -244,3 +246,11 @@ def _ring(buckets: Buckets) -> Check:
         f"owner, {buckets.lost_owner} whose owner is gone"
     )
     return Check("ring", "failed" if buckets.without_owner + buckets.lost_owner else "ok", found)
+
+
+def bucket_count(buckets: int, nodes: int) -> Iterator[Check]:
+    """Only once they are far too few, since it takes a new cluster to change them."""
+    if nodes > 4 and 0 < 2 * buckets < buckets_for(nodes):
+        found = f"{buckets} for {nodes} nodes: too few to even out their load"
+        remedy = f"create the next cluster with bucket_count = {buckets_for(nodes)} or more"
+        yield Check("buckets", "note", found, remedy)

@@ -30,8 +30,10 @@ from p2pkv.errors import (
 )
 from p2pkv.etcd.client import EtcdClient, LeaseLost, delete, get, if_revision, if_value, put
 from p2pkv.placement import etcd_buckets, etcd_view
+from p2pkv.placement.balancer import BUCKETS_PER_NODE
 from p2pkv.placement.etcd_buckets import Outcome, Result
 from p2pkv.placement.etcd_follower import Follower
+from p2pkv.placement.load_board import SUFFIX, LoadBoard
 from p2pkv.placement.records import BucketChange, Delta, LinkReport, Meta, NodeRecord, View
 from p2pkv.placement.registration import Registration
 from p2pkv.types import BootId, Member, NodeId
@@ -43,6 +45,8 @@ CLUSTERS_LISTED_MAX = 20
 
 class Authority(Protocol):
     """What a node needs. Each method raises AuthorityUnavailable if there is no definite answer."""
+
+    loads: LoadBoard
 
     async def open(self) -> None:
         """Make ready; succeeds even while the authority is down."""
@@ -187,6 +191,7 @@ class EtcdAuthority:
             self._rng,
             lambda: self._registration.registered,
         )
+        self.loads = LoadBoard(self._client, cluster, lambda: self._registration.lease)
         self._history = etcd_view.FIRST
         self._node = NodeId("")
         self._campaigned: bytes = b""
@@ -248,6 +253,10 @@ class EtcdAuthority:
             log.info(
                 "created the cluster %r with %d buckets and replication_factor = %d",
                 self._cluster, wanted.bucket_count, wanted.replication_factor,
+            )  # fmt: skip
+            log.info(
+                "a cluster that will have more nodes than %d is better made with %d buckets each",
+                max(1, wanted.bucket_count // BUCKETS_PER_NODE), BUCKETS_PER_NODE,
             )  # fmt: skip
             return wanted
         return _joined(self._cluster, done.reads[0][0].value, wanted)
@@ -430,7 +439,7 @@ async def clusters(config: EtcdConfig) -> list[str]:
             names = await client.children(etcd_view.ROOT, CLUSTERS_LISTED_MAX)
         except ConfigError:
             return []
-    return [name.decode(errors="replace") for name in names]
+    return [name.decode(errors="replace") for name in names if not name.endswith(SUFFIX)]
 
 
 __all__ = ["Authority", "Delta", "EtcdAuthority", "Outcome", "Result", "clusters", "discover"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 
 import msgspec
 
@@ -11,16 +12,20 @@ from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
+from p2pkv.placement.balancer import Balancer, Factor
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.placement.records import BucketChange, View
+from p2pkv.types import NodeId
 
 log = logging.getLogger("p2pkv.node")
 
 INTERVAL_S = 0.5
 AT_REST_S = 10.0
 BUSY_S = 0.005
+FACTORS_S = 2.0
+"""The first plan waits no longer for the factors: without them it only moves more."""
 PAUSE_S = 0.05
 """Between two rounds of planning that follow each other."""
 
@@ -35,12 +40,17 @@ class ElectedPlanner:
         fencing: Fencing,
         link_monitor: LinkMonitor,
         limits: PlannerLimits,
+        balance_every_s: float,
     ) -> None:
         self._authority = authority
         self._cluster_view = cluster_view
         self._fencing = fencing
         self._link_monitor = link_monitor
         self._planner = Planner(limits, clock.monotonic)
+        self._balance_every_s = balance_every_s
+        self._balancer: Balancer | None = None
+        """While we are elected, unless balancing is off."""
+        self._kept: dict[NodeId, Factor] = {}
         self._wanted = asyncio.Event()
         self._meta = cluster_view.view.meta
         self._changed = False
@@ -50,8 +60,9 @@ class ElectedPlanner:
         """Something has changed."""
         if self._cluster_view.view.planner in (None, self._cluster_view.me):
             self._wanted.set()
-        elif self._planner.holders:  # should we be elected again, its plan would be out of date
+        elif self._planner.holders or self._balancer:  # out of date, should we be elected again
             self._planner = Planner(self._planner.limits, clock.monotonic)
+            self._balancer = None
 
     def queued(self) -> int:
         """See ``Planner.queued``; 0 unless this node is elected."""
@@ -74,6 +85,34 @@ class ElectedPlanner:
                 continue
             await asyncio.sleep(PAUSE_S)
 
+    async def balance(self) -> None:
+        """Let the plan follow the load while elected, until cancelled."""
+        while self._balance_every_s:
+            await asyncio.sleep(self._balance_every_s)
+            try:
+                if self._balancer and self._meta:
+                    await self._balance(self._balancer, self._meta.fingerprint)
+            except AuthorityUnavailable as e:
+                log.debug("balancing waits for etcd: %s", e)
+
+    async def _balance(self, balancer: Balancer, fingerprint: str) -> None:
+        reports, view = await self._authority.loads.reports(), self._cluster_view.view
+        if view.planner != self._cluster_view.me or self._planner.busy:
+            return
+        if moves := balancer.step(self._planner, view, reports):
+            log.info("buckets that move to nodes with more room: %d", moves)
+            self.wake()
+        if balancer.factors != self._kept:
+            await self._authority.loads.keep_factors(fingerprint, balancer.factors)
+            self._kept = dict(balancer.factors)
+
+    async def _take_over_balancing(self, fingerprint: str) -> None:
+        self._kept = {}
+        with suppress(TimeoutError, AuthorityUnavailable):
+            async with asyncio.timeout(FACTORS_S):
+                self._kept = await self._authority.loads.factors(fingerprint)
+        self._balancer = Balancer(self._kept)
+
     async def _plan(self) -> bool:
         """One round, if we are elected. Whether there is nothing to do until something changes."""
         me = self._cluster_view.me
@@ -81,6 +120,8 @@ class ElectedPlanner:
             return True
         if not await self._authority.campaign(me):
             return False
+        if self._balance_every_s and self._meta and not self._balancer:
+            await self._take_over_balancing(self._meta.fingerprint)
         await self._propose(self._changes())
         while self._planner.busy and not self._changed:
             await asyncio.sleep(BUSY_S)
@@ -93,7 +134,9 @@ class ElectedPlanner:
             return []
         now = clock.monotonic()
         lost = self._fencing.lost(now, self._planner.holders)
-        return self._planner.step(view, registered(view), lost, now, self._link_monitor.untried)
+        shares = self._balancer.shares(view) if self._balancer else None
+        untried = self._link_monitor.untried
+        return self._planner.step(view, registered(view), lost, now, untried, shares)
 
     def _is_as_created(self, view: View) -> bool:
         """``meta`` is written once; without it, or by another one, there is nothing to plan."""

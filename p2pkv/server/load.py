@@ -2,12 +2,33 @@
 
 from __future__ import annotations
 
-from p2pkv.clock import SECOND_NS
-from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.membership.messages import Digest
-from p2pkv.server.data_connections import DataServer
-from p2pkv.store.store import Store
+import asyncio
+import logging
+import math
+import time
+from random import Random
 
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.config import NodeConfig, default
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.host.network import link_bytes_per_s
+from p2pkv.membership.messages import Digest
+from p2pkv.placement.census import in_flight
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.joining import is_loopback
+from p2pkv.placement.load_board import LoadBoard
+from p2pkv.placement.loads import LoadReport, Meter, Sample
+from p2pkv.server.data_connections import DataServer
+from p2pkv.store.objects import Reason, StoreStats
+from p2pkv.store.store import Store
+from p2pkv.types import BucketId
+
+log = logging.getLogger("p2pkv.node")
+
+IDLE = 0.02
+REFUSED_ROUNDS = 12
+"""So long an etcd that takes no report is left alone."""
 RENEW_NS = SECOND_NS
 """Rates are taken over at least so long."""
 
@@ -46,3 +67,110 @@ class Load:
             revision=revision,
             paths_broken=self._driver.paths_broken,
         )
+
+
+class LoadReporter:
+    """Feeds a meter with what store and threads count, and publishes its reports."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        store: Store,
+        data: DataServer,
+        cluster_view: ClusterView,
+        board: LoadBoard,
+        chance: Random,
+    ) -> None:
+        self._config = config
+        self._store = store
+        self._data = data
+        self._cluster_view = cluster_view
+        self._board = board
+        self._random = chance
+        link = math.inf if is_loopback(config.bind) else link_bytes_per_s()
+        self._round_s = config.balance_every_s or default(NodeConfig, "balance_every_s")
+        self._meter = Meter(self._round_s, config.network_bytes_per_s or link)
+        self._report = LoadReport()
+        self._counters, self._busy_s, self._at_ns = (
+            store.stats().counters,
+            self._busy(),
+            monotonic(),
+        )
+        self._still_at: int | None = None
+        """The revision at which a sample has left the report as it was."""
+
+    def ratio(self, now: int) -> float:
+        """The part of its network or threads that the node has used since it was last measured."""
+        if now - self._at_ns >= RENEW_NS:
+            self._measure(now)
+        return self._meter.load
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        warned = False
+        while True:
+            await asyncio.sleep(self._round_s * self._random.uniform(0.8, 1.0))
+            if monotonic() - self._at_ns >= min(RENEW_NS, self._round_s * SECOND_NS / 2):
+                self._measure(monotonic())
+            try:
+                if self._config.balance_every_s:
+                    await self._board.publish(self._cluster_view.me.node, self._report)
+                warned = False
+            except (AuthorityUnavailable, Conflict) as e:
+                (log.debug if warned else log.warning)("this node's load is not balanced: %s", e)
+                warned = True
+                await asyncio.sleep(REFUSED_ROUNDS * self._round_s)
+
+    def _measure(self, now: int) -> None:
+        """An idle node does not walk its buckets."""
+        stats, busy_s, revision = self._store.stats(), self._busy(), self._cluster_view.revision
+        seconds, worked_s = (now - self._at_ns) / SECOND_NS, busy_s - self._busy_s
+        if (stats.counters, revision) != (
+            self._counters,
+            self._still_at,
+        ) or worked_s > IDLE * seconds:
+            self._meter.take(self._sample(stats, seconds, worked_s))
+            before, self._report = self._report, self._meter.report()
+            self._still_at = (
+                revision if self._report == before and self._meter.load <= IDLE else None
+            )
+        self._counters, self._busy_s, self._at_ns = stats.counters, busy_s, now
+
+    def _busy(self) -> float:
+        return self._data.busy_ns() / SECOND_NS if self._config.read_threads else time.thread_time()
+
+    def _sample(self, stats: StoreStats, seconds: float, busy_s: float) -> Sample:
+        carried, view, me = (
+            self._store.take_carried(),
+            self._cluster_view.view,
+            self._cluster_view.me,
+        )
+        records = {b: found.record for b in carried if (found := view.buckets.get(BucketId(b)))}
+        new, old = stats.counters, self._counters
+        evicted = new.lost[Reason.EVICTED] - old.lost[Reason.EVICTED]
+        whole_seconds = new.age_sums[Reason.EVICTED] - old.age_sums[Reason.EVICTED]
+        if stats.free_bytes > stats.size_bytes // 4:  # it only follows copies that lack room
+            evicted = whole_seconds = 0
+        memory = max(1, stats.size_bytes - stats.hard_pinned_bytes)
+        capacity = max(memory, self._config.disk_limit)  # on disk, blocks last that much longer
+        return Sample(
+            seconds=seconds,
+            carried=carried,
+            led={
+                b: len(r.in_sync) * (r.primary == me) for b, r in records.items() if me in r.in_sync
+            },
+            disk_bytes=self._disk_bytes(),
+            moving=any(in_flight(record, record.assigned) for record in records.values()),
+            busy_s=busy_s,
+            capacity_bytes=capacity,
+            evicted=evicted,
+            evicted_ages_s=(whole_seconds + evicted / 2) * capacity / memory,
+        )
+
+    def _disk_bytes(self) -> dict[int, int]:
+        """By bucket, from its number of blocks."""
+        if not (tier := self._store.tier):
+            return {}
+        figures = tier.disk.figures()
+        each = figures.value_bytes // max(1, figures.blocks)
+        return {bucket: tier.disk.count(bucket) * each for bucket in self._store.buckets}

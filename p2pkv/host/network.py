@@ -1,0 +1,17 @@
+"""What this host's network carries."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+ASSUMED_MBIT = 10_000
+
+
+def link_bytes_per_s(links: Path = Path("/sys/class/net")) -> int:
+    """Of the fastest link that is up. Many virtual ones tell no speed."""
+    fastest = 0
+    for speed in links.glob("*/speed"):
+        with suppress(OSError, ValueError):
+            fastest = max(fastest, int(speed.read_text()))
+    return (fastest or ASSUMED_MBIT) * 125_000

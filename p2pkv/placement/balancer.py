@@ -1,0 +1,243 @@
+"""Which buckets move from nodes that carry too much to nodes that have room. Pure.
+
+There are two goals, each with a *level* for every node. For traffic it is the load (``loads``).
+For memory it is inflow over capacity, the inverse of the age at which blocks will be evicted: the
+age itself would show a move only when it is long past.
+
+**The plan comes to stand still.** Each move lowers the sum of what lies above one goal's line.
+Traffic goes first, and no move for memory lifts a node over the line of traffic.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from itertools import islice
+from statistics import median
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from p2pkv.placement.loads import ENOUGH, LOAD_MIN, OVER, YOUNG_S, LoadReport, Offer
+from p2pkv.placement.planner import Planner
+from p2pkv.placement.records import View
+from p2pkv.types import BUCKETS_MAX, BucketId, NodeId
+
+TRAFFIC, MEMORY = GOALS = 0, 1
+PATIENCE = 5
+"""Rounds in a row in which a node must have too much."""
+MOVES_MAX, MOVES_PER_NODE = 256, 16
+TARGETS_TRIED = 4
+MOVE_BYTES = 1 << 20
+"""What a move costs beside its bytes."""
+FACTOR_MAX = 4
+"""No node gets further than this from the share that its weight gives it, either way."""
+BUCKETS_PER_NODE = 64
+"""With fewer, single buckets are too large a part of a node for its load to be evened out."""
+
+_Times = Annotated[float, Meta(ge=0.01, le=100)]
+
+
+class Factor(NamedTuple):
+    """By how much moves have multiplied a node's share. It ends when the weight is changed."""
+
+    weight: float
+    copies: _Times = 1
+    primaries: _Times = 1
+
+
+def buckets_for(nodes: int) -> int:
+    """The ``bucket_count`` that is recommended for so many nodes, at least."""
+    return min(BUCKETS_MAX, 1 << (nodes * BUCKETS_PER_NODE - 1).bit_length())
+
+
+@dataclass(eq=False, slots=True)
+class _Node:
+    """As it will be after the moves of this round. Pairs are by goal."""
+
+    name: NodeId
+    factor: Factor
+    zone: str
+    report: LoadReport
+    capacity: tuple[float, float]
+    level: list[float]
+    moves_left: int
+
+
+class _Move(NamedTuple):
+    bucket: BucketId
+    nodes: tuple[NodeId, ...]
+    target: _Node
+    size: int
+    amount: tuple[int, int]
+
+
+class Balancer:
+    """Changes a planner's plan. All that a successor needs is ``factors``."""
+
+    def __init__(self, factors: Mapping[NodeId, Factor]) -> None:
+        self.factors = dict(factors)
+        self._over: list[Counter[NodeId]] = [Counter() for _ in GOALS]
+        self._tried: set[NodeId] = set()
+        """Were given a bucket while they reported nothing. An idle node reports from then on; one
+        of an earlier version does not, and gets no more."""
+
+    def shares(self, view: View) -> dict[NodeId, tuple[float, float]]:
+        """For ``Planner.step``, whose next plan would else undo the moves."""
+        known = ((n, f) for n, f in self.factors.items() if n in view.nodes)
+        return {n: (f.copies, f.primaries) for n, f in known if f.weight == view.nodes[n].weight}
+
+    def step(self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]) -> int:
+        """One round; how many buckets are to move. None does while any other is under way."""
+        if at_rest := planner.at_rest:
+            self.factors = {node: self.factors[node] for node in self.shares(view)}
+        self._tried &= view.nodes.keys() - reports.keys()
+        nodes = self._nodes(planner, view, reports)
+        means = [_mean(nodes, TRAFFIC, LOAD_MIN), _mean(nodes, MEMORY, 1 / YOUNG_S)]
+        moves = _Round(planner, nodes, [ENOUGH * mean for mean in means])
+        for goal, rule in ((TRAFFIC, _too_busy), (MEMORY, _too_full)):
+            over, before = rule(nodes, means[goal]), self._over[goal]
+            self._over[goal] = Counter({n.name: before[n.name] + 1 for n in over})
+            if at_rest:
+                moves.relieve(goal, [n for n in over if before[n.name] + 1 >= PATIENCE])
+        self._tried |= {n.name for n in nodes if not n.report.speed and not n.moves_left}
+        self.factors |= {n.name: n.factor for n in nodes if n.factor[1:] != (1, 1)}
+        return moves.count
+
+    def _nodes(
+        self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]
+    ) -> list[_Node]:
+        usual = median([r.speed for r in reports.values() if r.load > LOAD_MIN / 4] or [1])
+        nodes = []
+        for name, record in view.nodes.items():
+            report = reports.get(name, LoadReport())
+            if name not in planner.placement.held or record.draining or name in self._tried:
+                continue
+            # A node that has little to do spends most of its time on waking up.
+            speed = report.speed if report.load > LOAD_MIN / 4 else max(report.speed, usual)
+            room = report.capacity_bytes or record.capacity_bytes or 1
+            level = [(report.work + report.hot_work) / speed, report.inflow / room]
+            moves = _moves_allowed(report, _counts(planner, name))
+            factor = self.factors.get(name, Factor(record.weight))
+            nodes.append(_Node(name, factor, record.zone, report, (speed, room), level, moves))
+        return nodes
+
+
+def _counts(planner: Planner, node: NodeId) -> tuple[int, int]:
+    return len(planner.placement.held[node]), len(planner.placement.led[node])
+
+
+def _moves_allowed(report: LoadReport, counts: tuple[int, int]) -> int:
+    if counts[1] <= 2:  # as when clients do not reach it (``client_reach``)
+        return 0
+    if not report.speed:
+        return 1
+    return MOVES_PER_NODE if report.buckets == counts else 0
+
+
+def _mean(nodes: list[_Node], goal: int, least: float) -> float:
+    """The level that all would have in balance."""
+    capacity = sum(n.capacity[goal] for n in nodes)
+    return max(least, sum(n.level[goal] * n.capacity[goal] / capacity for n in nodes))
+
+
+def _too_busy(nodes: list[_Node], mean: float) -> list[_Node]:
+    return [n for n in nodes if n.report.work - n.report.noise > OVER * mean * n.capacity[TRAFFIC]]
+
+
+def _too_full(nodes: list[_Node], mean: float) -> list[_Node]:
+    """The ages that were seen must agree, since a burst of puts is over before moves could help."""
+    seen = {n: 1 / n.report.evicted_age_s for n in nodes if n.report.evicted_age_s}
+    capacity = sum(n.capacity[MEMORY] for n in nodes)
+    mean_seen = sum(level * n.capacity[MEMORY] / capacity for n, level in seen.items())
+    return [n for n in seen if n.level[MEMORY] > OVER * mean and seen[n] > OVER * mean_seen]
+
+
+class _Round:
+    """Chooses moves one by one, each time the one that helps most for its bytes."""
+
+    def __init__(self, planner: Planner, nodes: list[_Node], lines: list[float]) -> None:
+        self._planner = planner
+        self._nodes = {node.name: node for node in nodes}
+        self._lines = lines
+        self._moved: set[int] = set()
+
+    @property
+    def count(self) -> int:
+        return len(self._moved)
+
+    def relieve(self, goal: int, sources: list[_Node]) -> None:
+        targets = [n for n in self._nodes.values() if self._may_take(n, goal)]
+        for source in sorted(sources, key=lambda n: -n.level[goal]):
+            while self.count < MOVES_MAX and self._may_give(source, goal):
+                targets.sort(key=lambda n: n.level[goal])
+                if (move := self._best(goal, source, targets)) is None:
+                    break
+                self._make(source, move)
+                if not self._may_take(move.target, goal):
+                    targets = [n for n in targets if n is not move.target]
+
+    def _may_give(self, node: _Node, goal: int) -> bool:
+        within = min(node.factor[1:]) > 1 / FACTOR_MAX
+        enough = _counts(self._planner, node.name)[1] > 3
+        return within and enough and node.moves_left > 0 and node.level[goal] > self._lines[goal]
+
+    def _may_take(self, node: _Node, goal: int) -> bool:
+        within = max(node.factor[1:]) < FACTOR_MAX
+        room = all(node.level[g] < self._lines[g] for g in (TRAFFIC, goal))
+        return within and room and node.moves_left > 0
+
+    def _best(self, goal: int, source: _Node, targets: list[_Node]) -> _Move | None:
+        # The spread may allow none but those of the source's own zone.
+        near = islice((n for n in targets if n.zone == source.zone), TARGETS_TRIED)
+        tried = list(dict.fromkeys([*targets[:TARGETS_TRIED], *near]))
+        moves = (
+            m for offer in source.report.offers for m in self._ways(goal, source, offer, tried)
+        )
+        worth = {m: g / (m.size + MOVE_BYTES) for m in moves if (g := self._gain(goal, source, m))}
+        return max(worth, key=worth.__getitem__, default=None)
+
+    def _ways(
+        self, goal: int, source: _Node, offer: Offer, targets: list[_Node]
+    ) -> Iterator[_Move]:
+        """To each backup, which copies nothing; and to the first target that may have a copy."""
+        bucket, name, placement = BucketId(offer.bucket), source.name, self._planner.placement
+        if bucket in self._moved or bucket not in placement.held[name]:
+            return
+        nodes = self._planner.target[bucket]
+        for backup in nodes[1:] if nodes[0] == name else ():
+            if backup in self._nodes and self._may_take(self._nodes[backup], goal):
+                wanted = (backup, *(n for n in nodes if n != backup))
+                yield _Move(bucket, wanted, self._nodes[backup], 0, (offer.serving, 0))
+        amount = offer.serving + offer.holding, offer.inflow
+        for target in targets:
+            wanted = tuple(target.name if n == name else n for n in nodes)
+            move = _Move(bucket, wanted, target, offer.size, amount)
+            if placement.allows(wanted) and (goal == TRAFFIC or not self._excess(TRAFFIC, move)):
+                yield move
+                return
+
+    def _excess(self, goal: int, move: _Move) -> float:
+        """How far it lifts its target over the line."""
+        level = move.target.level[goal] + move.amount[goal] / move.target.capacity[goal]
+        return max(0.0, level - self._lines[goal])
+
+    def _gain(self, goal: int, source: _Node, move: _Move) -> float:
+        """0 if it would hardly be noticed, or mostly passes the trouble on."""
+        line, relief = self._lines[goal], move.amount[goal] / source.capacity[goal]
+        gain = min(relief, source.level[goal] - line) - (excess := self._excess(goal, move))
+        usual = line / len(self._planner.placement.held[source.name])
+        return gain if gain > max(usual, excess) / 4 else 0.0
+
+    def _make(self, source: _Node, move: _Move) -> None:
+        before = {n: _counts(self._planner, n.name) for n in (source, move.target)}
+        self._planner.wish(move.bucket, move.nodes)
+        self._moved.add(move.bucket)
+        for node, sign in ((source, -1), (move.target, 1)):
+            node.moves_left -= 1
+            for goal in GOALS:
+                node.level[goal] += sign * move.amount[goal] / node.capacity[goal]
+            old, new = before[node], _counts(self._planner, node.name)
+            weight, copies, primaries = node.factor
+            node.factor = Factor(weight, copies * new[0] / old[0], primaries * new[1] / old[1])

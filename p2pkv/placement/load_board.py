@@ -1,0 +1,89 @@
+"""Loads in etcd. Only the planner reads them, so they lie outside the prefix that all nodes watch.
+
+Under ``/p2pkv/<cluster>:load/``::
+
+    nodes/<id>    LoadReport   under the node's session, once it has carried anything
+    factors       Factor       by node; written by the planner
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+import msgspec
+
+from p2pkv.errors import AuthorityUnavailable
+from p2pkv.etcd.client import Compacted, EtcdClient, LeaseLost
+from p2pkv.placement.balancer import Factor
+from p2pkv.placement.etcd_view import ROOT
+from p2pkv.placement.loads import LoadReport
+from p2pkv.types import NodeId
+
+SUFFIX = b":load"
+HISTORY_MAX = 500_000
+"""Revisions. An etcd that nobody compacts would run full of reports, and then refuse failovers."""
+
+_FACTORS = msgspec.json.Decoder(dict[str, dict[NodeId, Factor]])
+
+
+class LoadBoard:
+    """Calls raise AuthorityUnavailable, or Conflict without a session. What cannot be read is
+    passed over."""
+
+    def __init__(self, client: EtcdClient, cluster: str, lease: Callable[[], int]) -> None:
+        self._client = client
+        self._lease = lease
+        prefix = ROOT + cluster.encode() + SUFFIX
+        self._nodes, self._factors = prefix + b"/nodes/", prefix + b"/factors"
+        self._told: dict[int, LoadReport] = {}
+        """By the lease that it ends with."""
+        self._rounds = self._revision = 0
+
+    async def publish(self, node: NodeId, report: LoadReport) -> None:
+        """Once a round. Asks nothing of etcd unless there is news."""
+        key, lease = self._nodes + node.encode(), self._lease()
+        self._rounds += 1
+        if not report.outdates(self._told.get(lease, LoadReport()), self._rounds):
+            return
+        if await self._is_overgrown():
+            await self._client.delete(key)
+            self._told = {}
+            raise AuthorityUnavailable(
+                f"etcd keeps more than {HISTORY_MAX} revisions: start it with "
+                "--auto-compaction-retention=30m, or set balance_every_s = 0"
+            )
+        with suppress(LeaseLost):
+            self._revision = await self._client.put(key, msgspec.json.encode(report), lease)
+            self._told, self._rounds = {lease: report}, 0
+
+    async def _is_overgrown(self) -> bool:
+        if self._revision > HISTORY_MAX:
+            # Asked anew, since revisions go back when etcd is restored.
+            self._revision = (await self._client.txn([], [])).revision
+        if self._revision > HISTORY_MAX:
+            with suppress(Compacted):
+                await self._client.get(self._nodes, self._revision - HISTORY_MAX)
+                return True
+        return False
+
+    async def reports(self) -> dict[NodeId, LoadReport]:
+        reports = {}
+        for kv in (await self._client.get_prefix(self._nodes)).kvs:
+            with suppress(msgspec.DecodeError, UnicodeError):
+                node = NodeId(kv.key.removeprefix(self._nodes).decode())
+                reports[node] = msgspec.json.decode(kv.value, type=LoadReport)
+        return reports
+
+    async def factors(self, fingerprint: str) -> dict[NodeId, Factor]:
+        kv = await self._client.get(self._factors)
+        with suppress(msgspec.DecodeError, UnicodeError):
+            return _FACTORS.decode(kv.value if kv else b"{}").get(fingerprint, {})
+        return {}
+
+    async def keep_factors(self, fingerprint: str, factors: dict[NodeId, Factor]) -> None:
+        """With the fingerprint, as they outlast a cluster that is deleted and made again."""
+        rows = {
+            n: (f.weight, round(f.copies, 3), round(f.primaries, 3)) for n, f in factors.items()
+        }
+        await self._client.put(self._factors, msgspec.json.encode({fingerprint: rows}))

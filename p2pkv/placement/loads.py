@@ -1,0 +1,212 @@
+"""What a node carries, as it tells the planner. Pure.
+
+*Work* is bytes per second, with ``KEY_BYTES`` for each key. *Load* is the part of its network or
+threads that a node uses, whichever is larger. Its *speed* is the work that would make that 1.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from heapq import nlargest
+from typing import Annotated
+
+import msgspec
+
+from p2pkv.store.objects import Carried
+
+KEY_BYTES = 4096
+LOAD_MIN = 0.4
+"""A node below this has room, however little the others do."""
+YOUNG_S = 3600
+"""A node that keeps its blocks for longer has enough memory."""
+OVER, ENOUGH = 1.08, 1.05
+"""Times the mean: above the first a node is relieved, down to the second."""
+OFFERS = 16
+TRAFFIC_ROUNDS, MEMORY_ROUNDS = 4, 12
+"""Rates are averages over about so many rounds."""
+DISTURBED = 0.05
+"""What a sample counts for the speed while buckets are copied, which keeps threads busy, too."""
+
+Amount = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class Offer(msgspec.Struct, frozen=True, array_like=True):
+    """A bucket that is worth moving."""
+
+    bucket: Amount
+    size: Amount
+    serving: Amount
+    """Work that goes with the role of primary."""
+    holding: Amount
+    """Work that goes with the copy."""
+    inflow: Amount
+
+
+class LoadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    buckets: tuple[int, int] = (0, 0)
+    """How many were measured, and of those as primary: this gives away a report before a move."""
+    work: Amount = 0
+    noise: Amount = 0
+    """By how much ``work`` may be off: half of its usual change from round to round."""
+    hot_work: Amount = 0
+    """Further work, for keys with hot copies. It finds room by itself."""
+    speed: Amount = 0
+    inflow: Amount = 0
+    """Bytes per second that stay until they are evicted."""
+    capacity_bytes: Amount = 0
+    evicted_age_s: Amount = 0
+    """0: it has evicted nothing lately."""
+    offers: tuple[Offer, ...] = ()
+
+    @property
+    def load(self) -> float:
+        return (self.work + self.hot_work) / self.speed if self.speed else 0.0
+
+    def outdates(self, told: LoadReport, rounds: int) -> bool:
+        """Whether it is worth a write to etcd, ``rounds`` after that of ``told``."""
+        if self.buckets != told.buckets:
+            return bool(self.work or told.speed)
+        if abs(self.load - told.load) > (0.01 if self.load > LOAD_MIN else 0.05):
+            return True
+        tolerated = (told.inflow + self.capacity_bytes / YOUNG_S) / 20
+        changed = bool(self.offers) or abs(self.inflow - told.inflow) > tolerated
+        return changed and rounds >= MEMORY_ROUNDS
+
+
+class Sample(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node has counted since the sample before."""
+
+    seconds: float
+    carried: Mapping[int, Carried]
+    led: Mapping[int, int]
+    """For each bucket in sync: how many copies the node is primary of; 0: it is a backup."""
+    disk_bytes: Mapping[int, int] = {}
+    """By bucket. A move copies these, too."""
+    moving: bool = False
+    hot_bytes: int = 0
+    """Read of keys with hot copies, here or elsewhere, and not in ``carried``."""
+    busy_s: float
+    capacity_bytes: int
+    evicted: int = 0
+    evicted_ages_s: float = 0
+
+
+class _Average:
+    """A ratio of two sums that fade."""
+
+    def __init__(self) -> None:
+        self._weight = self.value = 0.0
+
+    def add(self, amount: float, weight: float, kept: float) -> None:
+        self._weight = self._weight * kept + weight
+        if weight:
+            self.value += (amount - self.value * weight) / self._weight
+
+
+class _Bucket(msgspec.Struct, gc=False):
+    led: int
+    size: int
+    seconds: float = 0.0
+    serving: float = 0.0
+    holding: float = 0.0
+    inflow: float = 0.0
+
+
+class Meter:
+    """Averages samples bucket by bucket, so that a move shows at once and in full."""
+
+    def __init__(self, round_s: float, network_bytes_per_s: float) -> None:
+        self.load = 0.0
+        """Of the last sample alone."""
+        self._traffic_s, self._memory_s = TRAFFIC_ROUNDS * round_s, MEMORY_ROUNDS * round_s
+        self._network = network_bytes_per_s
+        self._buckets: dict[int, _Bucket] = {}
+        self._speed, self._noise, self._hot, self._age = (_Average() for _ in range(4))
+        self._capacity_bytes = 0
+        self._disk_bytes: Mapping[int, int] = {}
+        self._unevicted_s = self._surprise = 0.0
+
+    def take(self, sample: Sample) -> None:
+        seconds, rows = sample.seconds, sample.carried.values()
+        passed_on = sum(
+            sample.carried[b].put_bytes * (n - 1) for b, n in sample.led.items() if n > 1
+        )
+        sent = sum([row.read_bytes for row in rows]) + passed_on + sample.hot_bytes
+        received = sum([row.put_bytes for row in rows])
+        keys = sum([row.reads + row.puts for row in rows])
+        busy_s = max(sample.busy_s, max(sent, received) / self._network)
+        self.load = min(1.0, busy_s / seconds)
+        self._capacity_bytes, self._disk_bytes = sample.capacity_bytes, sample.disk_bytes
+
+        kept, trust = math.exp(-seconds / self._traffic_s), DISTURBED if sample.moving else 1
+        if work := sent + received + keys * KEY_BYTES:
+            self._speed.add(work * trust, busy_s * trust, kept**trust)
+        # By the difference of two surprises, so that a lasting change does not pass for noise.
+        before, self._surprise = self._surprise, self._take_buckets(sample)
+        self._noise.add(abs(self._surprise - before) * seconds / 2, seconds, kept)
+        self._hot.add(sample.hot_bytes, seconds, kept)
+        self._age.add(sample.evicted_ages_s, sample.evicted, kept)
+        self._unevicted_s = 0 if sample.evicted else self._unevicted_s + seconds
+        if self._unevicted_s > self._memory_s:
+            self._age = _Average()
+
+    def _take_buckets(self, sample: Sample) -> float:
+        """Returns how much more work there was than expected."""
+        known, self._buckets, surprise, seconds = self._buckets, {}, 0.0, sample.seconds
+        quick, slow = seconds / (seconds + self._traffic_s), seconds / (seconds + self._memory_s)
+        for number, led in sample.led.items():
+            row, bucket = sample.carried[number], known.get(number)
+            if bucket is None or bucket.led != led:  # its counts have the move in them
+                self._buckets[number] = _Bucket(led, row.size)
+                continue
+            serving = row.read_bytes + row.reads * KEY_BYTES + (led and led - 1) * row.put_bytes
+            more_serving = serving / seconds - bucket.serving
+            more_holding = (row.put_bytes + row.puts * KEY_BYTES) / seconds - bucket.holding
+            more_inflow = (row.size - bucket.size + row.evicted_bytes) / seconds - bucket.inflow
+            surprise += more_serving + more_holding if bucket.seconds else 0
+            bucket.seconds += seconds
+            plain = seconds / bucket.seconds  # the plain mean, until there is enough to forget
+            part = max(plain, quick)
+            bucket.serving += part * more_serving
+            bucket.holding += part * more_holding
+            bucket.inflow += max(plain, slow) * more_inflow
+            bucket.size, self._buckets[number] = row.size, bucket
+        return surprise
+
+    def report(self) -> LoadReport:
+        buckets = [bucket for bucket in self._buckets.values() if bucket.seconds]
+        work = sum([bucket.serving + bucket.holding for bucket in buckets])
+        inflow = max(0, sum([bucket.inflow for bucket in buckets]))
+        return LoadReport(
+            buckets=(len(buckets), sum([bucket.led > 0 for bucket in buckets])),
+            work=int(work),
+            noise=int(self._noise.value),
+            hot_work=int(self._hot.value),
+            speed=int(self._speed.value),
+            inflow=int(inflow),
+            capacity_bytes=self._capacity_bytes,
+            evicted_age_s=math.ceil(self._age.value),
+            offers=self._offers(
+                traffic=work > LOAD_MIN * self._speed.value,
+                memory=self._age.value > 0 and inflow * YOUNG_S > self._capacity_bytes,
+            ),
+        )
+
+    def _offers(self, *, traffic: bool, memory: bool) -> tuple[Offer, ...]:
+        """Those that carry most for their bytes, and not just because they are nearly empty."""
+        buckets = self._buckets.items()
+        size = {n: b.size for n, b in buckets}
+        size |= {n: on_disk for n, on_disk in self._disk_bytes.items() if on_disk > size.get(n, 0)}
+        toll = 1 + sum(size.values()) / (1 + 4 * len(buckets))
+        best = []
+        if traffic:
+            best += nlargest(
+                OFFERS, [((b.serving + b.holding) / (size[n] + toll), n) for n, b in buckets]
+            )
+        if memory:
+            best += nlargest(OFFERS // 2, [(b.inflow / (size[n] + toll), n) for n, b in buckets])
+        return tuple(
+            Offer(n, size[n], int(b.serving), int(b.holding), max(0, int(b.inflow)))
+            for n, b in {n: self._buckets[n] for worth, n in best if worth > 0}.items()
+        )

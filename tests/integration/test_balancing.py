@@ -1,0 +1,112 @@
+"""Buckets follow the load of real nodes."""
+
+import time
+
+import pytest
+
+from p2pkv.config import MiB
+from p2pkv.errors import AuthorityUnavailable
+from p2pkv.etcd.client import EtcdClient
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.placement import load_board
+from p2pkv.placement.authority import clusters
+from p2pkv.placement.balancer import Factor
+from p2pkv.placement.loads import LoadReport
+from p2pkv.testing.cluster import Cluster
+
+ROUND_S = 0.15
+VALUE = bytes(1024)
+
+
+def standing_still(cluster, work, reached):
+    """Works until that is reached, and no record has changed for three times the patience."""
+    seen = [None]
+
+    def still():
+        until = time.monotonic() + 15 * ROUND_S
+        while time.monotonic() < until:
+            work()
+            time.sleep(0.01)
+        seen.append(cluster.view().buckets)
+        return seen[-1] == seen[-2] and reached()
+
+    cluster.wait(still, "buckets have moved and stand still")
+    return seen[-1]
+
+
+def test_a_node_with_a_slow_network_gets_less_also_from_the_next_planner(etcd):
+    values = {f"k{i}": VALUE for i in range(512)}
+    with Cluster(0, etcd=etcd, balance_every_s=ROUND_S) as cluster:
+        first = cluster.add_node(wait=False, weight=0)
+        cluster.wait(lambda: cluster.view().planner, "n0 plans")
+        # So slow that any machine overloads them.
+        cluster.add_node(wait=False, network_bytes_per_s=30_000)
+        cluster.add_node(wait=False, network_bytes_per_s=10_000)
+        cluster.wait_settled(["n1", "n2"])
+        assert not etcd.ctl("get", "--prefix", f"/p2pkv/{cluster.name}:load/")
+        with cluster.client(path="tcp") as kv:
+            kv.batch_put(values)
+
+            def read():
+                assert kv.batch_get(list(values)) == list(values.values())
+
+            standing_still(cluster, read, lambda: 8 <= cluster.owned("n2") <= 24)
+
+            def loads():
+                return [node.load for node in kv.locate_prefix(list(values)).nodes.values()]
+
+            cluster.wait(lambda: read() or loads() == [1, 1], "routers hear of the load")
+        assert "passed over" not in cluster.logs()
+        first.terminate()
+        cluster.wait(lambda: cluster.view().planner, "another one plans")
+        standing_still(cluster, lambda: None, lambda: True)
+        assert cluster.owned("n2") <= 25
+
+
+def test_a_node_that_evicts_gives_buckets_to_one_that_has_room(etcd, tmp_path):
+    keys = (f"k{i}" for i in range(1 << 30))
+    with Cluster(1, etcd=etcd, balance_every_s=ROUND_S, memory_limit_bytes=2 * MiB) as cluster:
+        cluster.add_node(disk_path=[str(tmp_path)], disk_limit=256 * MiB)
+        with cluster.client() as kv:
+
+            def relieved():
+                kv.batch_put({next(keys): VALUE for _ in range(128)})
+                return cluster.owned("n0") < 20
+
+            cluster.wait(relieved, "the small node has fewer buckets")
+
+
+async def test_the_board_spares_etcd_and_passes_over_what_it_cannot_read(monkeypatch):
+    monkeypatch.setattr(load_board, "HISTORY_MAX", 10)
+    report = LoadReport(buckets=(4, 4), work=5, speed=10)
+    with EtcdCluster(1) as etcd:
+        async with EtcdClient(etcd.config()) as client:
+            lease = await client.grant(60)
+            board = load_board.LoadBoard(client, "c", lambda: lease.id)
+            await board.publish("a", report)
+            await client.revoke(lease.id)
+            assert await board.reports() == {}
+
+            await board.keep_factors("ours", {"a": Factor(1, 0.5, 2)})
+            assert await board.factors("ours") == {"a": (1, 0.5, 2)}
+            assert await board.factors("another") == {}
+            for value in (
+                b"",
+                b"\xff",
+                b'{"work": -1}',
+                b'{"ours": {"a": [1, 0, 0]}, "speed": ""}',
+            ):
+                for name in (b"factors", b"nodes/b"):
+                    last = await client.put(b"/p2pkv/c:load/" + name, value)
+                assert await board.factors("ours") == await board.reports() == {}
+            assert await clusters(etcd.config()) == []
+
+            lease = await client.grant(60)
+            await board.publish("a", report)
+            assert await board.reports() == {"a": report}
+            with pytest.raises(AuthorityUnavailable, match="auto-compaction"):
+                await board.publish("a", LoadReport())
+            assert await board.reports() == {}
+            await client.compact(last)
+            await board.publish("a", report)
+            assert await board.reports() == {"a": report}

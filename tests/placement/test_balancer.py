@@ -1,0 +1,184 @@
+"""The balancer, with the real planner and meters, in the simulated world."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+from msgspec.structs import replace
+
+from p2pkv.commands.checks import bucket_count
+from p2pkv.host.network import link_bytes_per_s
+from p2pkv.placement.balancer import Balancer, buckets_for
+from p2pkv.placement.loads import Meter, Sample
+from p2pkv.placement.planner import Planner
+from p2pkv.placement.records import LinkReport
+from p2pkv.store.objects import Carried
+from p2pkv.testing.load_sim import scenarios
+from p2pkv.testing.load_sim.scenarios import Start, busiest_over_mean, least_bytes
+from p2pkv.testing.load_sim.world import SPEED, World
+from p2pkv.types import Member
+
+
+def even(load=0.6, nodes=6, **layout):
+    world = World(nodes, 256, seed=1, **layout)
+    world.reads = [load * SPEED * nodes / 256] * 256
+    return world
+
+
+def with_slow_node(**how):
+    world = even(**how)
+    world.nodes["n0"].speed /= 2
+    return world
+
+
+def moves_in(world, seconds):
+    before = world.moves
+    world.run(seconds)
+    return world.moves - before
+
+
+def test_the_small_scenarios_meet_their_targets():
+    command = [sys.executable, "-m", "p2pkv.testing.load_sim", "--nodes", "8", "--json"]
+    results = json.loads(subprocess.check_output(command))["scenarios"]
+    assert len(results) == 5
+    for result in results:
+        assert result["busiest_over_mean"] < 1.15 < result["busiest_over_mean_before"]
+        assert 1 <= result["moved_over_least"] < 3
+
+
+def test_the_lower_bound_by_hand():
+    busy = Start(10, 10, [(4, 100), (3, 50), (3, 300)])
+    assert least_bytes([busy, Start(0, 10, [])], load=0.5) == 50 + 100
+    hot = Start(40, 10, [(40, 7)])
+    assert least_bytes([hot, *[Start(0, 10, [])] * 9], load=1) == 3 * 7
+
+
+@pytest.mark.parametrize(("copies", "zones"), [(1, 0), (2, 0), (2, 3), (3, 3)])
+def test_a_slow_node_gets_less_and_then_all_stands_still(copies, zones):
+    world = with_slow_node(copies=copies, zones=zones)
+    world.run(180)
+    assert busiest_over_mean(world) < 1.15
+    assert moves_in(world, 300) <= 1
+    for found in world.view.buckets.values() if zones else ():
+        assert len({world.view.nodes[n].zone for n in found.record.assigned}) == copies
+
+
+def test_where_a_backup_has_room_nothing_is_copied():
+    world = with_slow_node(nodes=3, copies=3)
+    assert moves_in(world, 120)
+    assert world.moved_bytes == 0
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_the_next_planner_keeps_the_moves(copies):
+    world = with_slow_node(copies=copies)
+    world.run(180)
+    world.planner, world.balancer = Planner(), Balancer(world.balancer.factors)
+    assert moves_in(world, 60) <= 2
+    world.view.nodes["n0"] = replace(world.view.nodes["n0"], weight=1.01)
+    assert moves_in(world, 5) > 10, "a new weight counts as it is"
+
+
+@pytest.mark.parametrize(("load", "writes"), [(0, 0), (0.1, 6)])
+def test_a_light_load_moves_nothing_and_is_told_once(load, writes):
+    world = with_slow_node(load=load)
+    assert (moves_in(world, 200), world.writes) == (0, writes)
+
+
+def test_bursts_are_not_chased():
+    world = even()
+    world.run(60)
+    for _ in range(60):
+        scenarios.steady(world)
+        world.run(5)
+    assert world.moves == 0
+
+
+def test_a_bucket_that_is_too_much_for_any_node_is_not_passed_around():
+    world = even(load=0.2)
+    world.reads[0] = 0.9 * SPEED
+    world.run(300)
+    assert moves_in(world, 300) == 0
+    assert 0 in world.nodes["n0"].led
+
+
+def test_ages_of_evicted_blocks_are_evened_out():
+    world = even(load=0)
+    world.puts = [2e6] * 256
+    world.nodes["n0"].memory /= 2
+    world.run(600)
+    ages = [node.memory / node.inflow for node in world.nodes.values()]
+    assert max(ages) < 1.2 * min(ages)
+    assert moves_in(world, 300) == 0
+
+
+def test_the_two_goals_do_not_fight():
+    world = with_slow_node()
+    world.puts = [2e6] * 256
+    world.nodes["n0"].memory *= 4
+    world.run(600)
+    assert busiest_over_mean(world) < 1.15
+    assert moves_in(world, 300) <= 2
+
+
+def test_a_node_that_never_reports_is_tried_once_and_one_that_drains_never():
+    world = with_slow_node(load=0.5)
+    world.nodes["n1"].reports = False
+    world.view.nodes["n2"] = replace(world.view.nodes["n2"], draining=True)
+    world.run(5)
+    share = len(world.planner.placement.held["n1"])
+    world.run(300)
+    assert (len(world.nodes["n1"].led), len(world.nodes["n2"].led)) == (share + 1, 0)
+
+
+def test_reports_that_are_stuck_are_acted_on_once():
+    world = with_slow_node()
+    world.run(15)
+    for node in world.nodes.values():
+        node.reports = False
+    assert moves_in(world, 30)
+    assert moves_in(world, 200) == 0
+
+
+def test_nothing_is_balanced_while_a_link_is_broken():
+    world = with_slow_node()
+    for node, other in (("n0", "n1"), ("n1", "n0")):
+        asked = ((Member(other, 1), 1),)
+        world.view.links[node] = LinkReport(boot=1, unheard=asked, answers=asked)
+    assert moves_in(world, 60) == 0
+    world.view.links.clear()
+    assert moves_in(world, 10)
+
+
+def test_the_recommended_number_of_buckets():
+    assert [buckets_for(n) for n in (16, 17, 1000, 5000)] == [1024, 2048, 65536, 65536]
+    assert not list(bucket_count(1024, 32))
+    assert "bucket_count = 8192" in next(bucket_count(1024, 100)).remedy
+
+
+def test_the_fastest_link_counts(tmp_path):
+    assert link_bytes_per_s(tmp_path) == 10e9 / 8
+    for name, speed in {"a": "-1\n", "b": "25000\n", "c": "1000\n", "d": ""}.items():
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "speed").write_text(speed)
+    assert link_bytes_per_s(tmp_path) == 25e9 / 8
+
+
+def test_an_old_eviction_is_forgotten():
+    meter, ages = Meter(5, SPEED), []
+    quiet = Sample(seconds=50, carried={}, led={}, busy_s=0, capacity_bytes=1)
+    for sample in (replace(quiet, evicted=2, evicted_ages_s=14), quiet, quiet):
+        meter.take(sample)
+        ages.append(meter.report().evicted_age_s)
+    assert ages == [7, 7, 0]
+
+
+def test_bytes_on_disk_count_as_the_cost_of_a_move():
+    meter, row = Meter(5, 1000), Carried(size=100, read_bytes=1000)
+    sample = Sample(
+        seconds=1, carried={0: row, 1: row}, led={0: 1, 1: 1}, busy_s=0, capacity_bytes=1
+    )
+    for _ in range(2):
+        meter.take(replace(sample, disk_bytes={0: 50, 1: 9000}))
+    assert [(offer.bucket, offer.size) for offer in meter.report().offers] == [(0, 100), (1, 9000)]
