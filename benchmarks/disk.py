@@ -19,6 +19,7 @@ import struct
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
@@ -130,6 +131,12 @@ def fio(folder: Path, disk: Disk, size: int) -> float:
     return float(told["jobs"][0]["read"]["bw_bytes"]) / 1e9
 
 
+def rested(way: Callable[[], float]) -> float:
+    """Virtual drives allow bursts, which one way must not use up for the next."""
+    time.sleep(2)
+    return way()
+
+
 def reads(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     with closing(opened([folder], 2 * SET_BYTES)) as disk:
         rates = {"write": fill(disk, options.block)}
@@ -149,7 +156,7 @@ def reads(folder: Path, options: argparse.Namespace) -> dict[str, float]:
         }
         if shutil.which("fio"):
             ways["fio"] = partial(fio, folder, disk, options.block)
-        rounds = [{name: way() for name, way in ways.items()} for _ in range(options.rounds)]
+        rounds = [{name: rested(way) for name, way in ways.items()} for _ in range(options.rounds)]
     rates |= {name: statistics.median(each[name] for each in rounds) for name in ways}
     pairs = [("prefixes", "one_at_a_time"), ("prefixes", "fio"), ("scattered", "fio")]
     ratios = {f"{a}_to_{b}": rates[a] / rates[b] for a, b in pairs if b in rates}
