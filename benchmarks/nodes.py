@@ -5,6 +5,9 @@
 start    32 processes begin at once: seconds until every copy lies as planned
 idle     3 nodes without a client: percent of a core that each uses
 planner  1,000 simulated nodes with 65,536 buckets: processor time of the real planner's steps
+
+Nodes have the shipped settings. They start as ``p2pkv.commands.bare_node``, in about half the time
+that ``p2pkv node`` takes.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from __future__ import annotations
 import argparse
 import json
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -36,6 +40,7 @@ QUIET_S = 5
 
 
 def start(copies: int, nodes: int = 32, buckets: int = 1024, idle_s: float = 0) -> Row:
+    subprocess.run([sys.executable, "-m", "p2pkv.commands.serving"], check=True)  # compiles it once
     config = SHIPPED | {"replication_factor": copies, "bucket_count": buckets}
     with EtcdCluster(1) as etcd, Cluster(0, etcd=etcd, **config) as cluster:
         began = time.monotonic()
@@ -72,7 +77,7 @@ def is_in_place(view: View, nodes: int) -> bool:
 
 
 def idle(copies: int, nodes: int = 3, buckets: int = 1024) -> Row:
-    return start(copies, nodes, buckets, idle_s=10)
+    return start(copies, nodes, buckets, idle_s=20)
 
 
 def percent_of_a_core(nodes: list[NodeProcess], seconds: float) -> list[float]:

@@ -619,7 +619,12 @@ def replace(config: S, **changes: Any) -> S:
 
 def default(kind: type[msgspec.Struct], name: str) -> Any:
     """What a field has where nobody sets it."""
-    return next(field.default for field in msgspec.structs.fields(kind) if field.name == name)
+    return _defaults(kind)[name]
+
+
+@cache
+def _defaults(kind: Any) -> dict[str, Any]:
+    return {field.name: field.default for field in msgspec.structs.fields(kind)}
 
 
 def parse_size(text: str, field: str = "size") -> int:

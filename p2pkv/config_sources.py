@@ -60,7 +60,7 @@ Source = dict[str, Given]
 def fields(kind: type[msgspec.Struct]) -> Mapping[str, Any]:
     """The type of each field, also of those in the structs within it, by dotted name."""
     found: dict[str, Any] = {}
-    for name, hint in get_type_hints(kind, include_extras=True).items():
+    for name, hint in _hints(kind).items():
         inner = struct_in(hint)
         found |= {f"{name}.{n}": h for n, h in fields(inner).items()} if inner else {name: hint}
     return found
@@ -123,7 +123,7 @@ def _plain(value: Any) -> Any:
 def _leaves(kind: Any, tree: Any, place: str, origin: str) -> Iterator[tuple[str, Any]]:
     if not isinstance(tree, Mapping):
         raise refusal(place[:-1] or "the configuration", tree, "must be a table", origin)
-    hints = get_type_hints(kind, include_extras=True) if kind else {}
+    hints = _hints(kind) if kind else {}
     for name, value in tree.items():
         inner = struct_in(hints.get(name))
         if inner is not None and value is not None:
@@ -343,3 +343,8 @@ __all__ = [
     "variable_of",
     "variables",
 ]
+
+
+@cache
+def _hints(kind: Any) -> dict[str, Any]:
+    return get_type_hints(kind, include_extras=True)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import random
 import secrets
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from contextlib import aclosing, closing, nullcontext
 from functools import partial
 from types import TracebackType
@@ -20,7 +20,7 @@ from typing import Any, Self
 from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S
-from p2pkv.config import ClientConfig, NodeConfig, build
+from p2pkv.config import ClientConfig, NodeConfig, build, default
 from p2pkv.disk.blocks import Disk
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import Conflict, P2PKVError
@@ -31,6 +31,7 @@ from p2pkv.membership.fencing import HEARTBEAT, Fencing
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.members import Event, Left
 from p2pkv.membership.messages import Digest, Status
+from p2pkv.membership.rhythm import Rhythm
 from p2pkv.membership.swim import Swim
 from p2pkv.monitoring.http_server import HttpServer
 from p2pkv.monitoring.monitor import Monitor
@@ -54,7 +55,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
-from p2pkv.replicas.replicator import Replicator
+from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
 from p2pkv.replication_log import LogOptions
@@ -81,6 +82,8 @@ from p2pkv.types import Member, NodeId
 log = logging.getLogger("p2pkv.node")
 
 HOUSEKEEPING_S = 0.1
+CHORES_STRETCH, COMPARING_STRETCH = 20, 80
+"""So many times longer these wait on a node that rests."""
 CONTACTS_PER_LIMIT = 4
 """So often a contact with etcd is made within ``peer_contact_s``, for others to know of it."""
 
@@ -300,6 +303,7 @@ class Node:
             on_change=self._on_ring_change,
             proposed=lambda bucket: self._replicas.proposed(bucket),
         )
+        self._rhythm = Rhythm(idle_beacon_s(self.config), self._usage)
         self._compose_membership(member)
         self._compose_writing(member, meta)
         self._compose_server(member, meta, arena)
@@ -419,6 +423,7 @@ class Node:
         self._replicator: Replicator = Replicator(
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
             self._listeners.talks, self._copier, self._link_prober, authority, self._random,
+            self._rhythm, self._open_gates,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk
@@ -502,27 +507,30 @@ class Node:
         self._listeners.start(self._frontend, self._handlers)
         self._http.start(self._site.respond)
         assert self._ready is not None
+        at_rest = self._rhythm.stretched
+        eager = self.config.compare_every_s < default(NodeConfig, "compare_every_s")
         async with asyncio.TaskGroup() as group:
-            jobs: list[Callable[[], Coroutine[Any, Any, None]]] = [
-                self._follow,
-                self._keep_house,
-                self._follow_keys,
-                self._heartbeats.run,
-                self._planner.run,
-                self._planner.balance,
-                self._reporter.run,
-                self._write_back.run,
-                self._draining.run,
-                self._reach.run,
-                self._replicator.run,
-                self._anti_entropy.run,
-                self._scrub.run,
-                self.liveness.run,
-                self._link_prober.run,
-                self._monitor.run,
+            jobs = [
+                self._rhythm.run(),
+                self._follow(),
+                self._keep_house(),
+                self._follow_keys(),
+                self._heartbeats.run(self._rhythm, self.config.peer_contact_s / CONTACTS_PER_LIMIT),
+                self._planner.run(),
+                self._planner.balance(),
+                self._reporter.run(),
+                self._write_back.run(),
+                self._draining.run(),
+                self._reach.run(at_rest(4)),
+                self._replicator.run(),
+                self._anti_entropy.run(asyncio.sleep if eager else at_rest(COMPARING_STRETCH)),
+                self._scrub.run(),
+                self.liveness.run(),
+                self._link_prober.run(),
+                self._monitor.run(at_rest(CHORES_STRETCH)),
             ]
-            jobs += [self._handlers.disk.run] if self._handlers.disk else []
-            tasks = [group.create_task(job(), name=job.__qualname__) for job in jobs]
+            jobs += [self._handlers.disk.run()] if self._handlers.disk else []
+            tasks = [group.create_task(job) for job in jobs]
             if not self._ready.done():
                 self._ready.set_result(None)
             await self._stopping.wait()
@@ -565,6 +573,9 @@ class Node:
         await keying.follow(self._key_file, self._listeners, self._sessions)
 
     async def _keep_house(self) -> None:
+        stretch = min(
+            CHORES_STRETCH, self.config.fence_after_s / 4 / HOUSEKEEPING_S
+        )  # for the gates
         while True:
             now = clock.monotonic()
             self._frontend.keep_alive(now)
@@ -573,7 +584,7 @@ class Node:
             self._handlers.sharing.quarantine.reap(now)
             self._listeners.data.drop_stalled(now)
             self._open_gates()
-            await asyncio.sleep(HOUSEKEEPING_S)
+            await self._rhythm.pause(HOUSEKEEPING_S, stretch)
 
     def _open_gates(self) -> None:
         """Let threads and local readers at what we serve, for as long as we may.
@@ -600,7 +611,8 @@ class Node:
 
     def _on_ring_change(self) -> None:
         self._handlers.core.tell_revision(self._cluster_view.revision)
-        self._router.install(self._cluster_view.table())
+        self._router.install(self._cluster_view.table(), trusted=True)
+        self._rhythm.stir()
         self._planner.wake()
         self._replicator.wake()
 
@@ -620,6 +632,7 @@ class Node:
 
     def _on_member(self, event: Event) -> None:
         """Somebody is suspected, dead, gone or back: a reason to look, and no more than that."""
+        self._rhythm.stir()
         self._planner.wake()
         if isinstance(event, Left):
             self._suspect_gone([event.member])
@@ -633,6 +646,10 @@ class Node:
     def _on_session_end(self, session: Session) -> None:
         if self._fabric is not None:
             self._fabric.forget(session)
+
+    def _usage(self) -> object:
+        stats = self._store.stats()
+        return stats.counters, stats.readers, stats.allocated, self._handlers.admission.refused
 
     def _digest(self) -> Digest:
         revision = self._fencing.told_revision(clock.monotonic())

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import typer
-
 from p2pkv import errors
 from p2pkv.monitoring.words import size as size
 
@@ -84,7 +82,7 @@ def command(function: Callable[..., None]) -> Callable[..., None]:
             say(f"p2pkv: {cause}")
             if given.get("as_json"):
                 print_json(error_json(cause))
-            raise typer.Exit(code) from None
+            sys.exit(code)
 
     signature = inspect.signature(function, eval_str=True)
     run.__signature__ = signature  # type: ignore[attr-defined]

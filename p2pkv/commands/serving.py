@@ -5,17 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import faulthandler
+import gc
 import logging
 import os
 import signal
+import sys
 import time
 
-from p2pkv.commands.output import print_json
+from p2pkv.commands.output import FAILED, OK, print_json
 from p2pkv.config import NodeConfig
+from p2pkv.monitoring.logs import JsonFormatter
 from p2pkv.node import Node
+from p2pkv.node_thread import new_event_loop
 
 log = logging.getLogger("p2pkv.node")
 
+STDERR = 2
 TIMER_SLACK_S = 0.01
 """The event loop's timers may be a little early."""
 
@@ -24,6 +30,33 @@ class End(enum.Enum):
     DRAINED = "all buckets were handed over"
     STOPPED = "it was told to stop at once, or was the last node"
     GAVE_UP = "others did not take its buckets within drain_timeout_s"
+
+
+def run(
+    config: NodeConfig, as_json: bool, log_level: str = "info", log_format: str = "text"
+) -> None:
+    """Give this process to the node, and exit when it has ended."""
+    _start_logging(log_level, log_format, config)
+    faulthandler.enable(file=STDERR)  # should native code crash, it says where
+    gc.freeze()  # no collection need walk through the modules
+    gc.enable()
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        end = runner.run(serve(config, as_json))
+    if as_json:
+        print_json({"event": "stopped", "drained": end is End.DRAINED})
+    sys.exit(FAILED if end is End.GAVE_UP else OK)
+
+
+def _start_logging(level: str, form: str, config: NodeConfig) -> None:
+    handler = logging.StreamHandler(sys.stderr)
+    if form == "json":
+        handler.setFormatter(JsonFormatter(cluster=config.cluster, source=config.node_id))
+    logging.basicConfig(
+        level=level.upper(),
+        handlers=[handler],
+        format="%(asctime)s.%(msecs)03d %(levelname)-7s %(name)s: %(message)s",
+        datefmt="%Y-%m-%d %H:%M:%S",
+    )
 
 
 async def serve(config: NodeConfig, as_json: bool) -> End:

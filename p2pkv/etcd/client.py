@@ -180,6 +180,8 @@ class EtcdClient:
         self._authenticating = asyncio.Lock()
         self._last_contact_ns: int | None = None
         self._closed = False
+        self._renewals: dict[Any, Any] = {}
+        """The last keep-alive stream, by its channel, while unused: a new one costs much more."""
         self._enduring = False
         self._outage = Outage(clock)
         self._last_trouble = "none"
@@ -211,6 +213,7 @@ class EtcdClient:
     async def close(self) -> None:
         """Close the channels. Calls under way end with AuthorityUnavailable."""
         self._closed = True
+        self._renewals = {}
         channels, self._channels = self._channels, []
         for channel in channels:
             await channel.close()
@@ -326,15 +329,17 @@ class EtcdClient:
         async def attempt(
             channel: Any, timeout_s: float, metadata: Metadata
         ) -> pb.LeaseKeepAliveResponse:
-            call = _KEEP_ALIVE.bind(channel.stream_stream)(timeout=timeout_s, metadata=metadata)
+            call = self._renewals.pop(channel, None)
+            if call is None or call.done():
+                call = _KEEP_ALIVE.bind(channel.stream_stream)(metadata=metadata)
             try:
-                await call.write(request)
-                answer = await call.read()
-            finally:
-                call.cancel()
-            if answer is grpc.aio.EOF:
-                raise Broken("the keep-alive stream ended without an answer")
-            renewed: pb.LeaseKeepAliveResponse = _genuine(answer)
+                renewed: pb.LeaseKeepAliveResponse = await _exchange(call, request, timeout_s)
+            except BaseException:
+                call.cancel()  # a late answer must not pass for that to the next request
+                raise
+            for other in self._renewals.values():
+                other.cancel()
+            self._renewals = {channel: call}
             return renewed
 
         answer, _ = await self._retry(_KEEP_ALIVE.path, attempt, total_s)
@@ -614,6 +619,18 @@ def _genuine(answer: Answer | None) -> Answer:
     if answer is None or not answer.header.cluster_id:  # type: ignore[attr-defined]
         raise Broken("what answers is no etcd: correct etcd.endpoints")
     return answer
+
+
+async def _exchange(stream: Any, request: object, timeout_s: float) -> Any:
+    try:
+        async with asyncio.timeout(timeout_s):
+            await stream.write(request)
+            answer = await stream.read()
+    except TimeoutError:
+        raise Broken("no answer to a keep-alive") from None
+    if answer is grpc.aio.EOF:
+        raise Broken("the keep-alive stream ended without an answer")
+    return _genuine(answer)
 
 
 def _unary_attempt(rpc: Rpc[Answer], request: object) -> Attempt[Answer]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
+from contextlib import suppress
 from enum import Enum
 
 from p2pkv.errors import TooManyOpenFiles
@@ -38,6 +39,9 @@ def free() -> int:
 
 def require(count: int, what: str) -> None:
     """Raise TooManyOpenFiles unless ``count`` more descriptors are free for ``what``."""
+    with suppress(OSError):  # since Linux 6.2 they need not be listed to be counted
+        if 0 < os.stat(_OPEN).st_size <= _limit_and_reserve()[0] - count:
+            return
     limit, used = _limit_and_used()
     if limit - used < count:
         raise TooManyOpenFiles(

@@ -24,6 +24,8 @@ log = logging.getLogger("p2pkv.liveness")
 
 PACKET = b"s"
 """The kind of a packet among the messages of ``datagrams``."""
+ROUNDING_S = 0.001
+"""A timer may ring so much too early, and would have to be set again."""
 
 Subscriber = Callable[[Event], object]
 
@@ -46,7 +48,8 @@ class FailureDetector:
         self._sender = sender
         self._digest = digest
         self._subscribers: list[Subscriber] = []
-        self._sooner = asyncio.Event()
+        self._due = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
         self._waits_until_ns = 0
 
     # -- what is known
@@ -95,14 +98,16 @@ class FailureDetector:
         while True:
             self._swim.digest = self._digest()
             self._carry_out(self._swim.tick(clock.monotonic()))
-            self._waits_until_ns = self._swim.due_ns
-            self._sooner.clear()
-            wait_s = max(0, self._waits_until_ns - clock.monotonic()) / clock.SECOND_NS
-            try:
-                async with asyncio.timeout(wait_s):
-                    await self._sooner.wait()
-            except TimeoutError:
-                continue
+            self._due.clear()
+            self._set_timer()
+            await self._due.wait()
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._waits_until_ns = self._swim.due_ns
+        wait_s = max(0, self._waits_until_ns - clock.monotonic()) / clock.SECOND_NS
+        self._timer = asyncio.get_running_loop().call_later(wait_s + ROUNDING_S, self._due.set)
 
     def _carry_out(self, actions: list[Action]) -> None:
         for action in actions:
@@ -110,8 +115,8 @@ class FailureDetector:
                 self._sender.send(action.to, PACKET, messages.encode(action.packet))
             else:
                 self._tell(action)
-        if self._swim.due_ns < self._waits_until_ns:
-            self._sooner.set()
+        if self._timer and not self._due.is_set() and self._swim.due_ns != self._waits_until_ns:
+            self._set_timer()
 
     def _tell(self, event: Event) -> None:
         log.info("%s is %s", event.member, type(event).__name__.lower())

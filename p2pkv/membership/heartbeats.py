@@ -8,6 +8,7 @@ from collections.abc import Callable
 from p2pkv import clock
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing, decode, encode
+from p2pkv.membership.rhythm import Rhythm
 from p2pkv.transport.datagrams import Gossip
 from p2pkv.types import Member, Revision
 
@@ -36,16 +37,25 @@ class Heartbeats:
         self._every_s = every_s
         self._is_newest = is_newest
 
-    async def run(self) -> None:
-        """Ask the others about etcd when their word is needed, until cancelled."""
+    async def run(self, rhythm: Rhythm, at_rest_s: float) -> None:
+        """Ask the others about etcd when their word is needed, until cancelled.
+
+        A node that rests looks each ``at_rest_s`` whether it is.
+        """
+        pause = (
+            rhythm.stretched(at_rest_s / self._every_s)
+            if rhythm.beat_s <= at_rest_s
+            else asyncio.sleep
+        )
         while True:
             for entry in self._detector.entries():
                 self._fencing.told(entry.member, Revision(entry.digest.revision))
             heartbeat = self._fencing.beat(clock.monotonic(), self._contact_ns())
             if heartbeat is not None:
+                rhythm.stir()
                 self.sent_total += 1
                 self._gossip.send_all(HEARTBEAT, encode(heartbeat))
-            await asyncio.sleep(self._every_s)
+            await pause(self._every_s)
 
     def take(self, frame: bytes) -> None:
         """A heartbeat of another node. Raises ProtocolError."""

@@ -99,6 +99,11 @@ class Leases:
             return _NEVER
         return held.until_ns
 
+    def all_held_until(self, member: Member, claims: Mapping[int, int]) -> int:
+        """``held_until`` for each of ``claims``, if just these were all granted last; else 0."""
+        held = self._held.get(member)
+        return held.until_ns if held and held.claims is claims and not held.refused else 0
+
     def heard_ns(self, member: Member) -> int:
         """When the last beacon was sent that ``member`` answered."""
         held = self._held.get(member)
@@ -130,6 +135,19 @@ class Leases:
         given.claims = {b: e for b, e in beacon.claims.items() if b not in barred}
         given.granted_ns = now
         return Grant(beacon.sent_ns, refused)
+
+    def extend(self, sender: Member, beacon: Beacon, now: int) -> Grant | None:
+        """For who accepts what it accepted before. None: the beacon claims something else."""
+        given = self._given.get(sender)
+        if given is None or given.claims != beacon.claims:
+            return None
+        given.granted_ns = now
+        return Grant(beacon.sent_ns)
+
+    def granted_to(self, member: Member, now: int) -> Mapping[int, int]:
+        """What it was granted last, unless that has lapsed."""
+        given = self._given.get(member)
+        return given.claims if given and now - given.granted_ns <= self.grace_ns else {}
 
     def _note(self, claims: Mapping[int, int], granted_ns: int) -> None:
         lapsing = self._lapsing

@@ -14,6 +14,7 @@ import msgspec
 from p2pkv import clock, ring
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.membership import members
+from p2pkv.membership.rhythm import Pause
 from p2pkv.monitoring import logs
 from p2pkv.monitoring.chronicle import Chronicle, News
 from p2pkv.monitoring.engines import Engines
@@ -62,12 +63,12 @@ class Monitor:
     def hear(self, news: News | members.Event) -> None:
         self._chronicle.hear(news, clock.monotonic())
 
-    async def run(self) -> None:
+    async def run(self, pause: Pause) -> None:
         """Keep the chronicle and the rates, until cancelled."""
         try:
             while True:
                 await self._tick(clock.monotonic())
-                await asyncio.sleep(TICK_S)
+                await pause(TICK_S)
         finally:
             self._poller.close()
 

@@ -84,7 +84,21 @@ class Table:
     __slots__ = ("backups", "bucket_count", "endpoints", "fingerprint", "generations", "members",
                  "owners", "revision")  # fmt: skip
 
-    def __init__(self, body: wire.Table) -> None:
+    def __init__(self, body: wire.Table, trusted: bool = False) -> None:
+        if not trusted:
+            self._check(body)
+        self.fingerprint = body.fingerprint
+        self.revision = body.revision
+        self.bucket_count = body.bucket_count
+        self.members = body.members
+        self.endpoints = dict(zip(body.members, body.endpoints, strict=True))
+        self.owners = body.owners
+        self.generations = body.generations
+        self.backups = body.backups
+        """By bucket the other members in sync, as indices; empty if no bucket has any."""
+
+    @staticmethod
+    def _check(body: wire.Table) -> None:
         if len(body.owners) != body.bucket_count or len(body.generations) != body.bucket_count:
             raise ProtocolError(f"a table of {len(body.owners)} for {body.bucket_count} buckets")
         if body.bucket_count & (body.bucket_count - 1) or not body.bucket_count:
@@ -97,15 +111,6 @@ class Table:
             raise ProtocolError(f"backups of {len(body.backups)} of {body.bucket_count} buckets")
         if any(not 0 <= i < len(body.members) for backups in body.backups for i in backups):
             raise ProtocolError("a bucket's backup is not in the table")
-        self.fingerprint = body.fingerprint
-        self.revision = body.revision
-        self.bucket_count = body.bucket_count
-        self.members = body.members
-        self.endpoints = dict(zip(body.members, body.endpoints, strict=True))
-        self.owners = body.owners
-        self.generations = body.generations
-        self.backups = body.backups
-        """By bucket the other members in sync, as indices; empty if no bucket has any."""
 
     def owner(self, bucket: int) -> Member | None:
         index = self.owners[bucket]
@@ -287,12 +292,12 @@ class Router:
         endpoints = self.table.endpoints.get(peer) if self.table else None
         return endpoints[0] if endpoints else None
 
-    def install(self, body: wire.Table) -> bool:
+    def install(self, body: wire.Table, trusted: bool = False) -> bool:
         """Take a table unless ours is as new. A new fingerprint is another cluster: always.
 
-        Raises ProtocolError for a table that makes no sense.
+        Raises ProtocolError for a table that makes no sense, unless it is ``trusted``.
         """
-        table, old = Table(body), self.table
+        table, old = Table(body, trusted), self.table
         if old and old.fingerprint == table.fingerprint and old.revision >= table.revision:
             return False
         if old and old.fingerprint != table.fingerprint:

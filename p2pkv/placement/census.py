@@ -54,21 +54,24 @@ class Census:
 
     def _add(self, bucket: BucketId, found: Versioned) -> None:
         self._seen[bucket], record = found, found.record
-        for member in copies(record):
-            self.held.setdefault(member, set()).add(bucket)
-        for node in record.assigned:
-            self.assigned.setdefault(node, set()).add(bucket)
+        enter(self.held, copies(record), bucket)
+        enter(self.assigned, record.assigned, bucket)
         if in_flight(record, record.assigned):
             self.in_flight.add(bucket)
 
     def _remove(self, bucket: BucketId) -> None:
         if found := self._seen.pop(bucket, None):
-            _strike(self.held, copies(found.record), bucket)
-            _strike(self.assigned, set(found.record.assigned), bucket)
+            strike(self.held, copies(found.record), bucket)
+            strike(self.assigned, set(found.record.assigned), bucket)
             self.in_flight.discard(bucket)
 
 
-def _strike(index: dict[K, set[int]], keys: Set[K], bucket: int) -> None:
+def enter(index: dict[K, set[int]], keys: Iterable[K], bucket: int) -> None:
+    for key in keys:
+        index.setdefault(key, set()).add(bucket)
+
+
+def strike(index: dict[K, set[int]], keys: Iterable[K], bucket: int) -> None:
     for key in keys:
         index[key].remove(bucket)
         if not index[key]:

@@ -6,6 +6,7 @@ is kept, and the addresses of members, and the ring is made for clients.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
@@ -35,6 +36,45 @@ from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 News = Mapping[BucketId, Versioned | None]
 
 
+class _Ring:
+    """The columns of a ``wire.Table``, changed bucket by bucket."""
+
+    def __init__(self, bucket_count: int, records: News) -> None:
+        self.numbers: dict[Member, int] = {}
+        self.owners = [-1] * bucket_count
+        self.generations = [0] * bucket_count
+        self.backups: list[list[int]] = [[]] * bucket_count
+        self.owned = Counter({-1: bucket_count})
+        self.backed: Counter[int] = Counter()
+        self.take(records)
+
+    def number(self, member: Member) -> int:
+        return self.numbers.setdefault(member, len(self.numbers))
+
+    def held(self, member: Member) -> tuple[int, int]:
+        """How many buckets it has as their primary, and as a backup."""
+        number = self.numbers.get(member)
+        return (0, 0) if number is None else (self.owned[number], self.backed[number])
+
+    def take(self, news: News) -> None:
+        for bucket, found in news.items():
+            if bucket < len(self.owners):
+                self._count(bucket, -1)
+                self.owners[bucket], self.generations[bucket], self.backups[bucket] = (
+                    self._row(found.record) if found else (-1, 0, [])
+                )
+                self._count(bucket, 1)
+
+    def _row(self, record: BucketRecord) -> tuple[int, int, list[int]]:
+        backups = [self.number(m) for m in record.in_sync if m != record.primary]
+        return self.number(record.primary), record.generation, backups
+
+    def _count(self, bucket: int, by: int) -> None:
+        self.owned[self.owners[bucket]] += by
+        for number in self.backups[bucket]:
+            self.backed[number] += by
+
+
 class ClusterView:
     """The view. ``on_news`` is told of bucket records that are new, ``on_change`` of any change.
 
@@ -60,6 +100,10 @@ class ClusterView:
         self._fingerprint = fingerprint
         self._addresses: dict[Member, NodeRecord] = {}
         self._table: wire.Table | None = None
+        self._ring = _Ring(self.bucket_count, view.buckets)
+        self._endpoints: list[tuple[str, ...]] = []
+        self._departed: list[Member] | None = None
+        """Members of the ring that are not registered; None: the nodes have changed since."""
         self._standing: dict[BucketId, Revision] = {}
         """What stands in etcd where we know better."""
         self._boots: dict[NodeId, BootId] = {}
@@ -70,8 +114,7 @@ class ClusterView:
 
     def begin(self) -> None:
         """Tell of everything that the first view has."""
-        self._on_news(dict(self.view.buckets))
-        self._changed()
+        self._tell(dict(self.view.buckets))
 
     def take_delta(self, delta: Delta) -> None:
         """News from the watch. Records that are older than what we know are passed over."""
@@ -82,6 +125,7 @@ class ClusterView:
             self._standing.clear()
             for bucket, known in list(current.items()):
                 current[bucket] = self._remember(bucket, known, before, history, delta.newcomer)
+            self._ring.take(current)
         kept: dict[BucketId, Versioned] = {}
         for bucket, found in delta.buckets.items():
             mine = current.get(bucket)
@@ -90,8 +134,9 @@ class ClusterView:
         apply(self.view, delta)
         current.update(kept)
         self._remember_lives(delta.boots, delta.nodes)
-        self._on_news({b: current.get(b) for b in delta.buckets})
-        self._changed()
+        if delta.nodes:
+            self._departed = None
+        self._tell({b: current.get(b) for b in delta.buckets})
 
     def _remember(
         self, bucket: BucketId, known: Versioned, before: History, now: History, newcomer: bool
@@ -114,8 +159,7 @@ class ClusterView:
                 continue
             new[bucket] = current[bucket] = found
         if new:
-            self._on_news(new)
-            self._changed()
+            self._tell(new)
 
     def _knows_better(
         self, bucket: BucketId, known: Versioned, found: Versioned | None, history: History
@@ -138,8 +182,10 @@ class ClusterView:
         ours = written_back(known)
         return ours.primary == self.me and ours.epoch == found.epoch and ours != found
 
-    def _changed(self) -> None:
+    def _tell(self, news: News) -> None:
+        self._ring.take(news)
         self._table = None
+        self._on_news(news)
         self._on_change()
 
     def _remember_lives(
@@ -188,17 +234,12 @@ class ClusterView:
     @property
     def held(self) -> int:
         """How many buckets name us as their primary or as in sync."""
-        me = self.me
-        return sum(
-            1
-            for v in self.view.buckets.values()
-            if v.record.primary == me or me in v.record.in_sync
-        )
+        return sum(self._ring.held(self.me))
 
     @property
     def owned(self) -> int:
         """How many buckets name us as their primary."""
-        return sum(1 for v in self.view.buckets.values() if v.record.primary == self.me)
+        return self._ring.held(self.me)[0]
 
     def member_of(self, node: NodeId) -> Member | None:
         """The registered life of a node."""
@@ -225,34 +266,31 @@ class ClusterView:
         return self._table
 
     def _build_table(self) -> wire.Table:
-        members: dict[Member, int] = {}
-        for node, record in self.view.nodes.items():
-            members.setdefault(Member(node, record.boot), len(members))
-        owners = [-1] * self.bucket_count
-        generations = [0] * self.bucket_count
-        backups: list[list[int]] = [[] for _ in range(self.bucket_count)]
-        for bucket, versioned in self.view.buckets.items():
-            if bucket < self.bucket_count:
-                record_ = versioned.record
-                owners[bucket] = members.setdefault(record_.primary, len(members))
-                generations[bucket] = record_.generation
-                backups[bucket] = [
-                    members.setdefault(m, len(members))
-                    for m in record_.in_sync
-                    if m != record_.primary
-                ]
-        addresses = self._addresses = {m: r for m, r in self._addresses.items() if m in members}
-        endpoints = [addresses[m].control if m in addresses else () for m in members]
+        if self._departed is None or len(self._endpoints) != len(self._ring.numbers):
+            self._departed = self._list_members()
+        if any(self._ring.held(member) == (0, 0) for member in self._departed):
+            self._ring = _Ring(self.bucket_count, self.view.buckets)  # numbers them anew
+            self._departed = self._list_members()
+        ring = self._ring
         return wire.Table(
             self._fingerprint,
             int(self.view.revision),
             self.bucket_count,
-            list(members),
-            endpoints,
-            owners,
-            generations,
-            backups if any(backups) else [],
+            list(ring.numbers),
+            self._endpoints,
+            ring.owners.copy(),
+            ring.generations.copy(),
+            ring.backups.copy() if ring.backed.total() else [],
         )
+
+    def _list_members(self) -> list[Member]:
+        """Have the endpoints of all that are registered or in the ring; who is only the latter."""
+        for node, record in self.view.nodes.items():
+            self._ring.number(Member(node, record.boot))
+        members = self._ring.numbers
+        addresses = self._addresses = {m: r for m, r in self._addresses.items() if m in members}
+        self._endpoints = [addresses[m].control if m in addresses else () for m in members]
+        return [member for member in members if self.member_of(member.node) != member]
 
     @property
     def revision(self) -> Revision:

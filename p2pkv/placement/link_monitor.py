@@ -6,7 +6,7 @@ PING where values go. Both are round trips, and nodes of every version answer th
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import Protocol
 
 import msgspec
@@ -18,6 +18,11 @@ from p2pkv.types import Member, NodeId
 
 PROBES_AT_ONCE = 4
 """Of the peers that share no bucket with us, about so many are probed in one ``probe_ns``."""
+CROWD_MAX = 8
+"""Among many peers, new links get up to so many times as long, and all are probed at once so many
+times more seldom: else the probes of nodes that start together would keep them from answering."""
+IDLE_STRETCH = 8
+"""An idle node probes so many times fewer, and partners like the others unless they are late."""
 
 _NEVER = 1 << 62
 
@@ -69,6 +74,7 @@ class _Link(msgspec.Struct):
 
     granted_ns: int
     """The last that was seen of ``Leases.heard_ns``."""
+    met_ns: int
     probed_ns: int = -_NEVER
     beacon_ns: int = _NEVER
     """Since when beacons have had no answer."""
@@ -101,6 +107,8 @@ class LinkMonitor:
         self, replicas: Beacons, patience: Patience, clients_ns: Callable[[], int], now: int
     ) -> None:
         self.verdicts: dict[Member, Verdict] = {}
+        self.calm = False
+        """Whether all was well at the last tick, and all earlier probes were answered."""
         self.links = Links(View())
         self._me = replicas.me
         self._replicas = replicas
@@ -115,6 +123,8 @@ class LinkMonitor:
         self._written_ns = 0
         self._alarm_ns = 0
         """When a link last began to fail. Everybody is probed then, to see how far that goes."""
+        self._swept_ns = -_NEVER
+        self._crowd = 1
         self._clients = False
         """Whether a client of another host was heard since."""
 
@@ -132,7 +142,8 @@ class LinkMonitor:
         self.links = Links(view)
         members = (Member(n, r.boot) for n, r in view.nodes.items() if n != self._me.node)
         heard_ns = self._replicas.leases.heard_ns
-        self._peers = {m: self._peers.get(m) or _Link(heard_ns(m)) for m in members}
+        self._peers = {m: self._peers.get(m) or _Link(heard_ns(m), self._now) for m in members}
+        self._crowd = min(CROWD_MAX, max(1, len(self._peers) // PROBES_AT_ONCE))
         asked = dict(self._reported.unheard) if self._reported else {}
         for member, link in self._peers.items():
             if asked.get(member) == link.question:
@@ -183,19 +194,25 @@ class LinkMonitor:
         if link is not None:
             link.ping_ns = _NEVER
 
-    def tick(self, now: int) -> list[Member]:
-        """To be called before each tick of the replicas. Returns who is to be sent a PING."""
+    def tick(self, now: int, late: Set[Member] | None = None) -> list[Member]:
+        """To be called before each tick of the replicas. Returns who is to be sent a PING.
+
+        An idle node tells which of its partners are ``late``.
+        """
         self._advance(now)
         partners = self._replicas.partners
+        watched, stretch = (partners, 1) if late is None else (late, IDLE_STRETCH)
         probed = []
-        self.verdicts = {}
+        self.verdicts, self.calm = {}, True
         for member, link in self._peers.items():
             self._listen(member, link)
             if link.question or link.asks:
                 self.verdicts[member] = self._judge(member, link, member in partners)
             elif self._now < link.trusted_ns:
                 self.verdicts[member] = Verdict.OPEN
-            if self._is_due(link, member in partners):
+            if member in self.verdicts or min(link.beacon_ns, link.ping_ns) != _NEVER:
+                self.calm = False
+            if self._is_due(link, member in watched, stretch):
                 self._probe(member, link, now)
                 probed.append(member)
         if self.verdicts and not self._clients:
@@ -209,17 +226,28 @@ class LinkMonitor:
             for link in self._peers.values():
                 link.trusted_ns, link.probed_ns = _NEVER, -_NEVER
 
-    def _is_due(self, link: _Link, partner: bool) -> bool:
-        interval = self._patience.probe_ns
+    def _leniency(self, link: _Link) -> int:
+        """See ``CROWD_MAX``."""
+        is_new = self._now - link.met_ns < self._crowd * self._patience.slow_ns
+        return self._crowd if is_new else 1
+
+    def _is_due(self, link: _Link, watched: bool, stretch: int) -> bool:
+        interval = self._patience.probe_ns * self._leniency(link)
         if not link.tried:
             interval //= 4  # the planner waits for it
-        elif not partner and link.beacon_ns == link.ping_ns == _NEVER:
-            interval *= max(1, len(self._peers) // PROBES_AT_ONCE)
-        return self._now - link.probed_ns >= interval or link.probed_ns < self._alarm_ns
+        elif not watched and link.beacon_ns == link.ping_ns == _NEVER:
+            interval = (
+                self._patience.probe_ns * stretch * max(1, len(self._peers) // PROBES_AT_ONCE)
+            )
+        return self._now - link.probed_ns >= interval or link.probed_ns < self._swept_ns
 
     def _probe(self, member: Member, link: _Link, now: int) -> None:
         missed = min(link.beacon_ns, link.ping_ns) == link.probed_ns
-        if missed and self._now - link.probed_ns >= self._patience.probe_ns:
+        if (
+            missed
+            and self._leniency(link) == 1
+            and self._now - link.probed_ns >= self._patience.probe_ns
+        ):
             self._alarm()
         link.probed_ns = self._now
         link.beacon_ns = min(link.beacon_ns, self._now)
@@ -228,13 +256,15 @@ class LinkMonitor:
 
     def _alarm(self) -> None:
         self._alarm_ns, self._clients = self._now, False
+        if self._now - self._swept_ns >= (self._crowd - 1) * self._patience.probe_ns:
+            self._swept_ns = self._now
 
     def _listen(self, member: Member, link: _Link) -> None:
         """Begin to ask in etcd for a peer that is not heard, or cease to."""
         granted_ns = self._replicas.leases.heard_ns(member)
         if granted_ns > link.granted_ns:
             link.granted_ns, link.beacon_ns = granted_ns, _NEVER
-        mute_since = self._now - self._patience.mute_ns
+        mute_since = self._now - self._patience.mute_ns * self._leniency(link)
         if link.beacon_ns > mute_since and member in self._replicas.dead:
             link.beacon_ns = mute_since
             link.refuses |= not link.question

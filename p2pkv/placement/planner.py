@@ -29,6 +29,8 @@ from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 SLICE_NS = 10 * MILLISECOND_NS
 """For taking in records, in one step; and as long for planning."""
+RUSH, RUSH_SETTLES_MAX = 4, 30
+"""Where so many nodes join at once, more will: the plan waits for a lull, but only so long."""
 ROUND_BUCKETS = 1024
 """Where more buckets wait for the same thing, they take turns."""
 
@@ -129,6 +131,7 @@ class Planner:
         self._returning_ns = 0
         self._inputs: _Inputs | None = None
         self._changed_ns: int | None = None
+        self._joined = self._joined_ns = 0
 
     @property
     def target(self) -> Sequence[tuple[NodeId, ...]]:
@@ -248,8 +251,12 @@ class Planner:
             self._changed_ns = None
             return False
         if self._changed_ns is None:
-            self._changed_ns = now
-        return now - self._changed_ns >= self._settle_ns
+            self._changed_ns, self._joined = now, 0
+        joined = len(inputs.nodes.keys() - self.census.assigned.keys())
+        if joined > self._joined:
+            self._joined, self._joined_ns = joined, now
+        rush = now - self._joined_ns < self._settle_ns * min(RUSH, joined // RUSH)
+        return now - self._changed_ns >= self._settle_ns * (RUSH_SETTLES_MAX if rush else 1)
 
     def _replan(self, view: View, inputs: _Inputs, shares: Factors) -> Iterator[None]:
         """From what is assigned: moves of the last plan that have not begun are forgotten."""

@@ -58,13 +58,17 @@ class LinkProber:
         """Those of whom the log says that we do not reach each other."""
         self._cut_off = False
 
-    def tick(self, now: int) -> Verdicts:
+    @property
+    def calm(self) -> bool:
+        return self._link_monitor.calm
+
+    def tick(self, now: int, late: set[Member] | None) -> Verdicts:
         """Probe who is due; what the replicas are to go by."""
         link_monitor = self._link_monitor
         self._pings = {m: ping for m, ping in self._pings.items() if not ping.posted.ended}
         for member, ping in self._pings.items():
             self._follow(member, ping, now)
-        for member in link_monitor.tick(now):
+        for member in link_monitor.tick(now, late):
             if member not in self._pings:
                 request = Request(member, Kind.PING, wire.Empty())
                 posted = self._driver.post(request, partial(self._take_answer, member))

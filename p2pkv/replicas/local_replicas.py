@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from array import array
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import msgspec
@@ -17,6 +17,7 @@ import msgspec
 from p2pkv.clock import seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.membership.read_leases import Leases
+from p2pkv.placement.census import copies
 from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import (
@@ -32,6 +33,7 @@ from p2pkv.protocol.replica_messages import (
     Talk,
 )
 from p2pkv.protocol.wire import Status
+from p2pkv.replicas.ties import Ties
 from p2pkv.replication import (
     Changed,
     Copy,
@@ -99,6 +101,9 @@ class Replicas:
         self._suspected: dict[Member, int] = {}
         self._verdicts = ALL_WELL
         self.by_bucket: dict[int, Replica] = {}
+        """Of the buckets whose records have named this node."""
+        self.unanswered: set[Member] = set()
+        """Those whose grant for the last beacon is awaited."""
         self.reads_until = 0
         """Until then all served buckets may be read; after that, ask ``serve_until`` for each."""
         self.promotions = 0
@@ -115,13 +120,24 @@ class Replicas:
         self._doubtful: dict[Member, dict[int, int]] = {}
         """By member and bucket since when it is being told so; until it answers a beacon."""
         self._heard: dict[Member, int] = {}
-        self._claims: dict[Member, dict[int, int]] | None = None
-        self._peers: set[Member] | None = None
-        self._beacon_ns = 0
+        self._ties = Ties()
+        self._committed: Sequence[int] = ()
+        self._informed: set[Member] = set()
+        """Followers that know all that is committed, and grant all that we claim."""
+        self._checked: set[Member] = set()
+        """Primaries whose claims were compared with the records as they are now."""
+        self._covering: dict[Member, Mapping[int, int]] = {}
+        """By primary, a lease that is known to cover all that we have of it."""
+        self._renewing = False
+        self._writing_ticks = 0
+        """Ticks in a row that found operations under way."""
+        self._beacon_ns = self._swept_ns = 0
         self._fenced_ns = -(1 << 62)
         """When this node was last seen to be fenced."""
         self._restless: set[int] = set()
         """Buckets whose replicas wait for something, apart from their logs."""
+        self._ticking: set[int] = set()
+        """Those of them that wait for more than their turn to be copied."""
         self._copying: set[int] = set()
         """Buckets that are being copied from here."""
         self._unheard: set[int] = set()
@@ -150,12 +166,28 @@ class Replicas:
         What the gates of the published index are set to.
         """
         untils = array("Q", bytes(8 * bucket_count))
-        for bucket in self.served:
-            replica = self.by_bucket[bucket]
-            until = replica.serve_until() if replica.grantors else fence_ns
+        for buckets, until in self._leased(fence_ns):
             if until > 0:
-                untils[bucket] = until
+                for bucket in buckets:
+                    untils[bucket] = until
         return untils
+
+    def _leased(self, alone_ns: int) -> Iterator[tuple[Collection[int], int]]:
+        """The served buckets with their ``serve_until``, in groups where that is the same."""
+        for grantors, buckets in self._ties.served.items():
+            until = min(map(self._grants_all_until, grantors), default=alone_ns)
+            if until or not grantors:
+                yield buckets, until
+            else:
+                yield from (((b,), self.by_bucket[b].serve_until()) for b in buckets)
+
+    def _grants_all_until(self, member: Member) -> int:
+        return self.leases.all_held_until(member, self._ties.claims(member))
+
+    @property
+    def calm(self) -> bool:
+        """Whether nothing waits for the next tick but leases."""
+        return not (self._restless or self._unheard or self.dead) and self._writing_ticks < 2
 
     def has_rivals(self, bucket: int) -> bool:
         """Whether other members hold copies that could be promoted."""
@@ -186,10 +218,14 @@ class Replicas:
     def adopt(self, news: Mapping[BucketId, Versioned | None], now: int) -> None:
         """What stands in etcd of these buckets."""
         for bucket, versioned in news.items():
-            replica = self._replica(bucket)
-            replica.adopt(versioned, now)
-            self._follow_up(replica)
+            if bucket in self.by_bucket or (versioned and self._is_named(versioned.record)):
+                replica = self._replica(bucket)
+                replica.adopt(versioned, now)
+                self._follow_up(replica)
         self.settle(now)
+
+    def _is_named(self, record: BucketRecord) -> bool:
+        return self.me.node in record.assigned or self.me in copies(record)
 
     def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
         """The outcome of a proposal: what stands in etcd after it."""
@@ -216,14 +252,17 @@ class Replicas:
         return None if member in self.dead else member
 
     def _follow_up(self, replica: Replica) -> None:
-        (self._restless.add if replica.restless else self._restless.discard)(replica.bucket)
+        restless = replica.restless
+        (self._restless.add if restless else self._restless.discard)(replica.bucket)
+        ticks = restless and (replica.followers or not replica.serving)
+        (self._ticking.add if ticks else self._ticking.discard)(replica.bucket)
 
     # -- operations
 
     @property
     def due(self) -> list[Member]:
         """Who may have operations to be sent."""
-        return self.logs.due(self._all_claims())
+        return self.logs.due(self._ties.claimed)
 
     def follows(self, sender: Member, bucket: int, epoch: int) -> bool:
         """Whether operations of ``sender`` are taken here."""
@@ -237,7 +276,7 @@ class Replicas:
 
     def note_arrival(self, to: Member, now: int) -> None:
         """More of a batch that is long on its way has reached ``to``."""
-        for bucket in self._all_claims().get(to, ()):
+        for bucket in self._ties.claimed.get(to, ()):
             self.by_bucket[bucket].note_arrival(to, now)
 
     def take_prepare_acks(self, sender: Member, acks: Sequence[PrepareAck], now: int) -> None:
@@ -275,12 +314,16 @@ class Replicas:
     def _confirmed(self, replica: Replica, sender: Member, ack: NewEpochAck, now: int) -> None:
         replica.take_new_epoch_ack(sender, ack, now)
         self._uncommitted.get(sender, {}).pop(ack.bucket, None)
+        self._informed.discard(sender)
         self._follow_up(replica)
 
     def _take_grant(self, sender: Member, grant: Grant) -> None:
         if not self.leases.take_grant(sender, grant):
             return
         self.reads_until = 0
+        self.unanswered.discard(sender)
+        if grant.refused:
+            self._informed.discard(sender)
         doubtful = self._doubtful.get(sender)
         if doubtful:
             for bucket in [b for b, since in doubtful.items() if since <= grant.sent_ns]:
@@ -294,7 +337,9 @@ class Replicas:
             replica = self.by_bucket.get(bucket)
             return replica is not None and replica.is_led_by(sender, epoch)
 
-        grant = self.leases.take_beacon(sender, beacon, accept, now)
+        grant = self.leases.extend(sender, beacon, now) if sender in self._checked else None
+        grant = grant or self.leases.take_beacon(sender, beacon, accept, now)
+        self._checked.add(sender)
         self.talks.setdefault(sender, []).append(grant)
 
     def talk(self) -> list[Talk]:
@@ -308,30 +353,41 @@ class Replicas:
 
     # -- time
 
-    def tick(self, now: int, etcd_answers: bool = True, verdicts: Verdicts = ALL_WELL) -> None:
-        """To be called often: a few times in a beacon interval."""
+    def tick(
+        self, now: int, etcd_answers: bool = True, verdicts: Verdicts = ALL_WELL, idle: bool = False
+    ) -> None:
+        """To be called a few times in a beacon interval, unless all is ``calm``.
+
+        While the node is ``idle``, beacons that have no news wait for ``renew_leases``.
+        """
         self._verdicts = verdicts
         if self.dead:
             self._forget_hints(now)
         self._note_unheard(now)
         written = self.logs.resend(now - self._settings.timing.resend_ns)
-        for bucket in self._restless.union(written, self._unheard):
+        self._writing_ticks = self._writing_ticks + 1 if written else 0
+        for bucket in self._ticking.union(self._copying, written, self._unheard):
             replica = self.by_bucket[bucket]
             replica.tick(now, self.dead, etcd_answers, verdicts)
             self._follow_up(replica)
-        if now - self._beacon_ns >= self._pace.beacon_ns:
+        if self._renewing or now - self._beacon_ns >= self._pace.beacon_ns:
             self._beacon_ns = now
-            self._send_beacons(now)
+            self._send_beacons(now, to_all=self._renewing or not idle)
+            self._renewing = False
             self._promote(now)
             self._start_copies(now)
         self.settle(now)
+
+    def renew_leases(self) -> None:
+        """With the next tick."""
+        self._renewing = True
 
     def _note_unheard(self, now: int) -> None:
         """A bucket without writes has to get rid of a follower that is gone, too: without its
         grants nothing can be read, and no write would begin that finds it silent."""
         slow_ns = self._settings.timing.slow_ns
         self._unheard.clear()
-        for member, claims in self._all_claims().items():
+        for member, claims in self._ties.claimed.items():
             overdue = member in self.dead or now - self.leases.heard_ns(member) > slow_ns
             if goes_on_without(self._verdicts.get(member), primary=True, overdue=overdue):
                 self._unheard.update(claims)
@@ -350,24 +406,20 @@ class Replicas:
                 self.dead.discard(member)
                 del self._suspected[member]
 
-    def _send_beacons(self, now: int) -> None:
-        committed = self.logs.applied()
-        for member, claims in self._all_claims().items():
-            if claims:
-                beacon = self.leases.beacon(member, claims, now)
-                self.talks.setdefault(member, []).append(beacon)
-            self._tell_commits(member, claims, committed, now)
-
-    def _all_claims(self) -> dict[Member, dict[int, int]]:
-        """For each member the buckets, with epochs, that need its grant."""
-        if self._claims is None:
-            self._claims = {}
-            for bucket, replica in self.by_bucket.items():
-                if replica.tenure:
-                    eligible = replica.record.eligible if replica.record else ()
-                    for member in {*replica.followers, *eligible}:
-                        self._claims.setdefault(member, {})[bucket] = replica.tenure
-        return self._claims
+    def _send_beacons(self, now: int, to_all: bool) -> None:
+        self.unanswered.clear()
+        if self._ties.claimed and (committed := self.logs.applied()) != self._committed:
+            self._committed = committed
+            self._informed.clear()
+        for member in self._ties.claimed:
+            claims = self._ties.claims(member)
+            if to_all or member not in self._informed:
+                self.unanswered.add(member)
+                self.talks.setdefault(member, []).append(self.leases.beacon(member, claims, now))
+            if member not in self._informed:
+                self._tell_commits(member, claims, self._committed, now)
+                if not self._doubtful.get(member) and self._grants_all_until(member):
+                    self._informed.add(member)
 
     def _tell_commits(
         self, member: Member, claims: Mapping[int, int], committed: Sequence[int], now: int
@@ -388,16 +440,30 @@ class Replicas:
             self._fenced_ns = now
         if now - self._fenced_ns <= self._settings.timing.slow_ns:
             return  # while it granted nothing itself, it could not tell who was silent
-        for replica in self.by_bucket.values():
-            replica.drop_spared(now)
-            if replica.synced and replica.may_promote(now, self.dead, self._verdicts):
+        if now - self._swept_ns > self._settings.timing.copy_ns // 2:
+            self._swept_ns = now
+            for replica in self.by_bucket.values():
+                replica.drop_spared(now)
+        for replica in self._orphans(now):
+            if replica.may_promote(now, self.dead, self._verdicts):
                 assert replica.record is not None
                 self.promotions += 1
                 log.info("bucket %d: taking over from %s", replica.bucket, replica.record.primary)
                 replica.promote()
 
+    def _orphans(self, now: int) -> Iterator[Replica]:
+        """Those whose primary has no lease from us, or a link to us that is in question."""
+        for primary, buckets in self._ties.backed.items():
+            leased = {} if primary in self._verdicts else self.leases.granted_to(primary, now)
+            if self._covering.get(primary) is leased:
+                continue
+            if orphans := buckets.difference(leased):
+                yield from map(self.by_bucket.__getitem__, orphans)
+            else:
+                self._covering[primary] = leased
+
     def _start_copies(self, now: int) -> None:
-        for bucket in list(self._restless):
+        for bucket in self._restless:
             if len(self._copying) >= self._pace.copies_max:
                 return
             if self.by_bucket[bucket].start_copy(now, self._verdicts):
@@ -414,6 +480,7 @@ class Replicas:
         replica = self.by_bucket[bucket]
         if replica.copying is not None:
             self._uncommitted.get(replica.copying.member, {}).pop(bucket, None)
+            self._informed.discard(replica.copying.member)
         replica.copy_done(session, now)
         self._copying.discard(bucket)
         self._start_copies(now)
@@ -451,17 +518,17 @@ class Replicas:
     @property
     def partners(self) -> set[Member]:
         """Those who follow us, and the primaries that we follow."""
-        if self._claims is None or self._peers is None:
-            self._peers = set(self._all_claims())
-            for replica in self.by_bucket.values():
-                if replica.synced and not replica.tenure and replica.record is not None:
-                    self._peers.add(replica.record.primary)
-            self._peers.discard(self.me)
-        return self._peers
+        return {*self._ties.claimed, *self._ties.backed} - {self.me}
+
+    def late(self, now: int, limit_ns: int) -> set[Member]:
+        """Partners that were silent for so long, or have granted nothing."""
+        stingy = (m for m in self._ties.claimed if now - self.leases.heard_ns(m) > limit_ns)
+        return {*stingy, *self.silent(now, limit_ns)}
 
     def probe(self, member: Member, now: int) -> None:
         """See to it that it gets a beacon, if only one that claims nothing."""
-        if member not in self._all_claims():
+        self._informed.discard(member)
+        if member not in self._ties.claimed:
             self.talks.setdefault(member, []).append(self.leases.beacon(member, {}, now))
 
     def suspect(self, member: Member) -> None:
@@ -482,6 +549,8 @@ class Replicas:
             self._doubtful.pop(member, None)
             self.dead.discard(member)
             self._suspected.pop(member, None)
+            self._informed.discard(member)
+            self._checked.discard(member)
             self.leases.forget(member)
 
     # -- carrying out
@@ -512,6 +581,7 @@ class Replicas:
         elif isinstance(instruction, Copy):
             self.copies.append(instruction)
         else:
+            self._ties.follow(self.by_bucket[instruction.bucket])
             self.lost_buckets += instruction.lost
 
     def _changed(self, bucket: BucketId) -> None:
@@ -522,7 +592,10 @@ class Replicas:
         (self.shared.add if shared else self.shared.discard)(bucket)
         waits = not serving and bool(replica.tenure)
         (self.waiting.add if waits else self.waiting.discard)(bucket)
-        self._claims = self._peers = None
+        self._checked.clear()
+        self._covering.clear()
+        if replica.tenure and replica.record:
+            self._informed.difference_update(replica.followers, replica.record.eligible)
         self._unsettle_reads(bucket)
         self._follow_up(replica)
 
@@ -530,13 +603,12 @@ class Replicas:
         """Whose grants it takes to read it has changed: what was known before counts no more."""
         self.reads_until = 0
         self._objects.store.close_gate(bucket)
+        self._ties.follow(self.by_bucket[bucket])
 
     def read_limit(self, now: int) -> int:
         """Until when all served buckets may be read: worth asking when ``reads_until`` is over."""
         if self.reads_until <= now:
-            self.reads_until = min(
-                (self.by_bucket[b].serve_until() for b in self.served), default=1 << 62
-            )
+            self.reads_until = min((until for _, until in self._leased(1 << 62)), default=1 << 62)
         return self.reads_until
 
     def validate(self) -> None:
@@ -544,6 +616,9 @@ class Replicas:
         for bucket, replica in self.by_bucket.items():
             replica.validate()
             assert (bucket in self.served) == replica.serving, f"bucket {bucket}: served"
+            assert self._ties.is_current(replica), f"bucket {bucket}: ties"
+        for buckets, until in self._leased(1 << 62):
+            assert {self.serve_until(b) for b in buckets} == {until}, f"{buckets}: leases (I7)"
 
 
 def _talk(me: Member, to: Member, items: Sequence[Any]) -> Talk:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 
@@ -15,9 +16,10 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable
+from p2pkv.membership.rhythm import Rhythm
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.records import BucketChange
+from p2pkv.placement.records import BucketChange, View
 from p2pkv.protocol.replica_messages import TALK, decode, encode
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
@@ -34,13 +36,25 @@ log = logging.getLogger("p2pkv.replicator")
 TICKS_PER_BEACON = 5
 CONTACT_MAX_NS = 2 * clock.SECOND_NS
 """A bucket is not handed over if etcd was last heard from longer ago: it would stay stopped."""
-SILENT_BEACONS = 2.5
-"""A peer that was not heard of for so many beacon intervals is knocked at."""
+LATE_BEACONS = 1.5
+"""A peer whose word is so many beacon intervals late is knocked at."""
 KNOCK_TIMEOUT_S = 0.25
+KNOCK_STRETCH_MAX = 8
+"""Where many are late, all may be overloaded: each is knocked at more seldom."""
+GATHER_NS, GATHER_MAX_NS = 20 * clock.MILLISECOND_NS, clock.SECOND_NS
+"""For each node of the cluster, and at most."""
+
+
+def idle_beacon_s(config: NodeConfig) -> float:
+    """Between the beacons of an idle node: its leases last, and it is far from seeming slow."""
+    return max(config.beacon_s, min(config.lease_s - config.beacon_s, config.slow_s / 5))
 
 
 class Replicator:
-    """See the module. ``wake`` after anything that may have given the replicas something to say."""
+    """See the module. ``wake`` after anything that may have given the replicas something to say.
+
+    ``on_granted`` is called when the leases of a resting node were renewed.
+    """
 
     def __init__(
         self,
@@ -55,6 +69,8 @@ class Replicator:
         link_prober: LinkProber,
         authority: Authority,
         random: Random,
+        rhythm: Rhythm,
+        on_granted: Callable[[], None],
     ) -> None:
         self._config = config
         self._replicas = replicas
@@ -67,6 +83,12 @@ class Replicator:
         self._link_prober = link_prober
         self._authority = authority
         self._random = random
+        self._rhythm = rhythm
+        self._on_granted = on_granted
+        self._beats = 0
+        self._proposing = self._decided_ns = 0
+        self._watchdog: asyncio.TimerHandle | None = None
+        """Ends the node's rest unless all beacons are answered in time."""
         self._senders: dict[Member, Sender] = {}
         self._knocking: set[Member] = set()
         self._group: asyncio.TaskGroup | None = None
@@ -82,14 +104,25 @@ class Replicator:
             try:
                 while True:
                     self._tick(clock.monotonic())
-                    await asyncio.sleep(tick_s)
+                    await self._rhythm.pause(tick_s)
             finally:
                 self._group = None  # from here on it takes no tasks
 
     def _tick(self, now: int) -> None:
-        self._replicas.tick(now, self._etcd_answers(now), self._link_prober.tick(now))
+        replicas, rhythm, beacon_s = self._replicas, self._rhythm, self._config.beacon_s
+        idle = rhythm.idle
+        late = replicas.late(now, clock.seconds(rhythm.beat_s + beacon_s / 2)) if idle else None
+        if idle and self._beats != rhythm.beats:
+            self._beats = rhythm.beats
+            replicas.renew_leases()
+        replicas.tick(now, self._etcd_answers(now), self._link_prober.tick(now, late), idle)
         self._learning.reap(now)
-        self._knock(now)
+        if late or not idle:
+            self._knock(now, (rhythm.beat_s if idle else beacon_s) + LATE_BEACONS * beacon_s)
+        if late or not (replicas.calm and self._link_prober.calm):
+            rhythm.stir()
+        elif rhythm.resting and replicas.unanswered:
+            self._watchdog = asyncio.get_running_loop().call_later(beacon_s / 2, rhythm.stir)
         for member in self._senders.keys() - self._replicas.partners:
             self._senders.pop(member).close()
         for sender in self._senders.values():
@@ -115,9 +148,11 @@ class Replicator:
         if replicas.talks:
             for talk in replicas.talk():
                 self._sockets.send(talk.to, TALK, encode(talk))
-        if replicas.proposals:
-            changes, replicas.proposals = replicas.proposals, []
-            group.create_task(self._propose(changes))
+        if replicas.proposals and self._is_time_to_propose():
+            self._proposing += 1
+            changes = list({c.bucket: c for c in replicas.proposals}.values())  # the latest count
+            replicas.proposals = []
+            group.create_task(self._propose(changes)).add_done_callback(self._note_decided)
         if replicas.copies:
             copies, replicas.copies = replicas.copies, []
             self._copier.start(copies, group)
@@ -125,9 +160,16 @@ class Replicator:
     def take(self, frame: bytes) -> None:
         """Small messages came from a peer. Raises ProtocolError if it is none."""
         talk = decode(frame)
-        if self._cluster_view.is_newest(talk.sender):
-            self._replicas.take_talk(talk, clock.monotonic())
-            self.wake()
+        if not self._cluster_view.is_newest(talk.sender):
+            return
+        self._replicas.take_talk(talk, clock.monotonic())
+        if talk.beacon:
+            self._rhythm.join_in()
+        if talk.grant and self._watchdog and not self._replicas.unanswered:
+            self._watchdog.cancel()
+            self._watchdog = None
+            self._on_granted()
+        self.wake()
 
     def broke(self, member: Member) -> None:
         """The connection to a peer broke: see whether it is gone."""
@@ -148,6 +190,19 @@ class Replicator:
     def _etcd_answers(self, now: int) -> bool:
         contact = self._authority.last_contact_ns
         return contact is not None and now - contact <= CONTACT_MAX_NS
+
+    def _is_time_to_propose(self) -> bool:
+        """Each transaction wakes all nodes. So new copies, for which no client waits, gather."""
+        view = self._cluster_view.view
+        gather_ns = min(GATHER_MAX_NS, GATHER_NS * len(view.nodes))
+        if not self._proposing and clock.monotonic() - self._decided_ns >= gather_ns:
+            return True
+        replicas = self._replicas
+        return bool(replicas.dead) or not all(_can_wait(c, view) for c in replicas.proposals)
+
+    def _note_decided(self, _: object) -> None:
+        self._proposing -= 1
+        self._decided_ns = clock.monotonic()
 
     async def _propose(self, changes: list[BucketChange]) -> None:
         """Change records; go on until each outcome is definite (invariant I12)."""
@@ -181,11 +236,10 @@ class Replicator:
         over = [m for m in self._replicas.remembered if boots.get(m.node, m.boot) > m.boot]
         self._replicas.forget(over)
 
-    def _knock(self, now: int) -> None:
+    def _knock(self, now: int, limit_s: float) -> None:
         """Look after peers that are silent. A refused connection is a process that is gone."""
         assert self._group is not None
-        limit = int(SILENT_BEACONS * self._config.beacon_s * 1e9)
-        for member in self._replicas.silent(now, limit):
+        for member in self._replicas.silent(now, clock.seconds(limit_s)):
             if member not in self._knocking:
                 self._knocking.add(member)
                 self._group.create_task(self._knock_at(member))
@@ -203,12 +257,23 @@ class Replicator:
             except (ConnectionRefusedError, ConnectionResetError):
                 log.warning("%s is gone: it refuses connections", member)
                 self._replicas.suspect(member)
+                self._rhythm.stir()
             except (OSError, TimeoutError, ValueError):
                 pass  # it may be only far away, or slow, or its address is none
             if writer is not None:
                 writer.close()
                 with suppress(OSError):
                     await writer.wait_closed()
-            await asyncio.sleep(self._config.beacon_s / 2)
+            await asyncio.sleep(
+                self._config.beacon_s / 2 * min(len(self._knocking), KNOCK_STRETCH_MAX)
+            )
         finally:
             self._knocking.discard(member)
+
+
+def _can_wait(change: BucketChange, view: View) -> bool:
+    """Whether it only adds a copy, to a bucket that takes writes without it."""
+    found = view.buckets.get(change.bucket)
+    if found is None or view.meta is None or found.record.epoch != change.record.epoch:
+        return False
+    return view.meta.min_in_sync <= len(found.record.in_sync) < len(change.record.in_sync)

@@ -92,7 +92,8 @@ class NodeProcess:
         self.config = replace(self.config, **changes) if changes else self.config
         file = self._log.with_suffix(".toml")
         file.write_text(_toml(self.config))
-        command = [sys.executable, "-m", "p2pkv.cli", "node", "--json", f"--config={file}"]
+        command = [sys.executable, "-m", "p2pkv.commands.bare_node"]
+        environ = {k: v for k, v in os.environ.items() if not k.startswith("P2PKV_")}
         with self._log.open("ab") as log:
             self._log_begins = log.tell()
             self._process = subprocess.Popen(
@@ -100,7 +101,7 @@ class NodeProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env={k: v for k, v in os.environ.items() if not k.startswith("P2PKV_")},
+                env=environ | {"P2PKV_CONFIG": str(file)},
                 start_new_session=True,
             )
         self._pids.append(self._process.pid)

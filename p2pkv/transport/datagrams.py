@@ -44,6 +44,8 @@ _BROKEN = (
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
 _MONITORED = _BROKEN | zmq.EVENT_HANDSHAKE_SUCCEEDED
+_MORE, _LAST = int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.NOBLOCK)
+"""``send_multipart`` spends most of its time on combining these enums."""
 
 Handler = Callable[[bytes], object]
 """Takes a message's body. Raises ProtocolError if it is none."""
@@ -199,7 +201,10 @@ class Gossip:
     def send(self, member: Member, kind: bytes, body: bytes) -> None:
         """To one peer, if it can take it now."""
         try:
-            self._socket_to(member).send_multipart([self._token, kind, body], zmq.NOBLOCK)
+            socket = self._socket_to(member)
+            socket.send(self._token, _MORE)
+            socket.send(kind, _MORE)
+            socket.send(body, _LAST)
         except zmq.Again:
             self.dropped += 1
 

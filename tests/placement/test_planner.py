@@ -198,6 +198,16 @@ def test_the_first_plan_waits_for_more_nodes_to_come() -> None:
     assert c.counts() == {"a": 8, "b": 8}
 
 
+def test_the_plan_waits_while_nodes_keep_joining_but_not_for_ever() -> None:
+    c, plan = Cluster(), Planner(PlannerLimits(settle_s=1))
+    for name in "abc":
+        c.start(name)
+    for second in range(planner.RUSH_SETTLES_MAX + 1):
+        c.start(f"n{second}")
+        c.now = second * SECOND_NS
+        assert bool(c.step(plan)) == (second == planner.RUSH_SETTLES_MAX)
+
+
 def test_a_change_that_is_taken_back_in_time_changes_nothing() -> None:
     c, plan = Cluster(), Planner(PlannerLimits(settle_s=0.5))
     c.start("a")

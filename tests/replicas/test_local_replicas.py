@@ -25,6 +25,28 @@ def pair() -> Cluster:
 # -- messages
 
 
+def test_an_idle_primary_sends_beacons_only_to_renew_its_leases(pair: Cluster) -> None:
+    replicas = pair["a"].replicas
+    pair.tick()
+    pair.now += 3 * BEACON_NS
+    replicas.tick(pair.now, idle=True)
+    assert replicas.calm
+    assert not replicas.talks
+    assert replicas.late(pair.now, 2 * BEACON_NS) == {pair["b"].me}
+    replicas.renew_leases()
+    replicas.tick(pair.now, idle=True)
+    assert replicas.unanswered == {pair["b"].me}
+    pair.talk("ab")
+    assert not replicas.unanswered
+    assert replicas.serve_until(BUCKET) == pair.now + LEASE_NS
+
+
+def test_a_node_keeps_nothing_of_the_buckets_of_others() -> None:
+    cluster = Cluster("abc")
+    cluster.start("a", "b")
+    assert not cluster["c"].replicas.by_bucket
+
+
 def test_every_message_survives_its_encoding() -> None:
     op = Op(int(OpKind.UNPIN), b"k", checksum=(1 << 64) - 1)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(op), type=Op) == op

@@ -18,6 +18,7 @@ from p2pkv import clock
 from p2pkv.config import ClientConfig, Limits, NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ProtocolError
+from p2pkv.membership.rhythm import Rhythm
 from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor, Patience
@@ -99,6 +100,7 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     yield Replicator(
         NodeConfig(), node.replicas, node.learning, ClusterView(A, view, "f"), driver,
         DataServer(0, 1, 1), sockets, copier, link_prober, silent, random.Random(1),
+        Rhythm(1, object), lambda: None,
     )  # fmt: skip
     driver.close()
     sockets.close()

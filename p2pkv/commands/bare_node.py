@@ -1,0 +1,23 @@
+"""``python -m p2pkv.commands.bare_node``: ``p2pkv node --json``, configured by the environment.
+
+For programs that start nodes: the command line takes as long to load as all the rest of a start.
+"""
+
+from __future__ import annotations
+
+import gc
+
+from p2pkv.commands.output import command
+
+
+@command
+def main(as_json: bool) -> None:
+    gc.disable()  # until ``run``: imports make no garbage
+    from p2pkv.commands.serving import run
+    from p2pkv.config import NodeConfig, load
+
+    run(load(NodeConfig, {}), as_json)
+
+
+if __name__ == "__main__":
+    main(as_json=True)

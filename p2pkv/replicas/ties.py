@@ -1,0 +1,70 @@
+"""Which buckets tie this node to which peer, so that leases cost by the peer. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from p2pkv.placement.census import enter, strike
+from p2pkv.replication import Replica
+from p2pkv.types import Member
+
+
+class _Tie(NamedTuple):
+    """Under which keys a bucket stands in ``Ties``."""
+
+    tenure: int = 0
+    claimed: frozenset[Member] = frozenset()
+    backed: tuple[Member, ...] = ()
+    served: tuple[frozenset[Member], ...] = ()
+
+    @classmethod
+    def of(cls, replica: Replica) -> _Tie:
+        record = replica.record
+        if record is None or not replica.synced:
+            return cls()
+        if not replica.tenure:
+            return cls(backed=(record.primary,))
+        served = (frozenset(replica.grantors),) if replica.serving else ()
+        return cls(replica.tenure, frozenset((*replica.followers, *record.eligible)), (), served)
+
+
+class Ties:
+    """``follow`` is to be called for each replica that has changed."""
+
+    def __init__(self) -> None:
+        self.claimed: dict[Member, dict[int, int]] = {}
+        """Our buckets, with their epochs, that need the peer's grant."""
+        self.backed: dict[Member, set[int]] = {}
+        """The peer's buckets that we have a copy of."""
+        self.served: dict[frozenset[Member], set[int]] = {}
+        """By the peers whose grants it takes to read them."""
+        self._ties: dict[int, _Tie] = {}
+        self._claims: dict[Member, Mapping[int, int]] = {}
+
+    def claims(self, peer: Member) -> Mapping[int, int]:
+        """A copy of ``claimed[peer]``: the same object for as long as that stays the same."""
+        if peer not in self._claims:
+            self._claims[peer] = dict(self.claimed[peer])
+        return self._claims[peer]
+
+    def follow(self, replica: Replica) -> None:
+        bucket = replica.bucket
+        old, new = self._ties.get(bucket, _Tie()), _Tie.of(replica)
+        self._ties[bucket] = new
+        strike(self.backed, old.backed, bucket)
+        enter(self.backed, new.backed, bucket)
+        strike(self.served, old.served, bucket)
+        enter(self.served, new.served, bucket)
+        kept = old.claimed & new.claimed if old.tenure == new.tenure else frozenset()
+        for peer in old.claimed - kept:
+            self._claims.pop(peer, None)
+            del self.claimed[peer][bucket]
+            if not self.claimed[peer]:
+                del self.claimed[peer]
+        for peer in sorted(new.claimed - kept):
+            self._claims.pop(peer, None)
+            self.claimed.setdefault(peer, {})[bucket] = new.tenure
+
+    def is_current(self, replica: Replica) -> bool:
+        return self._ties.get(replica.bucket, _Tie()) == _Tie.of(replica)
