@@ -199,8 +199,8 @@ class LinkMonitor:
 
         An idle node tells which of its partners are ``late``.
         """
-        self._advance(now)
         partners = self._replicas.partners
+        self._advance(now, dozing=late is not None and self.calm and not partners)
         watched, stretch = (partners, 1) if late is None else (late, IDLE_STRETCH)
         probed = []
         self.verdicts, self.calm = {}, True
@@ -219,10 +219,12 @@ class LinkMonitor:
             self._clients = now - self._clients_ns() < self._now - self._alarm_ns
         return probed
 
-    def _advance(self, now: int) -> None:
+    def _advance(self, now: int, dozing: bool) -> None:
+        """``dozing``: ticks are far apart on purpose."""
         passed, self._ticked_ns = now - self._ticked_ns, now
-        self._now += min(passed, self._patience.answer_ns // 2)
-        if passed > self._patience.mute_ns:  # to the replicas everybody seems silent
+        patience = self._patience
+        self._now += min(passed, (patience.mute_ns if dozing else patience.answer_ns) // 2)
+        if passed > patience.mute_ns and not dozing:  # to the replicas everybody seems silent
             for link in self._peers.values():
                 link.trusted_ns, link.probed_ns = _NEVER, -_NEVER
 

@@ -204,6 +204,7 @@ class Planner:
 
     def _finishes(self, work: Iterator[None]) -> bool:
         """Go on with it for one slice of time."""
+        next(work, None)  # finding where to go on must not use the slice up
         end = self._clock() + SLICE_NS
         self.busy = any(self._clock() > end for _ in work)
         return not self.busy

@@ -364,7 +364,8 @@ class Replicas:
         if self.dead:
             self._forget_hints(now)
         self._note_unheard(now)
-        written = self.logs.resend(now - self._settings.timing.resend_ns)
+        sent_until = now - self._settings.timing.resend_ns
+        written = self.logs.resend(sent_until) if self.shared else []
         self._writing_ticks = self._writing_ticks + 1 if written else 0
         for bucket in self._ticking.union(self._copying, written, self._unheard):
             replica = self.by_bucket[bucket]

@@ -34,6 +34,8 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.replicator")
 
 TICKS_PER_BEACON = 5
+ALONE_STRETCH = 50
+"""A resting node that shares no bucket has no lease to renew, and ticks so much more seldom."""
 CONTACT_MAX_NS = 2 * clock.SECOND_NS
 """A bucket is not handed over if etcd was last heard from longer ago: it would stay stopped."""
 LATE_BEACONS = 1.5
@@ -53,7 +55,7 @@ def idle_beacon_s(config: NodeConfig) -> float:
 class Replicator:
     """See the module. ``wake`` after anything that may have given the replicas something to say.
 
-    ``on_granted`` is called when the leases of a resting node were renewed.
+    ``on_granted`` is called when the leases of an idle node were renewed.
     """
 
     def __init__(
@@ -104,7 +106,9 @@ class Replicator:
             try:
                 while True:
                     self._tick(clock.monotonic())
-                    await self._rhythm.pause(tick_s)
+                    await self._rhythm.pause(
+                        tick_s, 1 if self._replicas.partners else ALONE_STRETCH
+                    )
             finally:
                 self._group = None  # from here on it takes no tasks
 
@@ -165,9 +169,9 @@ class Replicator:
         self._replicas.take_talk(talk, clock.monotonic())
         if talk.beacon:
             self._rhythm.join_in()
-        if talk.grant and self._watchdog and not self._replicas.unanswered:
-            self._watchdog.cancel()
-            self._watchdog = None
+        if talk.grant and self._rhythm.idle and not self._replicas.unanswered:
+            if self._watchdog:
+                self._watchdog.cancel()
             self._on_granted()
         self.wake()
 

@@ -1,0 +1,28 @@
+"""A node without clients rests, and notices all the same when a peer falls silent."""
+
+from __future__ import annotations
+
+import asyncio
+
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.node import Node
+from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.observer import lacking
+
+
+async def test_a_resting_node_takes_over_from_one_that_stops(etcd: EtcdCluster) -> None:
+    async with Cluster(0, etcd=etcd, replication_factor=2, swim={"preset": "wan"}) as cluster:
+        # Neither gossip nor the end of a session shall be what wakes it.
+        peer = cluster.add_node(
+            wait=False, etcd={"endpoints": etcd.endpoints, "session_ttl_s": 600}
+        )
+        async with Node(cluster.node_config("here")) as node:
+            await asyncio.to_thread(cluster.wait_settled, ["n0", "here"])
+            await asyncio.to_thread(cluster.wait, lambda: not lacking(cluster.view()), "copied")
+            kv, values = node.client(timeout=30), {f"k{i}": b"%d" % i for i in range(64)}
+            await kv.batch_put(values)
+            await asyncio.to_thread(cluster.wait, lambda: not node._rhythm.idle, "it is in use")
+            await asyncio.to_thread(cluster.wait, lambda: node._rhythm.resting, "it rests")
+            peer.pause()
+            await asyncio.to_thread(cluster.wait, lambda: not cluster.owned("n0"), "taken over")
+            assert await kv.batch_get(list(values)) == list(values.values())
