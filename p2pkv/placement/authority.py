@@ -429,6 +429,16 @@ async def discover(config: EtcdConfig, cluster: str) -> View:
         return await etcd_view.load(client, keys, etcd_view.Decoder(keys), View())
 
 
+async def discover_nodes(config: EtcdConfig, cluster: str) -> View:
+    """``discover`` with only the nodes, or ``meta`` if there are none: buckets may be many."""
+    keys = etcd_view.Keys(cluster)
+    async with EtcdClient(config, patient=False) as client:
+        found = await client.get_prefix(keys.node(NodeId("")))
+        if not found.kvs:
+            found = await client.get_prefix(keys.meta)
+        return etcd_view.Decoder(keys).view(*found, View())
+
+
 async def clusters(config: EtcdConfig) -> list[str]:
     """The names of the first clusters in this etcd; none if our user may not see them.
 

@@ -113,7 +113,7 @@ async def _ask(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) ->
     each_once_s = etcd.attempt_timeout_s * (len(etcd.endpoints) + 1)
     total_s = min(etcd.total_timeout_s, each_once_s, left_s * ETCD_SHARE)
     etcd = msgspec.structs.replace(etcd, total_timeout_s=total_s)
-    view = await asyncio.wait_for(authority.discover(etcd, cluster), left_s)
+    view = await asyncio.wait_for(authority.discover_nodes(etcd, cluster), left_s)
     found = [record.control[0] for record in view.nodes.values() if record.control]
     if found:
         know(etcd, cluster, found)
