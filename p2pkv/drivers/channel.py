@@ -41,7 +41,7 @@ from p2pkv.types import Member
 from p2pkv.ucx_transfer import UcxConfig, UcxEngine
 
 SLOTS, BLOCKING_SLOTS = 8, 4
-NOTES_EVERY = 16
+NOTES_EVERY = 128
 """Direct calls after which hedging hears of them, at the latest."""
 
 
@@ -154,6 +154,9 @@ class Channel:
             call.answer(LATE)
 
     # -- late nodes
+
+    def goes_around(self) -> bool:
+        return bool(self._router.hedging.late(monotonic()))
 
     def next_look(self, hedge: Hedge | None, deadline_ns: int) -> int:
         """When an exchange is to ``look`` at its calls."""

@@ -38,12 +38,17 @@ given up."""
 STAY_NS = 20 * MILLISECOND_NS
 """So long a blocking caller stays in native code for a long payload: each time that it comes back
 it may have to wait for the GIL."""
+STAY_BRIEFLY_NS = 2 * MILLISECOND_NS
+"""The same where all links are to be kept busy: one that is not read for long stands still."""
 
 _CHANGE_ROOM = frozenset({Kind.LEASE, Kind.FILLED})
 
 
 class Owner(Protocol):
     """Who uses a connection."""
+
+    def goes_around(self) -> bool:
+        """Whether gets go around a late node."""
 
     def connection_ready(self) -> None: ...
 
@@ -260,7 +265,8 @@ class DataConnection(Stream):
 
     def _stay(self, move: Any, views: list[memoryview]) -> int:
         """Bytes that were moved. A connection that has failed says so again when it is used."""
-        count: int = move(self._fd, views, monotonic() + STAY_NS)[0]
+        stay_ns = STAY_BRIEFLY_NS if self._owner.goes_around() else STAY_NS
+        count: int = move(self._fd, views, monotonic() + stay_ns)[0]
         return count
 
     # -- receiving

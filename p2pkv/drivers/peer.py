@@ -49,6 +49,8 @@ class Home(Protocol):
     def slots(self) -> Slots:
         """Raises P2PKVError where there is no UCX."""
 
+    def goes_around(self) -> bool: ...
+
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None: ...
 
 
@@ -301,6 +303,9 @@ class NodePeer:
         except (OSError, ValueError):
             transfers.stop()
             self._no_data_before = monotonic() + NO_DATA_NS
+
+    def goes_around(self) -> bool:
+        return self._home.goes_around()
 
     def connection_ready(self) -> None:
         self._no_data_before = 0

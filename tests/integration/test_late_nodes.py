@@ -12,6 +12,7 @@ from support import KINDS, client_of, figure
 from p2pkv import InvalidArgument
 from p2pkv.adapters.cache import Cache, CacheConfig, Reason
 from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.drivers.channel import NOTES_EVERY
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations import node_health
 from p2pkv.operations.routing import Router
@@ -67,7 +68,7 @@ def test_a_copy_answers_for_a_stopped_node_whose_late_bytes_go_nowhere(
     key, value, target = cluster.key_of("n0"), b"v" * 300_000, bytearray(300_000)
     put_and_read_from_backup(kv, cluster, key, value)
     router_of(kv).hedging.rests = {}
-    assert all(kv.exists(key) for _ in range(20)), "so that direct calls hear of it"
+    assert all(kv.exists(key) for _ in range(NOTES_EVERY)), "so that direct calls hear of it"
     cluster["n0"].pause()
     try:
         assert kv.get_into(key, target, timeout=15) == len(value)
