@@ -1,10 +1,15 @@
-"""Reads over links of limited bandwidth, while one node is sick. Needs root.
+"""Reads over links of limited bandwidth: while a node is sick, and of a hot prompt. Needs root.
 
-    python benchmarks/load.py
+    python benchmarks/load.py [--parts sick hot]
 
-Four nodes with two copies run in network namespaces. One client reads batches of write-once blocks,
-as many of each node, and compares every byte. In the disturbed run one node is stopped for 200 ms
-as every tenth batch begins, unless it still stands. Prints a line for each kind of client.
+Nodes run in network namespaces. Clients read write-once blocks, and compare every byte.
+
+sick: Four nodes with two copies. One client reads batches, as many blocks of each node. In the
+disturbed run one node is stopped for 200 ms as every tenth batch begins, unless it still stands.
+Prints a line for each kind of client.
+
+hot: Nine nodes. A prompt lies under one hash tag, so it has one owner, and a client on each of the
+other eight hosts reads it again and again. Prints a line without hot copies, and one with them.
 """
 
 from __future__ import annotations
@@ -13,11 +18,13 @@ import argparse
 import asyncio
 import json
 import os
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from random import Random
 from statistics import quantiles
 from typing import Any
 
@@ -32,17 +39,18 @@ NODES, BLOCKS_EACH, BLOCK_BYTES = 4, 24, 32 << 10
 STOP_S, STOP_EVERY = 0.2, 10
 WARM_UP = 10
 CLIENTS = ("blocking", "asyncio", "unhedged")
+READERS, PROMPT_BLOCKS = 8, 64
 
 Read = Callable[[list[str], list[bytearray]], Any]
 
 
 @contextmanager
-def hosts(nodes: int, bits_per_s: int) -> Iterator[Cluster]:
-    """A cluster with two copies, each node behind a link of its own."""
+def hosts(nodes: int, bits_per_s: int, **settings: Any) -> Iterator[tuple[Cluster, Namespaces]]:
+    """A cluster with each node behind a link of its own."""
     with (
         Namespaces() as network,
         EtcdCluster(1, host=network.etcd_address) as etcd,
-        Cluster(0, etcd=etcd, replication_factor=2, bucket_count=256, insecure=True) as cluster,
+        Cluster(0, etcd=etcd, bucket_count=256, insecure=True, **settings) as cluster,
     ):
         for name in (f"n{i}" for i in range(nodes)):
             address = network.add(name)
@@ -50,7 +58,7 @@ def hosts(nodes: int, bits_per_s: int) -> Iterator[Cluster]:
             cluster.add_node(name, wait=False, prefix=network.prefix(name), bind=address, host=name)
         cluster.wait_settled()
         cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
-        yield cluster
+        yield cluster, network
 
 
 @contextmanager
@@ -99,7 +107,10 @@ def gets(kv: Client) -> float:
 
 
 def sick_node(options: argparse.Namespace) -> None:
-    with hosts(NODES, options.mbits * 10**6) as cluster, cluster.client() as kv:
+    with (
+        hosts(NODES, options.mbits * 10**6, replication_factor=2) as (cluster, _),
+        cluster.client() as kv,
+    ):
         blocks = put_blocks(kv)
         for kind in options.clients:
             row: dict[str, Any] = {"client": kind}
@@ -119,17 +130,74 @@ def sick_node(options: argparse.Namespace) -> None:
             print(json.dumps(row), flush=True)
 
 
+def prompt() -> dict[str, bytes]:
+    return {f"{{prompt}}{i}": Random(i).randbytes(BLOCK_BYTES) for i in range(PROMPT_BLOCKS)}
+
+
+def read_prompt(cluster: str, seed: str, begin: str, end: str) -> None:
+    """Prints how many bytes came between these two moments."""
+    blocks, count = prompt(), 0
+    with Client(seeds=[seed], cluster=cluster) as kv:
+        while time.monotonic() < float(end):
+            batches(kv.batch_get_into, blocks, 1)
+            count += float(begin) <= time.monotonic() < float(end)
+    print(count * PROMPT_BLOCKS * BLOCK_BYTES)
+
+
+def hot_prompt(options: argparse.Namespace, hot_copies: bool) -> None:
+    link = options.mbits * 10**6 // 8
+    settings = {"hot_copies": hot_copies, "replication_factor": options.copies}
+    with (
+        hosts(1 + READERS, 8 * link, network_bytes_per_s=link, **settings) as (cluster, network),
+        cluster.client() as kv,
+        ExitStack() as stack,
+    ):
+        kv.batch_put(prompt(), write_once=True)
+        (owner,) = {place.member.node for place in kv.locate(prompt()) if place}
+        begin = time.monotonic() + options.spread_s
+        command = [sys.executable, __file__, "--reader", cluster.name, cluster.endpoint(owner)]
+        command += [str(begin), str(begin + options.seconds)]
+        others = [network.prefix(node.name) for node in cluster if node.name != owner]
+        readers = [
+            stack.enter_context(subprocess.Popen([*host, *command], stdout=subprocess.PIPE))
+            for host in others
+        ]
+        rates = [int(process.communicate()[0]) / options.seconds for process in readers]
+        figures = [node.figures for node in kv.stats().values()]
+    row = {
+        "hot_copies": hot_copies,
+        "mb_per_s": round(sum(rates) / 1e6, 1),
+        "times_link": round(sum(rates) / link, 2),
+        "times_link_if_all_were_the_slowest": round(READERS * min(rates) / link, 2),
+        "copies": sum(node["hot_copies"] for node in figures),
+        "copied_mb": round(sum(node["hot_fetched_bytes_total"] for node in figures) / 1e6, 1),
+    }
+    print(json.dumps(row), flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--batches", type=int, default=500, help="of each run")
     parser.add_argument("--mbits", type=int, default=200, help="per second, of each node's link")
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
+    parser.add_argument("--parts", nargs="+", choices=("sick", "hot"), default=("sick", "hot"))
+    parser.add_argument("--spread-s", type=float, default=20, help="hot: before it is measured")
+    parser.add_argument("--seconds", type=int, default=10, help="hot: measured")
+    parser.add_argument("--copies", type=int, default=1, help="hot: the replication factor")
+    parser.add_argument("--reader", nargs=4, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.batches < 2 or options.mbits < 1:
-        parser.error("--batches must be 2 or more, and --mbits 1 or more")
+    if options.reader:
+        read_prompt(*options.reader)
+        return
+    if options.batches < 2 or min(options.mbits, options.seconds) < 1:
+        parser.error("--batches must be 2 or more, and --mbits and --seconds 1 or more")
     if not isolation.inside():
         sys.exit(isolation.why_not() or isolation.run([sys.executable, *sys.argv]))
-    sick_node(options)
+    if "sick" in options.parts:
+        sick_node(options)
+    if "hot" in options.parts:
+        hot_prompt(options, hot_copies=False)
+        hot_prompt(options, hot_copies=True)
 
 
 if __name__ == "__main__":

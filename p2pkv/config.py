@@ -315,6 +315,9 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     on all nodes."""
     network_bytes_per_s: Bytes = 0
     """What this node's network carries each way; 0: the speed of the host's fastest link."""
+    hot_copies: bool = True
+    """Whether this node copies ``write_once`` values to other hosts while many read them, and keeps
+    such copies for others."""
 
     # -- copies
     beacon_s: Positive = 0.125

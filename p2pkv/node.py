@@ -63,6 +63,8 @@ from p2pkv.server import keying, replica_requests
 from p2pkv.server.draining import Draining
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
+from p2pkv.server.hot_holder import HotHolder
+from p2pkv.server.hot_lender import HotLender
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load, LoadReporter
 from p2pkv.server.metrics import Metrics
@@ -283,6 +285,7 @@ class Node:
                     self._close_gates()
                     self._last_stats = self.stats()
                     await self._driver.aclose()
+                    await self._hot_lender.close()
             finally:
                 await _quietly(authority.resign())
                 await _quietly(authority.deregister())
@@ -309,6 +312,7 @@ class Node:
         self._compose_server(member, meta, arena)
         self._compose_replication(authority, member)
         self._compose_placement(authority)
+        self._compose_hot_copies()
         self._monitor = Monitor(self._make_metrics(), self._planner, self._driver, self.http_url)
         self._site = Site(self._monitor, self._listeners.guard)
         self._route_requests()
@@ -390,7 +394,7 @@ class Node:
             config, self._handlers, self._sessions, self._cluster_view, listeners.server,
             self._welcome(member, arena),
         )  # fmt: skip
-        self._router = Router()
+        self._router = Router(me=member)
         as_client = {
             "cluster": config.cluster,
             "seeds": [self.endpoint],
@@ -445,6 +449,13 @@ class Node:
             authority, view, self._driver, self._listeners, self._handlers.requests
         )
 
+    def _compose_hot_copies(self) -> None:
+        self._hot_holder = HotHolder(self._store, self._router, self._driver, self._reporter.ratio)
+        self._hot_lender = HotLender(
+            self.config, self._replicas, self._cluster_view, self._router, self._driver,
+            self._reporter, self._contact_ns, self._random,
+        )  # fmt: skip
+
     def _route_requests(self) -> None:
         """Who answers the kinds of request that are not about keys."""
         for handlers in (
@@ -452,6 +463,8 @@ class Node:
             self._scrub.handlers,
             self._draining.handlers,
             self._reach.handlers,
+            self._hot_lender.handlers,
+            self._hot_holder.handlers,
             self._monitor.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
             OneSided(self._fabric, self._sessions, self._store).handlers,
@@ -475,6 +488,8 @@ class Node:
             sessions=self._sessions,
             scrub=self._scrub,
             reach=self._reach,
+            hot_lender=self._hot_lender,
+            hot_holder=self._hot_holder,
             fabric=self._fabric,
             started_ns=clock.monotonic(),
             contact_ns=self._contact_ns,
@@ -521,6 +536,8 @@ class Node:
                 self._reporter.run(),
                 self._write_back.run(),
                 self._draining.run(),
+                self._hot_lender.run(at_rest(60)),
+                self._hot_holder.run(),
                 self._reach.run(at_rest(4)),
                 self._replicator.run(),
                 self._anti_entropy.run(asyncio.sleep if eager else at_rest(COMPARING_STRETCH)),
@@ -649,7 +666,8 @@ class Node:
 
     def _usage(self) -> object:
         stats = self._store.stats()
-        return stats.counters, stats.readers, stats.allocated, self._handlers.admission.refused
+        asked = self._handlers.admission.refused + self._hot_lender.renewals
+        return stats.counters, stats.readers, stats.allocated, asked
 
     def _digest(self) -> Digest:
         revision = self._fencing.told_revision(clock.monotonic())

@@ -23,6 +23,7 @@ from msgspec.structs import astuple
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
 from p2pkv.config import NodeConfig, default
+from p2pkv.membership.loans import Loans
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.links import ALL_WELL, Verdict, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
@@ -62,6 +63,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     me: Member
     min_in_sync: int = default(NodeConfig, "min_in_sync")
     timing: Timing = Timing()
+    loans: Loans = msgspec.field(default_factory=Loans)
 
 
 class Role(Enum):
@@ -175,6 +177,7 @@ class Replica:
         self.min_in_sync = settings.min_in_sync
         self.timing = settings.timing
         self.leases = leases
+        self.loans = settings.loans
         self._member_of = member_of
         self.out = out
         self.record: BucketRecord | None = None
@@ -798,11 +801,13 @@ class Replica:
         ready = [m for m in confirmed if self.log.progress(m).acked >= applied]
         waits = self.missing() is not None
         target = None if waits or not etcd_answers else self._successor(record, ready, now)
+        new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
+        if (target or new) and self.loans.recall_range(self.bucket, b"", now):
+            return  # they could write while hot copies still serve
         self._hand_to(target, now)
         if target is not None:
             self._hand_over(record, target, ready)
             return
-        new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
         if new:
             in_sync = (*record.in_sync, *new)
             eligible = record.eligible if len(in_sync) < self.min_in_sync else ()

@@ -25,7 +25,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.replica_messages import LOG_ENTRIES_MAX, Op, PrepareAck
 from p2pkv.protocol.wire import Status
-from p2pkv.store.objects import Summary
+from p2pkv.store.objects import Object, Summary
 from p2pkv.store.store import Bindings, Store
 from p2pkv.types import Member
 
@@ -156,6 +156,7 @@ _bindings: Final = Bindings(
     counters=LogCounters,
     end_arrival=wire.Replicated | None,
     entries=list[Entry],
+    settled=list[Object | None],
     events=list[_Finished | Event] | None,
     next_batch=tuple[wire.Replicate, list[tuple[int, int, int]]] | None,
     progress=Progress,
@@ -215,6 +216,12 @@ class Logs:
     def refusals(self, buckets: Sequence[int], min_replicas: int = 1) -> bytes:
         """For each bucket why it takes no write now, or OK."""
         return bytes(self.call("refusals", min_replicas, buckets))
+
+    def settled(
+        self, buckets: Sequence[int], keys: Sequence[bytes], now: int
+    ) -> list[Object | None]:
+        """The object of each key that no operation is about to change. Eviction counts a use."""
+        return list(self.call("settled", now, list(zip(buckets, keys, strict=True))))
 
     def submit(
         self,

@@ -25,7 +25,7 @@ static uint64_t append(struct p2pkv_layout *layout, uint64_t bytes) {
 struct p2pkv_layout p2pkv_layout_for(uint32_t buckets, uint32_t entries, uint32_t cells) {
     struct p2pkv_layout layout = {.buckets = buckets, .entries = entries, .cells = cells};
     append(&layout, sizeof(struct p2pkv_index));
-    layout.gates_at = append(&layout, buckets * sizeof(uint64_t));
+    layout.gates_at = append(&layout, (buckets + 1ull) * sizeof(uint64_t));
     layout.chains_at = append(&layout, entries * sizeof(struct p2pkv_chain));
     layout.entries_at = append(&layout, entries * sizeof(struct p2pkv_entry));
     layout.cells_at = append(&layout, cells * sizeof(struct p2pkv_cell));

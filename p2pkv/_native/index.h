@@ -27,6 +27,8 @@
  *   frees the lock that the next boot needs, and readers look at that mark after the chain.
  * - An expired entry is no miss, but left to the node, which may be prolonging it at that moment.
  * - A node with a disk has more than its index. There entry 0 has expired, so no miss counts.
+ * - Hot copies of other nodes' values lie in one more bucket, and expire with their loans. Only hits
+ *   count there, and its gate only says whether it has any.
  *
  * A reader copies the value and then looks at the header before it. That is cleared before the
  * memory is reused or the value moved, and versions never come back.
@@ -38,7 +40,7 @@
 #include <stdint.h>
 
 enum {
-    P2PKV_INDEX_LAYOUT = 4,
+    P2PKV_INDEX_LAYOUT = 5,
     P2PKV_KEY_MAX = 1024,
     P2PKV_SAMPLED_READS = 8192,
     P2PKV_VALUE_HEADER = 64,
@@ -83,7 +85,7 @@ struct p2pkv_chain {
 };
 
 struct p2pkv_entry {
-    uint64_t offset : 48, bucket : 16; /* the value's offset in the arena, behind its header */
+    uint64_t offset : 47, bucket : 17; /* the value's offset in the arena, behind its header */
     uint64_t size : 48, key_length : 16;
     uint64_t version;
     uint64_t expires_at; /* by clock.h; 0: never. Before the commit: the time to live */
@@ -189,14 +191,20 @@ static inline bool p2pkv_index_mark(const struct p2pkv_index *index, uint32_t en
     return true;
 }
 
+static inline bool p2pkv_is_hot_copy(const struct p2pkv_index *index, uint32_t entry) {
+    return p2pkv_entries(index)[entry].bucket == index->layout.buckets;
+}
+
 static inline bool p2pkv_is_sampled(const struct p2pkv_index *index, uint32_t entry) {
-    return p2pkv_entries(index)[entry].hash >=
-           atomic_load_explicit(&index->sampled_from, memory_order_relaxed);
+    uint64_t least = atomic_load_explicit(&index->sampled_from, memory_order_relaxed);
+    return p2pkv_entries(index)[entry].hash >= least && !p2pkv_is_hot_copy(index, entry);
 }
 
 /* Notes a read, also for the miss-ratio curve: once a second, so no hot key floods the ring. */
 static inline void p2pkv_note_read(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
-    if (p2pkv_index_mark(index, entry, now) && p2pkv_is_sampled(index, entry)) {
+    if (p2pkv_is_hot_copy(index, entry)) { /* its mark counts reads */
+        atomic_fetch_add_explicit(&p2pkv_marks(index)[entry], 1, memory_order_relaxed);
+    } else if (p2pkv_index_mark(index, entry, now) && p2pkv_is_sampled(index, entry)) {
         struct p2pkv_counts *counts = p2pkv_counts(index);
         uint32_t at = atomic_fetch_add_explicit(&counts->noted, 1, memory_order_relaxed);
         atomic_store_explicit(&counts->sampled[at % P2PKV_SAMPLED_READS], entry,

@@ -14,6 +14,7 @@ struct map {
     struct p2pkv_index *index;
     char *arena;
     uint64_t arena_bytes;
+    uint64_t hot; /* whether its hot copies are read */
 };
 
 struct maps {
@@ -72,6 +73,18 @@ static const struct p2pkv_chain *chain_of(const struct found *found, const struc
     return p2pkv_chain_of(found->map->index, p2pkv_chain_hash(key));
 }
 
+/* For a key whose bucket no node of this host serves. */
+static void find_hot(const struct maps *maps, struct p2pkv_key key, struct found *found) {
+    for (const struct map *map = maps->map; map < maps->map + maps->count; map++) {
+        struct p2pkv_sight sight;
+        key.bucket = (uint32_t)map->index->layout.buckets;
+        if (map->hot && p2pkv_gates(map->index)[key.bucket] &&
+            p2pkv_index_find(map->index, &key, &sight) && sight.entry &&
+            sight.until > found->sight.until)
+            found->map = map, found->sight = sight;
+    }
+}
+
 /* What stands where, for `n` keys from `first` on. In passes, so that cache misses overlap. */
 static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first, Py_ssize_t n,
                        struct found *found) {
@@ -90,6 +103,8 @@ static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first
     for (Py_ssize_t i = 0; i < n; i++) {
         if (found[i].map && !p2pkv_index_find(found[i].map->index, &chunk[i], &found[i].sight))
             found[i].map = NULL;
+        if (found[i].map && !found[i].sight.until)
+            find_hot(maps, chunk[i], &found[i]);
         found[i].there = found[i].map && found[i].sight.entry;
     }
 }

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import sys
+import time
 from typing import Annotated
 
 import typer
 
+from p2pkv.clock import SECOND_NS
 from p2pkv.commands.output import (
     FAILED,
     MISS,
@@ -39,6 +41,8 @@ def forget(
     With --json: {"node", "boot", "buckets"}. Asks first, unless --yes is given.
     """
     from p2pkv.commands import survey
+    from p2pkv.membership.loans import LOAN_NS
+    from p2pkv.membership.read_leases import grace_ns
 
     view = survey.read_view(config)
     if node not in view.boots:
@@ -53,6 +57,8 @@ def forget(
         if node in view.nodes:
             say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
         _confirm(f"Forget {node!r}?")
+    if node in view.nodes:
+        time.sleep(grace_ns(LOAN_NS) / SECOND_NS)  # hot copies of its values may still serve
     boot = survey.change(config, lambda authority: authority.forget(NodeId(node)))
     if as_json:
         print_json({"node": node, "boot": boot, "buckets": owned})

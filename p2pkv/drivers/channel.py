@@ -18,7 +18,7 @@ from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
-from p2pkv.drivers.direct import Outcome, Routes, native_call
+from p2pkv.drivers.direct import GET, Outcome, Routes, native_call
 from p2pkv.drivers.peer import NodePeer
 from p2pkv.drivers.shared_index import Published
 from p2pkv.drivers.transfers import SharedTransfers
@@ -112,7 +112,9 @@ class Channel:
         self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
     ) -> Outcome:
         """See ``direct``. After an exception the channel is to be closed."""
-        routes = self._routes
+        routes, hot = self._routes, self._router.hot
+        if hot.told and kind == GET and hot.meets(keys, monotonic()):
+            return None
         if routes is None or self._table is not self._router.table:
             routes = self._new_routes()
             if routes is None:

@@ -34,10 +34,14 @@ os.register_at_fork(after_in_child=_forget_all)
 class Published:
     """The indexes that a client has mapped. For any thread."""
 
-    __slots__ = ("__weakref__", "_arenas", "_lock", "bytes_max", "reader")
+    __slots__ = ("__weakref__", "_arenas", "_hot", "_lock", "bytes_max", "reader")
 
-    def __init__(self, bytes_max: int = ANY_BYTES) -> None:
-        """``bytes_max``: values of more bytes together are left to their owners."""
+    def __init__(self, bytes_max: int = ANY_BYTES, hot: bool = True) -> None:
+        """``bytes_max``: values of more bytes together are left to their owners.
+
+        ``hot``: whether hot copies are read, too.
+        """
+        self._hot = hot
         self.bytes_max = bytes_max
         self._lock = threading.Lock()
         self._arenas: dict[Peer, SharedArena] = {}
@@ -63,7 +67,7 @@ class Published:
             if arena.index is not None and arena.index.alive
         }
         maps = [arena.index for arena in self._arenas.values() if arena.index is not None]
-        self.reader = Reader(maps) if maps else None
+        self.reader = Reader(maps, self._hot) if maps else None
 
     def clear(self) -> None:
         """Everything is left to its owner."""

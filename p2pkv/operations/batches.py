@@ -84,6 +84,11 @@ class GetBatch(Keyed):
             request.sink = lambda body: self.sink(items, body)
         return request
 
+    def request_hot(self, to: Member, items: Sequence[int]) -> Request:
+        request = self.request(to, items)  # a backup's own copy has no lease
+        request.body = msgspec.structs.replace(request.body, any_copy=False)
+        return request
+
     def sink(self, items: Sequence[int], body: wire.Values) -> list[Parts]:
         """Where the values of an answer go; those that find no room go nowhere."""
         check_number("values", len(body.sizes), len(items))

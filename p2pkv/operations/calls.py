@@ -302,6 +302,7 @@ class Operations:
         self, ctx: Context, op: GetBatch, begun: Begun | None = None, make: Make | None = None
     ) -> Operation[list[Any]]:
         op.any_copy = self.any_copy
+        op.hot = self.any_copy and op.kind == Kind.GET
         absent_at = ctx.began + op.within_ms * MILLISECOND_NS
         if timed := ctx.began < absent_at <= ctx.deadline:
             ctx.deadline = absent_at

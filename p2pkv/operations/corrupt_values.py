@@ -82,7 +82,7 @@ def recheck(ctx: Context, op: GetBatch) -> Operation[None]:
             again[i] = position
     if not again:
         return
-    op.suspects = []
+    op.suspects, op.hot = [], False
     yield from keyed(ctx, op, list(again))
     for i in op.suspects:
         op.results[i] = check.on_the_way(again[i])

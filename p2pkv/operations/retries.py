@@ -3,6 +3,7 @@
 Rules of retrying, for each request that got no answer:
 
 * A read may be sent again, to anyone; a get also if its node is only late (``hedging``).
+* What a hot copy does not answer is asked of the owner at once.
 * A write is sent again *as the same request* to the same member: the member keeps its recent
   answers and does not run it twice. If it no longer keeps them, or has begun the session anew, the
   outcome is Indeterminate.
@@ -21,12 +22,15 @@ Rules of retrying, for each request that got no answer:
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import compress
 from typing import Any
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
+from p2pkv.operations.hot_reads import holders_for
 from p2pkv.operations.outcomes import (
     DEADLINE,
     DEFERRED,
@@ -64,6 +68,8 @@ class Keyed:
     mutating = False
     any_copy = False
     """Whether a backup may be asked when the owner does not answer."""
+    hot = False
+    """Whether hot copies are asked first."""
     of_copies = False
     """Whether it has come to that: it is to be asked in a way that backups answer."""
     repeatable = False
@@ -99,6 +105,9 @@ class Keyed:
     def request(self, to: Member, items: Sequence[int]) -> Request:
         raise NotImplementedError
 
+    def request_hot(self, to: Member, items: Sequence[int]) -> Request:
+        raise NotImplementedError
+
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
         """Take in the answer for ``items``. Returns the status of each; empty: all are done.
 
@@ -114,10 +123,13 @@ class Keyed:
 class Sent:
     """A request under way: the items it carries and the generations of buckets at the time."""
 
-    __slots__ = ("generations", "items", "losses", "request", "unsure", "why")
+    __slots__ = ("generations", "hot", "items", "losses", "request", "unsure", "why")
 
-    def __init__(self, request: Request, items: Sequence[int], table: Table) -> None:
+    def __init__(
+        self, request: Request, items: Sequence[int], table: Table, hot: bool = False
+    ) -> None:
         self.request = request
+        self.hot = hot
         self.items = items
         self.generations = table.generations
         self.losses = 0
@@ -163,6 +175,8 @@ def _rounds(
         run.may_hedge = op.kind == Kind.GET
         if ctx.router.absences and not under_way:
             run.lost = dict.fromkeys(ctx.router.resting(ctx.clock()), 1)
+    if op.hot and ctx.router.hot.told and not under_way:
+        yield from run.choose_holders(table)
     while True:
         answers: list[Answer] = []
         if run.may_hedge and ctx.router.hedging.rests:
@@ -227,6 +241,22 @@ class _Run:
             request = self.op.request(member, items)
             request.id, request.sent, request.begun = begun.number, True, True
             self.unanswered.append(Sent(request, items, table))
+
+    def choose_holders(self, table: Table) -> Operation[None]:
+        op, ctx = self.op, self.ctx
+        if not ctx.router.hot.meets(op.keys, ctx.began):
+            return
+        holders = yield from holders_for(ctx, table, op.keys, table.split(op.buckets, self.pending))
+        if not holders:
+            return
+        for holder, items in holders.items():
+            for part in _parts(items, None, ctx.limits):
+                self.unanswered.append(Sent(op.request_hot(holder, part), part, table, hot=True))
+        self.pending = list(set(self.pending).difference(*holders.values()))
+        self.may_hedge = True
+        ctx.router.hedging.asked(len(holders))
+        if not op.within_ms:  # the owner gets its chance
+            ctx.patience = min(ctx.patience, max(0, ctx.deadline - ctx.clock()) // 2)
 
     def requests(self, table: Table) -> list[Sent]:
         """One request per owner (several where a message's limits ask for it), and the repeats."""
@@ -312,6 +342,8 @@ class _Run:
         for one, answer in zip(sent, answers, strict=True):
             if answer is OVERDUE:
                 self._again(one.items, DEADLINE)
+            elif one.hot:
+                self._take_hot(one, answer)
             elif isinstance(answer, Lost):
                 self._lost(one, answer)
             elif answer.kind == Kind.ERROR:
@@ -319,10 +351,28 @@ class _Run:
             else:
                 try:
                     statuses = self.op.absorb(one.items, answer)
+                    if self.op.hot and wire.LENT in answer.body.once:
+                        self._note_lent(one, answer.body.once)
                     if statuses:
                         self._settle(one.items, statuses)
                 except ProtocolError as e:
                     self._fail(one.items, str(e))
+
+    def _note_lent(self, one: Sent, marks: bytes) -> None:
+        rows = zip(one.items, marks, strict=True)
+        keys = [self.op.keys[i] for i, mark in rows if mark == wire.LENT]
+        self.ctx.router.hot.heard_of(one.request.to, keys, self.ctx.clock())
+
+    def _take_hot(self, one: Sent, answer: Answer) -> None:
+        left = one.items
+        if isinstance(answer, Reply):
+            with suppress(ProtocolError):
+                left = list(compress(left, self.op.absorb(left, answer)))
+        if left:
+            for i in left:
+                self.op.results[i] = None  # it may have been corrupt
+            self.ctx.router.hot.failed(one.request.to, self.op.keys_of(left))
+            self._again(left, DEADLINE)
 
     def _lost(self, one: Sent, answer: Lost) -> None:
         self.disturbed = True

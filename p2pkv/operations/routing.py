@@ -22,6 +22,7 @@ from p2pkv.operations.backoff import (
     read_patience,
 )
 from p2pkv.operations.hedging import Hedging, which_copies
+from p2pkv.operations.hot_keys import HotKeys
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
@@ -221,7 +222,9 @@ class Reads(Protocol):
 class Router:
     """The newest table that was seen. Shared by all operations of a client."""
 
-    def __init__(self, near: NearCache | None = None) -> None:
+    def __init__(self, near: NearCache | None = None, me: Member | None = None) -> None:
+        self._me = me
+        self.hot = HotKeys()
         self.near = near
         self.hedging = Hedging()
         self.revision_heard = 0
@@ -246,6 +249,10 @@ class Router:
     def welcomed(self, welcome: wire.Welcome) -> None:
         """For drivers: a session has begun."""
         self.welcomes.add(welcome, self.table.endpoints if self.table else ())
+
+    def is_local(self, member: Member) -> bool:
+        """Whether it is known to be on this host."""
+        return member == self._me or bool(self.published and self.published.memory_of(member))
 
     def absence(self, peer: Peer, now: int) -> Absence | None:
         """What is known of a peer that did not answer when it was last asked."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
@@ -98,12 +98,6 @@ class HotKey:
     """Per second and holder, when the last copy was made."""
     hot_steps: int = 0
     cold_steps: int = 0
-
-
-def choose(shares: Mapping[NodeId, float], local: Container[NodeId], chance: Random) -> NodeId:
-    """Whom a reader asks: a holder on its own host, or else one by the shares."""
-    near = [node for node in shares if node in local]
-    return near[0] if near else chance.choices(list(shares), list(shares.values()))[0]
 
 
 class HotCopies:

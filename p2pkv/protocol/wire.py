@@ -140,6 +140,7 @@ class Kind(IntEnum):
     TRACE = 44
     USAGE = 45
     REMOVALS = 46
+    HOLDERS = 47
     VALUES = 50
     STATUSES = 51
     MATCHED = 52
@@ -154,6 +155,7 @@ class Kind(IntEnum):
     ATTACHED = 61
     DOCUMENT = 62
     REMOVED = 63
+    SHARES = 64
     SNAPSHOT = 70
     SNAPSHOT_ACK = 71
     REPLICATE = 72
@@ -167,6 +169,10 @@ class Kind(IntEnum):
     HEARTBEAT = 80
     STAGED = 81
     OFFER = 82
+    LEND = 83
+    SPARE = 84
+    BORROW = 85
+    LOANS = 86
 
 
 class Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -224,7 +230,7 @@ class Welcome(Body, frozen=True):
     member: Member
     session_ttl_ms: int
     limits: dict[Name, int]
-    """And abilities, HINTS and DISK, which older clients pass over here."""
+    """And abilities, such as HINTS, which older clients pass over here."""
     data: tuple[Name, ...] = ()
     """Endpoints of the data connection, best first."""
     token: Annotated[bytes, Limit(max_length=64)] = b""
@@ -244,6 +250,8 @@ HINTS = "hints"
 nothing that its log is about to change."""
 DISK = "disk"
 """The node has a disk tier, and takes OFFER."""
+HOT = "hot"
+"""The node takes LEND."""
 
 
 class Cancel(Body, frozen=True):
@@ -499,6 +507,10 @@ class Routes(Body, frozen=True):
     """Asks for the ring, unless it is still at ``revision``."""
 
     revision: int
+
+
+LENT = 2
+"""In ``Values.once``, asked for or not: the key has hot copies, and the node takes HOLDERS."""
 
 
 class Values(Body, frozen=True):
@@ -809,6 +821,46 @@ class Dropped(Body, frozen=True):
     copies: Annotated[dict[Bucket, Count], Limit(max_length=BATCH_KEYS_MAX)]
 
 
+class Lend(Body, frozen=True):
+    """A busy primary asks a peer what it can spare. With ``offers``, that begins to borrow."""
+
+    offers: bool
+
+
+class Spare(Body, frozen=True):
+    load: Annotated[float, Limit(ge=0, le=1)]
+    room: Size
+
+
+class Borrow(Body, frozen=True):
+    """A holder of hot copies asks their primary for its loans."""
+
+    reads: Annotated[dict[Key, Size], Limit(max_length=BATCH_KEYS_MAX)]
+    """Of each copy that it has, since it last asked."""
+    refused: Keys
+
+
+class Loan(Body, frozen=True):
+    key: Key
+    stamp: Stamp
+    size: Size
+    checksum: Stamp
+    lease_ns: Size
+    """From when the holder asked."""
+
+
+class Loans(Body, frozen=True):
+    """All that the holder is to have."""
+
+    loans: Annotated[list[Loan], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class Shares(Body, frozen=True):
+    """Answers HOLDERS: for each hot key of a primary, who is to serve how much of its reads."""
+
+    shares: dict[Key, list[tuple[Member, Annotated[float, Limit(gt=0, le=1)]]]]
+
+
 BODIES: dict[Kind, type[Body]] = {
     Kind.ERROR: Error,
     Kind.HELLO: Hello,
@@ -874,6 +926,12 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.STAGE: Stage,
     Kind.STAGED: Staged,
     Kind.OFFER: Offer,
+    Kind.HOLDERS: Empty,
+    Kind.SHARES: Shares,
+    Kind.LEND: Lend,
+    Kind.SPARE: Spare,
+    Kind.BORROW: Borrow,
+    Kind.LOANS: Loans,
 }
 
 MUTATING = frozenset(

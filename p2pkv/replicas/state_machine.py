@@ -131,15 +131,35 @@ class Journal:
     def _submit(
         self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: Outcome, now: int
     ) -> None:
+        if self.replicas.loans.ends:
+            rows, at = self._without_lent(op, rows, at, outcome, now)
         self.logs.submit(op, rows, outcome.expect(at), now, outcome.required)
         self.replicas.settle(now)
         if self.replicas.shared:
             self.wake()
 
+    def _without_lent(
+        self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: Outcome, now: int
+    ) -> tuple[Sequence[Row], Sequence[int]]:
+        """A key with hot copies is not changed before their loans end: its client asks again."""
+        shortens = op.kind == OpKind.EXPIRE and op.ttl_ms
+        if not (shortens or op.kind in (OpKind.PUT, OpKind.DELETE)):
+            return rows, at
+        free = {}
+        for i, row in zip(at, rows, strict=True):
+            if self.replicas.loans.recall(row[0], row[1], now, op.ttl_ms * MILLISECOND_NS):
+                outcome.set(i, Status.STALLED)
+            else:
+                free[i] = row
+        return list(free.values()), list(free)
+
     def put(self, items: Sequence[Object], at: Sequence[int], outcome: Outcome, now: int) -> None:
         """Make allocated objects, whose bytes are there, visible; or take them back."""
         rows = [(item.bucket, item.key, item.ref, item.checksum) for item in items]
         self._submit(Op(OpKind.PUT, b""), rows, at, outcome, now)
+        if Status.STALLED in outcome.statuses:
+            told = zip(items, map(outcome.statuses.__getitem__, at), strict=True)
+            self.store.abort_batch(item for item, status in told if status == Status.STALLED)
 
     def delete(
         self,
@@ -169,6 +189,11 @@ class Journal:
 
         Answers how many, whether there are more, and whether the bucket may be written.
         """
+        loans = self.replicas.loans
+        if loans.recall_range(bucket, prefix, now):
+            for later in loans.ends:  # so that it waits once, and not at each bucket
+                loans.recall_range(later, prefix, now)
+            return 0, False, Status.STALLED
         if bucket not in self.replicas.shared:  # no copy has to find the same keys: none is sorted
             return *self.store.delete_range(bucket, prefix, now, limit=limit), Status.OK
         if refused := self.refused([bucket], 1):

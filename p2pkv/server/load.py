@@ -99,6 +99,11 @@ class LoadReporter:
         self._still_at: int | None = None
         """The revision at which a sample has left the report as it was."""
 
+    @property
+    def speed(self) -> int:
+        """As in ``loads``; 0: not known yet."""
+        return self._report.speed
+
     def ratio(self, now: int) -> float:
         """The part of its network or threads that the node has used since it was last measured."""
         if now - self._at_ns >= RENEW_NS:
@@ -161,6 +166,7 @@ class LoadReporter:
             },
             disk_bytes=self._disk_bytes(),
             moving=any(in_flight(record, record.assigned) for record in records.values()),
+            hot_bytes=self._store.take_hot_carried().read_bytes,
             busy_s=busy_s,
             capacity_bytes=capacity,
             evicted=evicted,

@@ -28,6 +28,8 @@ from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.events import READS, Tally
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
+from p2pkv.server.hot_holder import HotHolder
+from p2pkv.server.hot_lender import HotLender
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.one_sided import Fabric
 from p2pkv.server.reach_reports import ReachReports
@@ -60,6 +62,8 @@ class Metrics:
     sessions: Sessions
     scrub: Scrub
     reach: ReachReports
+    hot_lender: HotLender
+    hot_holder: HotHolder
     fabric: Fabric | None
     started_ns: int
     contact_ns: Callable[[], int]
@@ -73,6 +77,8 @@ class Metrics:
             self._membership(now),
             self._buckets(),
             self._copies(),
+            self.hot_lender.figures(),
+            self.hot_holder.figures(),
             self._connections(),
             {f"refused_{why}_total": self.listeners.guard.refused(why) for why in Refusal},
             self._ucx(),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -121,6 +121,8 @@ class Store:
             )
         self.arena = arena
         self.bucket_count = bucket_count
+        self.hot_bucket = bucket_count
+        """Where hot copies of other nodes' values lie. It is never open."""
         self.buckets: set[int] = set()
         """Those that are open."""
         self.metadata_limit_bytes = metadata_limit_bytes
@@ -252,6 +254,11 @@ class Store:
         """By open bucket, since the last call."""
         buckets = list(self.buckets)
         return dict(zip(buckets, self._call("take_carried", buckets), strict=True))
+
+    def take_hot_carried(self) -> Carried:
+        """The same of keys with hot copies, ours and others'."""
+        carried: Carried = self._call("take_carried", [self.hot_bucket])[0]
+        return carried
 
     def take_reads(self) -> tuple[int, list[Object | None]]:
         """How many values were sent since the last call, and a uniform sample; None: it is gone."""
@@ -423,6 +430,20 @@ class Store:
         summed = [item for item in items if item.checksum]
         found = checksums_of([self.value(item) for item in summed])
         return [item for item, real in zip(summed, found, strict=True) if item.checksum != real]
+
+    # -- hot copies
+
+    def hot_room(self) -> int:
+        """Bytes of the largest extent that one may take now."""
+        return int(self._call("hot_room"))
+
+    def renew(self, ends: Mapping[Object, int]) -> list[int | None]:
+        """Let them be read until then. For each its reads since the last call; None: it is gone."""
+        return list(self._call("renew", [(item.ref, end) for item, end in ends.items()]))
+
+    def set_lent(self, keys: Iterable[bytes]) -> None:
+        """Once this returns, threads begin no write to these."""
+        self._call("set_lent", [(0, key) for key in keys])
 
     # -- changing what is committed
 

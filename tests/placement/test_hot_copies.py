@@ -5,7 +5,8 @@ from random import Random
 
 import pytest
 
-from p2pkv.placement.hot_copies import COOLING, Block, HeavyHitters, HotCopies, Peers, choose
+from p2pkv.operations.hot_keys import choose
+from p2pkv.placement.hot_copies import COOLING, Block, HeavyHitters, HotCopies, Peers
 from p2pkv.testing.load_sim.world import SPEED, World
 
 
@@ -22,7 +23,7 @@ def test_the_sketch_is_bounded_and_finds_what_is_frequent():
 
 
 def test_readers_take_their_own_host_or_go_by_the_shares():
-    shares, chance = {"a": 0.75, "b": 0.25}, Random(0)
+    shares, chance = [("a", 0.75), ("b", 0.25)], Random(0)
     assert {choose(shares, {"b"}, chance) for _ in range(20)} == {"b"}
     assert 700 < Counter(choose(shares, {"c"}, chance) for _ in range(1000))["a"] < 800
 

@@ -49,8 +49,10 @@ def strategy_of(kind: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
             return st.binary(min_size=low or 0, max_size=min(high or 40, 40))
         case msgspec.inspect.StrType(max_length=high):
             return st.text(max_size=min(high or 20, 20))
-        case msgspec.inspect.FloatType():
-            return st.floats(allow_nan=False)
+        case msgspec.inspect.FloatType(gt=gt, ge=ge, le=le):
+            return st.floats(
+                ge if gt is None else gt, le, exclude_min=gt is not None, allow_nan=False
+            )
         case msgspec.inspect.BoolType():
             return st.booleans()
         case msgspec.inspect.NoneType():

@@ -105,7 +105,7 @@ static void unpack_stored(struct p2pkv_unpacker *in, struct share *share, size_t
 }
 
 /* Returns the bytes of all. Each has to fit, and to follow the one before without a gap. */
-static uint64_t unpack_values(struct p2pkv_unpacker *in, struct share *share) {
+static uint64_t unpack_values(struct p2pkv_unpacker *in, struct share *share, size_t fields) {
     uint64_t bytes = 0;
     unpack_statuses(in, share, MISS);
     in->failed |= p2pkv_unpack_array(in) != share->count;
@@ -116,6 +116,8 @@ static uint64_t unpack_values(struct p2pkv_unpacker *in, struct share *share) {
         in->failed |= __builtin_add_overflow(bytes, item->told, &bytes);
     }
     in->failed |= p2pkv_unpack_array(in) != 0;
+    if (fields > 3 && unpack_each(in, share)) /* news of hot copies, which are Python's to use */
+        in->failed = 1;
     return bytes;
 }
 
@@ -130,7 +132,7 @@ static void unpack_matched(struct p2pkv_unpacker *in, struct share *share) {
 static uint64_t unpack_body(struct p2pkv_unpacker *in, int asked, int kind, struct share *share) {
     size_t fields = p2pkv_unpack_array(in);
     if (asked == CALL_GET && kind == VALUES && fields >= 3)
-        return unpack_values(in, share);
+        return unpack_values(in, share, fields);
     if (asked == CALL_PUT && kind == STATUSES && fields >= 1)
         unpack_stored(in, share, fields);
     else if (asked == CALL_EXISTS && kind == STATUSES && fields >= 1)

@@ -134,6 +134,16 @@ LOGS(refusals) {
     EACH give(c, p2pkv_refusal(logs, (uint32_t)number(c), min_replicas));
 }
 
+LOGS(settled) {
+    uint64_t now = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        p2pkv_ref ref = log_of(logs, key.bucket) ? p2pkv_find(c->store, &key, now) : 0;
+        p2pkv_mark(c->store, ref, now);
+        p2pkv_add_object(&c->out, c->store, ref && !p2pkv_is_under_way(logs, &key) ? ref : 0);
+    }
+}
+
 LOGS(submit) {
     uint64_t now = number(c), token = number(c), min_replicas = number(c);
     struct p2pkv_op op = {(enum p2pkv_op_kind)number(c)};

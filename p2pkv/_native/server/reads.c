@@ -13,10 +13,17 @@ static bool copy_will_do(const struct p2pkv_service *service, const struct p2pkv
            !(service->logs && p2pkv_is_under_way(service->logs, key));
 }
 
+/* While its loan lasts, it is as good as the primary's value. */
+static p2pkv_ref hot_copy(const struct p2pkv_store *store, const struct p2pkv_request *request,
+                          const struct p2pkv_item *item, uint64_t now) {
+    return request->kind == P2PKV_KIND_GET ? p2pkv_find_hot(store, &item->key, now) : 0;
+}
+
 bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_request *request,
                     uint64_t now) {
     P2PKV_EACH(item, request) {
         if (!p2pkv_may_serve(service->store, item->key.bucket, now) &&
+            !hot_copy(service->store, request, item, now) &&
             !copy_will_do(service, request, &item->key, now))
             return false;
     }
@@ -28,6 +35,10 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
     struct p2pkv_store *store = service->store;
     bool get = request->kind == P2PKV_KIND_GET, decided = true;
     P2PKV_EACH(item, request) {
+        if ((item->ref = hot_copy(store, request, item, now))) {
+            item->status = P2PKV_OK;
+            continue;
+        }
         p2pkv_ref ref = p2pkv_find(store, &item->key, now);
         decided &= ref || !p2pkv_find(store, &item->key, 0);
         if (item->status && copy_will_do(service, request, &item->key, now))
@@ -71,10 +82,11 @@ static bool has_checksum_told(const struct p2pkv_request *get, const struct p2pk
 
 static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
                      const struct p2pkv_request *get) {
-    size_t count = get->tell_once ? get->count : 0;
+    size_t count = get->tell_once || p2pkv_meets_lent(store, get) ? get->count : 0;
     p2pkv_add_bytes_length(out, count);
     for (const struct p2pkv_item *item = get->items; count--; item++) {
         uint8_t once = !item->status && p2pkv_object_of(store, item->ref).flags & P2PKV_WRITE_ONCE;
+        once += once && p2pkv_is_lent(store, p2pkv_chain_hash(&item->key)); /* wire.LENT */
         p2pkv_add_packed(out, &once, 1);
     }
 }

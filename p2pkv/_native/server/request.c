@@ -171,6 +171,17 @@ bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_reques
     return open;
 }
 
+bool p2pkv_meets_lent(const struct p2pkv_store *store, const struct p2pkv_request *request) {
+    if (!p2pkv_lends(store))
+        return false;
+    P2PKV_EACH(item, request) {
+        if ((item->ref || request->kind == P2PKV_KIND_DELETE) &&
+            p2pkv_is_lent(store, p2pkv_chain_hash(&item->key)))
+            return true;
+    }
+    return false;
+}
+
 void p2pkv_add_statuses(struct p2pkv_packer *out, const struct p2pkv_request *request) {
     uint8_t any = 0;
     P2PKV_EACH(item, request) any |= item->status;

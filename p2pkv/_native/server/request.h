@@ -76,6 +76,9 @@ void p2pkv_add_outcome(struct p2pkv_packer *out, const struct p2pkv_request *req
 bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_request *request,
                       uint64_t now);
 
+/* Whether it reads or changes a key that may have hot copies. Such writes are Python's. */
+bool p2pkv_meets_lent(const struct p2pkv_store *store, const struct p2pkv_request *request);
+
 /* -- reads.c */
 
 /* Whether each key's gate is open, or this node's copy will do. */

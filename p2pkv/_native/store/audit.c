@@ -10,7 +10,7 @@
 /* What the extents themselves add up to. */
 struct sums {
     struct figures figures;
-    uint64_t digest, ringed, cells;
+    uint64_t digest, ringed, cells, hot_bytes;
 };
 
 static const char *add_committed(const Store *store, uint32_t id, struct sums *sums) {
@@ -22,6 +22,10 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
     CHECK(table_find(store, &key) == id);
     CHECK(header->version == entry->version && header->size == entry->size);
     CHECK(header->key_hash == key.hash);
+    if (!(record->flags & HARD))
+        sums->ringed++, sums->figures.evictable_bytes += length_of(store, id);
+    if (ring_of(store, id) == HOT_RING)
+        return NULL;
     if (entry->expires_at) {
         CHECK(store->heap[record->heap_at] == id);
         CHECK(store->entries[store->heap[record->heap_at / 2]].expires_at <= entry->expires_at);
@@ -33,8 +37,6 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
         struct p2pkv_range from_it = {key.bucket, bytes, NULL, key.length, 0};
         CHECK((uint32_t)p2pkv_next(store, &from_it, NULL, 0) == id);
     }
-    if (!(record->flags & HARD))
-        sums->ringed++, sums->figures.evictable_bytes += length_of(store, id);
     sums->figures.objects++, sums->figures.value_bytes += entry->size;
     return NULL;
 }
@@ -60,7 +62,9 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
         figures->retired++, figures->retired_bytes += length;
         return NULL;
     }
-    CHECK(record->state != UNUSED && bucket_of(store, id)->open);
+    bool hot = ring_of(store, id) == HOT_RING;
+    sums->hot_bytes += hot ? length : 0;
+    CHECK(record->state != UNUSED && (hot || bucket_of(store, id)->open));
     if (record->flags & HARD)
         figures->hard_pinned++, figures->hard_pinned_bytes += length;
     figures->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
@@ -91,6 +95,7 @@ const char *p2pkv_audit(const Store *store) {
         digest += store->buckets[i].digest, objects += store->buckets[i].objects;
     }
     CHECK(end == store->usable);
+    CHECK(sums.hot_bytes == store->hot.bytes);
     CHECK(memcmp(&sums.figures, &store->figures, sizeof sums.figures) == 0);
     CHECK(digest == sums.digest && objects == sums.figures.objects);
     CHECK(queued(store, store->rings, RINGS, COMMITTED) == sums.ringed);

@@ -1,6 +1,6 @@
 /*
- * What goes when memory is full: what has expired, then what batch jobs have beyond their share,
- * then the oldest that was not read; soft pins last, hard pins never.
+ * What goes when memory is full: what has expired, then what hot copies and batch jobs have beyond
+ * their shares, then the oldest that was not read; soft pins last, hard pins never.
  *
  * The order is one ring across all buckets (CLOCK: F. Corbato, "A paging experiment with the
  * Multics system", 1968). A read, in any process, only sets a mark; a marked object loses it and
@@ -47,7 +47,7 @@ static bool take_mark(Store *store, uint32_t id, uint64_t now) {
 }
 
 static bool goes_round(Store *store, uint32_t id, uint64_t now) {
-    if (take_mark(store, id, now))
+    if (ring_of(store, id) != HOT_RING && take_mark(store, id, now))
         return true;
     bool costly = store->records[id].flags & P2PKV_COSTLY;
     store->records[id].flags &= ~P2PKV_COSTLY;
@@ -69,6 +69,8 @@ static uint32_t walk(Store *store, enum ring which, uint64_t steps, uint64_t now
 }
 
 static bool has_its_share(const Store *store, enum ring ring) {
+    if (ring == HOT_RING)
+        return store->hot.bytes > hot_share(store);
     return ring != BATCH_RING || store->figures.batch_bytes >= memory_of(store) / BATCH_SHARE;
 }
 
@@ -132,7 +134,7 @@ static uint32_t room_without_eviction(Store *store, uint64_t length, uint64_t no
 /* Young is what was put while the last quarter of the memory was filled, or the one before. A
  * batch job beyond its share has nothing else, and is not spared. */
 static bool is_young(const Store *store, uint32_t id) {
-    if (ring_of(store, id) == BATCH_RING && has_its_share(store, BATCH_RING))
+    if (ring_of(store, id) < MAIN_RING && has_its_share(store, ring_of(store, id)))
         return false;
     return (store->quarter - store->records[id].quarter) % 32 < 2;
 }

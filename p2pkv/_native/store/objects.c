@@ -40,6 +40,8 @@ static void count_value(Store *store, uint32_t id, int sign) {
 }
 
 static void count_share(Store *store, uint32_t id, int sign) {
+    if (ring_of(store, id) == HOT_RING)
+        store->hot.bytes += sign * length_of(store, id);
     if (ring_of(store, id) == BATCH_RING)
         store->figures.batch_bytes += sign * length_of(store, id);
     if (store->records[id].flags & HARD) {
@@ -155,7 +157,17 @@ void object_prefetch_next(const Store *store, uint32_t id, enum link by) {
     __builtin_prefetch(header_of(store, id));
 }
 
+static uint32_t remove_hot_copy(Store *store, uint32_t id) {
+    table_replace(store, id, 0);
+    ring_leave(store, id);
+    if (!store->rings[HOT_RING].count)
+        p2pkv_gates(store->index)[store->options.buckets] = 0;
+    return retire(store, id);
+}
+
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
+    if (ring_of(store, id) == HOT_RING)
+        return remove_hot_copy(store, id);
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
     table_replace(store, id, 0);
@@ -175,6 +187,8 @@ static uint32_t leave_for_disk(Store *store, uint32_t id) {
 }
 
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason) {
+    if (ring_of(store, id) == HOT_RING)
+        return remove_hot_copy(store, id);
     if (store->tier.disk && reason == P2PKV_EVICTED && tier_keeps(store, id))
         return leave_for_disk(store, id);
     struct p2pkv_packer *out = &store->losses.packed;
@@ -265,6 +279,14 @@ static void note_age(Store *store, uint32_t id, uint64_t now) {
     atomic_store_explicit(&p2pkv_marks(store->index)[id], 0, memory_order_relaxed);
 }
 
+static void show_hot_copy(Store *store, uint32_t id, uint32_t old) {
+    if (old)
+        remove_hot_copy(store, old);
+    store->entries[id].expires_at = 1; /* it has no loan yet */
+    ring_enter(store, id, 0);
+    table_replace(store, 0, id);
+}
+
 void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
                  uint32_t parent, uint64_t now) {
     struct p2pkv_entry *entry = &store->entries[id];
@@ -272,6 +294,10 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
     store->records[id].state = COMMITTED;
     entry->expires_at += entry->expires_at ? now : 0;
     note_age(store, id, now);
+    if (ring_of(store, id) == HOT_RING) {
+        show_hot_copy(store, id, old);
+        return;
+    }
     list_insert(store, &bucket_of(store, id)->unsorted, ORDER, id, 0);
     ring_enter(store, id, parent);
     count_life(store, id, key, 1);
@@ -366,7 +392,9 @@ static void sample_read(struct read_sample *sample, p2pkv_ref ref) {
 }
 
 void p2pkv_carry(Store *store, p2pkv_ref ref, uint64_t bytes) {
-    struct carried *carried = &bucket_of(store, (uint32_t)ref)->carried;
+    const struct p2pkv_entry *entry = &store->entries[(uint32_t)ref];
+    bool lent = p2pkv_is_lent(store, entry->hash); /* then it is no reason to move its bucket */
+    struct carried *carried = &store->buckets[lent ? store->options.buckets : entry->bucket].carried;
     carried->reads++, carried->read_bytes += bytes;
     if (bytes)
         sample_read(&store->read_sample, ref);

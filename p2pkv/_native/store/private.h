@@ -4,7 +4,7 @@
 /*
  * What the files of the store share. From the bottom up: table.c (numbers, keys, chains),
  * extents.c, expiry.c, order.c, stack.c, curve.c, objects.c (coming and going), compaction.c,
- * eviction.c, put.c. For the disk: tier.c, writer.c, loads.c.
+ * eviction.c, put.c, hot.c. For the disk: tier.c, writer.c, loads.c.
  *
  * Every extent of the arena, free or not, has a number: that of its entry in the index and of its
  * private record.
@@ -39,7 +39,7 @@ struct record {
 };
 
 /* Of eviction, which takes from the first that has more than its share. */
-enum ring { BATCH_RING, MAIN_RING, SOFT_RING, RINGS };
+enum ring { HOT_RING, BATCH_RING, MAIN_RING, SOFT_RING, RINGS };
 
 struct list {
     uint32_t first, last, count;
@@ -162,6 +162,11 @@ struct p2pkv_store {
     uint64_t *removals, removed; /* a ring of key hashes, once it was asked for, and its position */
     uint64_t now; /* of the last commit or `p2pkv_tidy`: good enough for ages */
     struct tier tier;
+    struct {
+        uint64_t bytes; /* of the copies here */
+        uint32_t *lent; /* sorted chain hashes of our keys that have some */
+        size_t lent_count;
+    } hot;
     struct curve curve;
     struct read_sample read_sample;
 };
@@ -229,6 +234,8 @@ static inline uint64_t hard_pin_quota(const Store *store) {
 /* RINGS: it is in none. */
 static inline enum ring ring_of(const Store *store, uint32_t id) {
     uint32_t flags = store->records[id].flags;
+    if (p2pkv_is_hot_copy(store->index, id))
+        return HOT_RING;
     if (flags & (HARD | P2PKV_SOFT_PIN))
         return flags & HARD ? RINGS : SOFT_RING;
     return flags & (P2PKV_BATCH | P2PKV_COLD) ? BATCH_RING : MAIN_RING;
@@ -332,6 +339,16 @@ void object_prefetch_next(const Store *store, uint32_t id, enum link by);
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
 /* The same, where other copies have to hear of it, unless it stays on disk. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
+
+/* -- hot.c */
+
+/* Bytes of copies that are not the first to go, and those of the largest that may still come. */
+uint64_t hot_share(const Store *store);
+uint64_t hot_room(const Store *store);
+/* Lets a copy be read until then; how often it was since the last call. */
+uint16_t hot_renew(Store *store, uint32_t id, uint64_t until);
+/* Takes the array. */
+void hot_set_lent(Store *store, uint32_t *hashes, size_t count);
 
 /* -- tier.c */
 

@@ -37,8 +37,11 @@ static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, u
 /* Asked before room is made, so that nothing is evicted for it. */
 static bool is_refused(Store *store, const struct p2pkv_put *put, enum p2pkv_status *told,
                        uint64_t now) {
-    if (!is_open(store, put->key.bucket))
+    bool hot = put->key.bucket == store->options.buckets && put->flags & P2PKV_DECIDED;
+    if (!hot && !is_open(store, put->key.bucket))
         *told = P2PKV_NOT_PRIMARY;
+    else if (hot && p2pkv_extent_bytes(put->size) > hot_room(store))
+        *told = P2PKV_QUOTA;
     else if (put->key.length == 0 || put->key.length > store->options.key_bytes_max)
         *told = P2PKV_INVALID;
     else if (put->size > store->options.value_bytes_max)

@@ -119,7 +119,7 @@ METHOD(summary) {
 
 METHOD(take_carried) {
     EACH {
-        struct bucket *bucket = &store->buckets[number(c) % store->options.buckets];
+        struct bucket *bucket = &store->buckets[min(number(c), store->options.buckets)];
         const struct {
             uint64_t size;
             struct carried carried;
@@ -339,6 +339,33 @@ METHOD(restamp) {
 METHOD(repin) {
     uint64_t ref = number(c), set = number(c), clear = number(c);
     give(c, p2pkv_repin(store, ref, (uint32_t)set, (uint32_t)clear));
+}
+
+/* -- hot copies */
+
+METHOD(hot_room) {
+    give(c, hot_room(store));
+}
+
+METHOD(renew) {
+    EACH {
+        uint32_t id = id_of(store, row_ref(c), COMMITTED, COMMITTED);
+        uint64_t until = number(c);
+        ring_of(store, id) == HOT_RING ? give(c, hot_renew(store, id, until))
+                                       : p2pkv_add_nil(&c->out);
+    }
+}
+
+METHOD(set_lent) {
+    size_t count = p2pkv_unpack_array(&c->in);
+    uint32_t *hashes = calloc(count + 1, sizeof *hashes);
+    if ((c->out.failed = hashes == NULL))
+        return;
+    for (size_t i = 0; i < count; i++) {
+        struct p2pkv_key key = row_key(c);
+        hashes[i] = p2pkv_chain_hash(&key);
+    }
+    hot_set_lent(store, hashes, count);
 }
 
 /* -- the disk tier */

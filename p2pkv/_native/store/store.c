@@ -20,7 +20,7 @@ static size_t private_bytes(const Store *store) {
 
 Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, void *index, int fd,
                         uint64_t index_at) {
-    Store *store = calloc(1, sizeof *store + options->buckets * sizeof(struct bucket));
+    Store *store = calloc(1, sizeof *store + (options->buckets + 1) * sizeof(struct bucket));
     if (store == NULL)
         return NULL;
     store->options = *options;
@@ -44,7 +44,7 @@ void p2pkv_store_close(Store *store) {
     for (uint64_t i = 0; i < store->options.buckets; i++)
         free(store->buckets[i].changes.packed.bytes);
     free(store->losses.packed.bytes);
-    free(store->removals);
+    free(store->removals), free(store->hot.lent);
     if (store->records != MAP_FAILED)
         munmap(store->records, private_bytes(store));
     pthread_mutex_destroy(&store->lock);

@@ -89,7 +89,7 @@ static bool is_admitted(const Store *store, uint32_t id, const struct p2pkv_key 
 
 void tier_admit(Store *store, uint32_t id) {
     struct tier *tier = &store->tier;
-    if (!tier->disk)
+    if (!tier->disk || ring_of(store, id) == HOT_RING)
         return;
     store->records[id].flags |= ADMITTED;
     if (tier->counts.queued - tier->counts.taken < QUEUE_MAX)

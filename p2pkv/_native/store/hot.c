@@ -1,0 +1,68 @@
+/*
+ * Hot copies of other nodes' values, and which of ours have some: see membership/loans.py.
+ *
+ * They lie in one more bucket, which is never open, so no log, scan, digest or disk knows of them.
+ * A copy's `expires_at` is the end of its loan. It stays beyond that, as the loan may be renewed.
+ */
+
+#include "private.h"
+
+enum {
+    HOT_MOST = 4,  /* copies take one part in so many of the memory at most, */
+    HOT_SHARE = 64 /* and keep one in so many on a node that evicts anyway, as it has none free */
+};
+
+/* -- as a holder */
+
+uint64_t hot_share(const Store *store) {
+    return store->lost.objects[P2PKV_EVICTED] ? memory_of(store) / HOT_SHARE : 0;
+}
+
+uint64_t hot_room(const Store *store) {
+    uint64_t used = store->hot.bytes, most = memory_of(store) / HOT_MOST, share = hot_share(store);
+    uint64_t unused = free_length(store, hole_large(store)) + memory_of(store) - store->usable;
+    if (store->figures.metadata_bytes + P2PKV_METADATA + store->options.key_bytes_max >
+        store->options.metadata_bytes)
+        unused = 0;
+    uint64_t allowed = used + unused > share ? min(used + unused, most) : share;
+    return allowed - min(allowed, used);
+}
+
+p2pkv_ref p2pkv_find_hot(const Store *store, const struct p2pkv_key *key, uint64_t now) {
+    struct p2pkv_key copy = *key;
+    copy.bucket = (uint32_t)store->options.buckets;
+    return store->hot.bytes ? p2pkv_find(store, &copy, now) : 0;
+}
+
+uint16_t hot_renew(Store *store, uint32_t id, uint64_t until) {
+    _Atomic uint64_t *gate = &p2pkv_gates(store->index)[store->options.buckets];
+    if (until > store->entries[id].expires_at) {
+        struct p2pkv_chain *chain = change_begin(store, id);
+        store->entries[id].expires_at = until;
+        change_end(chain);
+        *gate = UINT64_MAX;
+    }
+    return atomic_exchange(&p2pkv_marks(store->index)[id], 0);
+}
+
+/* -- as a primary */
+
+static int compare(const void *one, const void *other) {
+    uint32_t a = *(const uint32_t *)one, b = *(const uint32_t *)other;
+    return (a > b) - (a < b);
+}
+
+void hot_set_lent(Store *store, uint32_t *hashes, size_t count) {
+    qsort(hashes, count, sizeof *hashes, compare);
+    free(store->hot.lent);
+    store->hot.lent = hashes, store->hot.lent_count = count;
+}
+
+bool p2pkv_is_lent(const Store *store, uint32_t hash) {
+    return store->hot.lent_count &&
+           bsearch(&hash, store->hot.lent, store->hot.lent_count, sizeof hash, compare);
+}
+
+bool p2pkv_lends(const Store *store) {
+    return store->hot.lent_count;
+}

@@ -1,0 +1,75 @@
+"""The leases under which hot copies serve, as their primary keeps them. Pure.
+
+A *holder* asks the primary for its *loans* several times a second. Each names one write by its
+stamp, and says for how long a copy of it may be read. While that lasts no client changes the key:
+
+1. The holder counts from before it asked, and is told less than is noted here, by what clocks may
+   differ in rate. So it stops first, however late or often an answer comes. Readers compare with
+   the clock themselves, so a holder that is paused stops, too.
+2. This primary begins no write to a key on loan, even if it has evicted the value: ``recall`` ends
+   the renewals, and the client asks again. Nothing is lent while a write to it is under way, or
+   beyond its time to live.
+3. No other node writes, whatever its version, since a loan ends within all that a successor waits
+   for anyway. A backup waits for the read leases that it gave (I8). A restart and a reset wait for
+   the end of the primary's session in etcd.
+4. Whatever cuts those short waits for the loans first: a hand-over, a learner's joining the in-sync
+   set, a node that gives its session back, and ``p2pkv forget``.
+
+A holder fetches the bytes by an ordinary get. They are those of the stamp if that was lent before
+the get began and again after it ended, since a write that was replaced never comes back.
+
+Eviction alone does not wait: a value that its primary has lost may be read for one more lease.
+"""
+
+from __future__ import annotations
+
+from p2pkv.clock import MILLISECOND_NS
+from p2pkv.membership.read_leases import RATE_ERROR
+
+LOAN_NS = 500 * MILLISECOND_NS
+RECALL_NS = 4 * LOAN_NS
+"""So long a recalled key is not lent, so that the write gets its turn."""
+
+
+class Loans:
+    """Those of one primary."""
+
+    def __init__(self) -> None:
+        self.ends: dict[int, dict[bytes, int]] = {}
+        """By bucket and key, when no copy serves any more."""
+        self.recalled_total = 0
+        self._recalled: dict[bytes, int] = {}
+
+    def lend(self, bucket: int, key: bytes, limit: int, now: int) -> int:
+        """For how long a holder may serve it, which is over by ``limit``."""
+        end = min(now + LOAN_NS, limit)
+        if end <= now:
+            return 0
+        ends = self.ends.setdefault(bucket, {})
+        ends[key] = max(end, ends.get(key, 0))
+        return int((end - now) * (1 - RATE_ERROR) / (1 + RATE_ERROR))
+
+    def is_recalled(self, key: bytes, now: int) -> bool:
+        return now < self._recalled.get(key, 0)
+
+    def recall(self, bucket: int, key: bytes, now: int, after_ns: int = 0) -> bool:
+        """Whether a write must wait that takes effect ``after_ns``."""
+        if bucket not in self.ends or self.ends[bucket].get(key, 0) <= now + after_ns:
+            return False
+        self.recalled_total += not self.is_recalled(key, now)
+        self._recalled[key] = now + RECALL_NS
+        return True
+
+    def recall_range(self, bucket: int, prefix: bytes, now: int) -> bool:
+        keys = (key for key in self.ends.get(bucket, ()) if key.startswith(prefix))
+        return sum(self.recall(bucket, key, now) for key in keys) > 0
+
+    def prune(self, now: int) -> set[bytes]:
+        """Forget what is over. Returns the keys that are still on loan."""
+        self._recalled = _later(self._recalled, now)
+        self.ends = {b: left for b, ends in self.ends.items() if (left := _later(ends, now))}
+        return {key for ends in self.ends.values() for key in ends}
+
+
+def _later(times: dict[bytes, int], now: int) -> dict[bytes, int]:
+    return {key: time for key, time in times.items() if time > now}

@@ -1,0 +1,50 @@
+"""The first attempt of a get, for its keys with hot copies. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from p2pkv.operations.backoff import PATIENCE_PARTS
+from p2pkv.operations.hot_keys import FRESH_NS, Shares, choose
+from p2pkv.operations.node_health import USUAL_MIN_NS
+from p2pkv.operations.routing import Context, Table
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Exchange, Operation, Reply, Request
+from p2pkv.protocol.wire import Kind
+from p2pkv.types import Member
+
+
+def holders_for(
+    ctx: Context, table: Table, keys: Sequence[bytes], by_owner: Mapping[int, list[int]]
+) -> Operation[dict[Member, list[int]]]:
+    """Those of the items that are asked of others than their owners."""
+    router, now = ctx.router, ctx.clock()
+    unfit = router.hedging.late(now).union(router.resting(now) if router.absences else ())
+    owned = {table.members[owner]: items for owner, items in by_owner.items() if owner >= 0}
+    yield from _refresh(ctx, [primary for primary in owned if primary not in unfit])
+    told, chosen = router.hot.told, dict[Member, list[int]]()
+    for primary in owned.keys() & told.keys():
+        for item in owned[primary]:
+            named = told[primary].shares.get(keys[item], ())
+            shares = [s for s in named if s[0] in table.endpoints and s[0] not in unfit]
+            if shares and (holder := _choose(ctx, shares)) != primary:
+                chosen.setdefault(holder, []).append(item)
+    return {holder: sorted(items) for holder, items in chosen.items()}
+
+
+def _choose(ctx: Context, shares: Shares) -> Member:
+    return choose(shares, [m for m, _ in shares if ctx.router.is_local(m)], ctx.random)
+
+
+def _refresh(ctx: Context, primaries: Sequence[Member]) -> Operation[None]:
+    hot, now = ctx.router.hot, ctx.clock()
+    due = {p: t for p, t in hot.told.items() if p in primaries and now - t.at_ns >= FRESH_NS}
+    if not due:
+        return
+    for primary, told in due.items():
+        hot.take(primary, told.shares, now)  # other calls go on with that meanwhile
+    until = now + min(USUAL_MIN_NS, (ctx.deadline - now) // PATIENCE_PARTS)
+    answers = yield Exchange([Request(p, Kind.HOLDERS, wire.Empty()) for p in due], until)
+    for primary, answer in zip(due, answers, strict=True):
+        if isinstance(answer, Reply) and answer.kind == Kind.SHARES:
+            hot.take(primary, answer.body.shares, now)

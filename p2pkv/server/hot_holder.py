@@ -1,0 +1,116 @@
+"""Keeps the hot copies that primaries offer to this node: fetches them, and renews their loans."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from itertools import accumulate
+
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.config import MiB
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.errors import ProtocolError
+from p2pkv.membership.loans import LOAN_NS
+from p2pkv.operations.batches import GetBatch
+from p2pkv.operations.routing import Router
+from p2pkv.protocol import wire
+from p2pkv.protocol.buffers import copy
+from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.lending import Holder
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.sessions import Session
+from p2pkv.store.store import Store
+from p2pkv.types import Member
+
+PRIMARIES_MAX = 32
+RENEW_NS = LOAN_NS // 5
+PATIENCE_NS = 5 * SECOND_NS
+"""For a fetch, and for a silent primary before its copies are dropped."""
+FETCH_BYTES = 16 * MiB
+
+
+class HotHolder:
+    """``load(now)`` is this node's."""
+
+    def __init__(
+        self, store: Store, router: Router, driver: AsyncDriver, load: Callable[[int], float]
+    ) -> None:
+        self._store = store
+        self._router = router
+        self._driver = driver
+        self._load = load
+        self._holders: dict[Member, Holder] = {}
+        self._new: asyncio.Queue[Member] = asyncio.Queue()
+        self._fetched_bytes = self._reads = 0
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.LEND: self._on_lend}
+
+    def figures(self) -> dict[str, float]:
+        copies = [item for holder in self._holders.values() for item in holder.copies.values()]
+        return {
+            "hot_copies": len(copies),
+            "hot_copies_bytes": sum(item.size for item in copies),
+            "hot_fetched_bytes_total": self._fetched_bytes,
+            "hot_reads_total": self._reads,
+        }
+
+    def _on_lend(self, session: Session, body: wire.Lend, frames: Frames, now: int) -> Response:
+        if (primary := session.member) is None:
+            raise ProtocolError("only nodes lend")
+        willing = primary in self._holders or len(self._holders) < PRIMARIES_MAX
+        if willing and body.offers and primary not in self._holders:
+            self._holders[primary] = Holder(self._store)
+            self._new.put_nowait(primary)
+        return Kind.SPARE, wire.Spare(self._load(now), willing * self._store.hot_room()), ()
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                group.create_task(self._hold(await self._new.get()))
+
+    async def _hold(self, primary: Member) -> None:
+        with closing(self._holders[primary]) as holder:
+            async with asyncio.TaskGroup() as fetches:
+                await self._renew(primary, holder, fetches)
+        del self._holders[primary]
+
+    async def _renew(self, primary: Member, holder: Holder, fetches: asyncio.TaskGroup) -> None:
+        """Asks at the endpoint, so by a link on which no values are in the way."""
+        heard, fetch = monotonic(), None
+        while monotonic() - heard < PATIENCE_NS and (endpoint := self._router.endpoint(primary)):
+            asked = holder.ask(monotonic())
+            self._reads += sum(asked.body.reads.values())
+            request = Request(endpoint, Kind.BORROW, asked.body)
+            (answer,) = await self._driver.exchange([request], asked.at_ns + LOAN_NS)
+            if isinstance(answer, Reply) and answer.kind == Kind.LOANS:
+                if not answer.body.loans:
+                    return
+                heard, missing = asked.at_ns, holder.take(asked, answer.body.loans)
+                if missing and (fetch is None or fetch.done()):
+                    fetch = fetches.create_task(self._fetch(primary, holder, missing))
+            await asyncio.sleep((asked.at_ns + RENEW_NS - monotonic()) / SECOND_NS)
+
+    async def _fetch(self, primary: Member, holder: Holder, loans: Sequence[wire.Loan]) -> None:
+        """Some of them. What fails is missing again at the next renewal."""
+        count = 1 + sum(size < FETCH_BYTES for size in accumulate(loan.size for loan in loans))
+        store, items = self._store, holder.allocate(loans[:count], monotonic())
+        get = GetBatch([item.key for item in items], (), copy, list(map(store.value, items)))
+        try:
+            request = get.request(primary, range(len(items)))
+            (answer,) = await self._driver.exchange([request], monotonic() + PATIENCE_NS)
+            if isinstance(answer, Reply):
+                with suppress(ProtocolError):
+                    get.absorb(range(len(items)), answer)
+            came = [
+                item for item, size in zip(items, get.results, strict=True) if size == item.size
+            ]
+            self._fetched_bytes += sum(item.size for item in came)
+            holder.keep(came, monotonic())
+        finally:
+            store.abort_batch(items)

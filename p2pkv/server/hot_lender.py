@@ -1,0 +1,193 @@
+"""Finds this node's hot keys, and lends them as ``placement/hot_copies.py`` decides."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from random import Random
+
+from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.config import NodeConfig
+from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.membership.loans import LOAN_NS
+from p2pkv.membership.rhythm import Pause
+from p2pkv.operations.routing import Router
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.hot_copies import SEEN_MIN, Block, HotCopies, Peers
+from p2pkv.placement.loads import KEY_BYTES, LOAD_MIN
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.lending import Lender
+from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.load import LoadReporter
+from p2pkv.server.sessions import Session
+from p2pkv.store.objects import Object, extent_bytes
+from p2pkv.types import Member
+
+STEP_S = 1.0
+PEERS_MAX, LOANS_MAX = 32, 2048
+"""These bound what renewals cost."""
+SILENCE_NS = 5 * SECOND_NS
+"""After so long a peer's copies are made elsewhere."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    spare: wire.Spare
+    heard_ns: int
+    borrowed: wire.Borrow = field(default_factory=lambda: wire.Borrow({}, []))
+    borrowed_ns: int = 0
+
+
+class HotLender:
+    """``contact_ns()``: when this node's session in etcd was last alive."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        replicas: Replicas,
+        cluster_view: ClusterView,
+        router: Router,
+        driver: AsyncDriver,
+        reporter: LoadReporter,
+        contact_ns: Callable[[], int],
+        chance: Random,
+    ) -> None:
+        self.renewals = 0
+        self._config = config
+        self._replicas = replicas
+        self._cluster_view = cluster_view
+        self._router = router
+        self._driver = driver
+        self._reporter = reporter
+        self._contact_ns = contact_ns
+        self._me = cluster_view.me
+        self._lender = Lender(replicas)
+        self._rules = HotCopies(self._me.node, chance)
+        self._peers: dict[Member, _Peer] = {}
+        self._reads: Counter[bytes] = Counter()
+        """At holders, since the last step."""
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.BORROW: self._on_borrow, Kind.HOLDERS: self._on_holders}
+
+    def figures(self) -> dict[str, float]:
+        recalled = self._lender.loans.recalled_total
+        return {"hot_keys": len(self._rules.keys), "hot_recalled_total": recalled}
+
+    async def close(self) -> None:
+        """After ``run``, and before the session is given back: waits for the loans."""
+        self._rules.keys.clear()
+        if self._lender.loans.prune(monotonic()):
+            await asyncio.sleep(LOAN_NS / SECOND_NS)
+
+    # -- what holders and clients ask
+
+    def _on_borrow(self, session: Session, body: wire.Borrow, frames: Frames, now: int) -> Response:
+        if session.member is None or (peer := self._peers.get(session.member)) is None:
+            return Kind.LOANS, wire.Loans([]), ()
+        node, hot = session.member.node, self._rules.keys
+        peer.borrowed, peer.borrowed_ns = body, now
+        self.renewals += 1
+        self._reads.update(body.reads)
+        for key in hot.keys() & body.refused:
+            hot[key].shares.pop(node, None)
+        keys = [key for key, copied in hot.items() if node in copied.shares]
+        # Half, as etcd has its own clock, and not every contact prolongs the session.
+        session_end = self._contact_ns() + self._config.etcd.session_ttl_s * SECOND_NS // 2
+        return Kind.LOANS, wire.Loans(self._lender.lend(keys, session_end, now)), ()
+
+    def _on_holders(self, session: Session, body: wire.Empty, frames: Frames, now: int) -> Response:
+        hot = self._rules.keys
+        shares = {key: [(self._me, copied.shares[self._me.node])] for key, copied in hot.items()}
+        for member, peer in self._peers.items():
+            for key in peer.borrowed.reads if now - peer.borrowed_ns < LOAN_NS else ():
+                if key in hot and member.node in hot[key].shares:
+                    shares[key].append((member, hot[key].shares[member.node]))
+        return Kind.SHARES, wire.Shares(shares), ()
+
+    # -- deciding
+
+    async def run(self, pause: Pause) -> None:
+        """Until cancelled. No peer is asked anything before a key stands out on a busy node."""
+        now = monotonic()
+        while self._config.hot_copies:
+            await pause(STEP_S)
+            before, now = now, monotonic()
+            reads, found = self._replicas.logs.store.take_reads()
+            sample = list(map(self._block_of, found))
+            if self._rules.keys or self._is_hot(sample, now):
+                self._decide(reads, sample, (now - before) / SECOND_NS, now)
+                self._lender.mark(self._rules.keys, now)
+                await self._ask_peers()
+            elif self._lender.marked:
+                self._lender.mark((), now)
+
+    def _block_of(self, item: Object | None) -> Block | None:
+        """Small values get no copies: choosing one would cost a client more than it saves."""
+        if item is None or not item.write_once or item.bucket not in self._replicas.served:
+            return None
+        fits = KEY_BYTES <= item.size <= self._config.limits.message_bytes_max
+        return Block(item.key, item.size) if fits else None
+
+    def _is_hot(self, sample: Sequence[Block | None], now: int) -> bool:
+        seen = max(Counter(filter(None, sample)).values(), default=0)
+        return seen >= SEEN_MIN and bool(self._others()) and self._reporter.ratio(now) > LOAD_MIN
+
+    def _decide(self, reads: int, sample: list[Block | None], seconds: float, now: int) -> None:
+        rules, load = self._rules, self._reporter.ratio(now)
+        rules.keys = {o.key: rules.keys[o.key] for o in self._lender.lendable(rules.keys, now)}
+        rates = {key: self._reads[key] / seconds for key in rules.keys}
+        self._reads.clear()
+        rate_each, plain, plain_load = reads / seconds / max(1, len(sample)), [], load
+        # A network may carry more than it is said to.
+        speed = max(1, self._reporter.speed, rate_each * sum(b.size for b in sample if b))
+        for block in sample:
+            if block and block.key in rates:
+                rates[block.key] += rate_each
+                plain_load -= rate_each * (block.size + KEY_BYTES) / speed
+            else:
+                plain.append(block)
+        peers = self._known(load, max((b.size for b in sample if b), default=0), now)
+        rules.adjust(rates, speed, peers)
+        rules.discover(plain_load, rate_each * len(plain), plain, peers)
+
+    def _known(self, load: float, size: int, now: int) -> Peers:
+        self._peers = {m: p for m, p in self._peers.items() if now - p.heard_ns < SILENCE_NS}
+        loads = {m.node: peer.spare.load for m, peer in self._peers.items()} | {self._me.node: load}
+        spare = [m.node for m, peer in self._peers.items() if peer.spare.room >= extent_bytes(size)]
+        loans = sum(len(hot.shares) - 1 for hot in self._rules.keys.values())
+        return Peers(loads, sum(loads.values()) / len(loads), spare if loans < LOANS_MAX else [])
+
+    def _others(self) -> list[Member]:
+        """One node each of some other hosts, the same from step to step."""
+        nodes, welcomes = self._cluster_view.view.nodes, self._router.welcomes.of
+        by_host: dict[str, Member] = {}
+        for node in sorted(nodes, key=lambda node: hash((self._me.node, node))):
+            record, member = nodes[node], Member(node, nodes[node].boot)
+            able = member not in welcomes or welcomes[member].limits.get(wire.HOT)
+            if able and record.host != self._config.host and not record.draining:
+                by_host.setdefault(record.host, member)
+        return list(by_host.values())[:PEERS_MAX]
+
+    async def _ask_peers(self) -> None:
+        """One that has not said yet what it can do is only greeted."""
+        others, now = self._others(), monotonic()
+        holders = {node for hot in self._rules.keys.values() for node in hot.shares}
+        requests = [
+            Request(member, Kind.LEND, wire.Lend(member.node in holders))
+            if member in self._router.welcomes.of
+            else Request(member, Kind.PING, wire.Empty())
+            for member in others
+        ]
+        answers = await self._driver.exchange(requests, now + SECOND_NS)
+        for member, answer in zip(others, answers, strict=True):
+            if isinstance(answer, Reply) and answer.kind == Kind.SPARE:
+                peer = self._peers.setdefault(member, _Peer(answer.body, now))
+                peer.spare, peer.heard_ns = answer.body, now

@@ -1,0 +1,154 @@
+"""Hot copies on real nodes, which call themselves hosts of their own."""
+
+import asyncio
+import threading
+import time
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from p2pkv.config import KiB, MiB
+from p2pkv.errors import P2PKVError
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Exchange, Request
+from p2pkv.protocol.wire import Kind
+from p2pkv.testing.cluster import Cluster
+
+SLOW = {"network_bytes_per_s": 10_000}
+"""Any machine overloads such a node."""
+
+
+def blocks_of(cluster, count):
+    return {f"{{{cluster.key_of('a')}}}{i:02}": bytes([i]) * 16 * KiB for i in range(count)}
+
+
+@contextmanager
+def crowd(cluster, keys):
+    """Keeps them hot."""
+
+    def read():
+        with cluster.client(path="tcp", read="primary", timeout=1) as kv:
+            while not over.wait(0.04):
+                with suppress(P2PKVError):
+                    kv.batch_get(list(keys))
+
+    over, thread = threading.Event(), threading.Thread(target=read)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+
+
+def figure(kv, node, name):
+    return next(s.figures.get(name, 0) for s in kv.stats().values() if s.member.node == node)
+
+
+def served(kv, endpoint, keys):
+    """Those that this node answers a get for."""
+
+    def ask():
+        get = Request(endpoint, Kind.GET, wire.Get([key.encode() for key in keys]))
+        (answer,) = yield Exchange([get], kv._ops.context(30).deadline)
+        return answer.body.statuses or bytes(len(keys))
+
+    return [key for key, status in zip(keys, kv._driver.run(ask()), strict=True) if not status]
+
+
+@contextmanager
+def lending(etcd, owners, count, **settings):
+    """``a`` is the primary of the blocks. ``h`` has no bucket, and alone takes copies."""
+    with Cluster(0, etcd=etcd, balance_every_s=0, replication_factor=len(owners)) as cluster:
+        for name in owners:
+            cluster.add_node(name, wait=False, host=name, hot_copies=name == "a", **SLOW | settings)
+        cluster.add_node("h", wait=False, host="h", weight=0)
+        cluster.wait_settled(owners)
+        cluster.wait(lambda: cluster["h"].serves, "h serves")
+        blocks, holder = blocks_of(cluster, count), cluster.endpoint("h")
+        with cluster.client(path="tcp", timeout=30) as kv, crowd(cluster, blocks):
+            kv.batch_put(blocks, write_once=True)
+            yield cluster, kv, blocks, lambda: served(kv, holder, list(blocks))
+
+
+@pytest.fixture(scope="module")
+def hot(etcd):
+    with lending(etcd, ["a"], 24) as made:
+        yield made
+
+
+@pytest.mark.parametrize("how", ["tcp", "zmq", "ranges", "asyncio", "checksums"])
+def test_clients_find_the_copies(hot, how):
+    cluster, _, blocks, copies = hot
+    keys = cluster.wait(copies, "there are copies")
+    options = {"path": "zmq" if how == "zmq" else "tcp"}
+    options["checksums"] = "always" if how == "checksums" else "demand"
+    with cluster.client(**options) as kv, asyncio.Runner() as loop:
+        akv, before = cluster.async_client(**options), figure(kv, "h", "hits_total")
+
+        def read():
+            if how == "ranges":
+                assert kv.batch_get_range(keys, [(1, 5)] * len(keys)) == [
+                    blocks[k][:5] for k in keys
+                ]
+            else:
+                values = loop.run(akv.batch_get(keys)) if how == "asyncio" else kv.batch_get(keys)
+                assert values == [blocks[key] for key in keys]
+            return figure(kv, "h", "hits_total") > before
+
+        cluster.wait(read, "the holder is read")
+        loop.run(akv.close())
+        assert figure(kv, "h", "objects") == 0 < figure(kv, "h", "hot_copies")
+
+
+@pytest.mark.parametrize("change", ["delete", "delete_range", "expire"])
+def test_a_change_waits_for_the_copies(hot, change):
+    cluster, kv, _, copies = hot
+    key = cluster.wait(copies, "there are copies")[0]
+    getattr(kv, change)(key, *[0.001] * (change == "expire"))
+    time.sleep(0.002)
+    assert key not in copies()
+    assert kv.get(key) is None
+
+
+def test_a_paused_holder_holds_up_neither_readers_nor_a_delete(hot):
+    cluster, kv, blocks, copies = hot
+    keys, before = cluster.wait(copies, "there are copies"), figure(kv, "h", "hits_total")
+    cluster.wait(lambda: kv.batch_get(keys) and figure(kv, "h", "hits_total") > before, "h is read")
+    cluster["h"].pause()
+    try:
+        assert kv.batch_get(keys, timeout=6) == [blocks[key] for key in keys]
+        assert kv.delete(keys[0])
+    finally:
+        cluster["h"].resume()
+    assert keys[0] not in copies()
+
+
+def test_a_put_after_an_eviction_waits_for_the_copies(etcd):
+    with lending(etcd, ["a"], 1, memory_limit_bytes=4 * MiB) as (cluster, kv, _, copies):
+        [key] = cluster.wait(copies, "there is a copy")
+        cluster.wait(lambda: kv.put("all", bytes(4 * MiB - 8 * KiB)), "it is evicted")
+        assert kv.put(key, b"other")
+        assert not copies()
+        assert kv.get(key) == b"other"
+
+
+@pytest.mark.parametrize("end", ["kill", "drain"])
+def test_the_next_primary_waits_for_the_copies(etcd, end):
+    with lending(etcd, ["a", "b"], 1) as (cluster, kv, _, copies):
+        [key] = cluster.wait(copies, "there is a copy")
+        assert figure(kv, "b", "hot_copies") == 0
+        cluster["a"].kill() if end == "kill" else kv.drain("a")
+        cluster.wait(lambda: not cluster.owned("a"), "b has taken over")
+        assert kv.delete(key)
+        assert not copies()
+        cluster.wait(lambda: not figure(kv, "h", "hot_copies"), "the memory is free again")
+
+
+def test_nodes_of_one_host_are_not_even_asked(etcd):
+    with lending(etcd, ["a"], 1) as (cluster, kv, *_):
+        cluster.add_node("near", wait=False, host="a", weight=0)
+        cluster.wait(lambda: len(kv.stats()) == 3, "it has joined")
+        asked = figure(kv, "h", "requests_lend_total")
+        cluster.wait(lambda: figure(kv, "h", "requests_lend_total") > asked + 2, "h is asked")
+        assert not figure(kv, "near", "requests_lend_total")
