@@ -116,10 +116,8 @@ class ElectedPlanner:
     async def _plan(self) -> bool:
         """One round, if we are elected. Whether there is nothing to do until something changes."""
         me = self._cluster_view.me
-        if self._cluster_view.view.planner not in (None, me):
-            return True
-        if not await self._authority.campaign(me):
-            return False
+        if not await self._authority.campaign(me):  # also shows whether etcd refuses this node
+            return self._cluster_view.view.planner not in (None, me)
         if self._balance_every_s and self._meta and not self._balancer:
             await self._take_over_balancing(self._meta.fingerprint)
         await self._propose(self._changes())
