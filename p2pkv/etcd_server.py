@@ -129,7 +129,7 @@ class EtcdServer:
             f"--initial-cluster={initial_cluster}",
             f"--initial-cluster-token={token}",
             "--pre-vote=true",
-            "--auto-compaction-retention=1h",
+            "--auto-compaction-retention=30m",
             *self._cluster.tls_arguments(),
             *self._cluster.extra_arguments,
         ]

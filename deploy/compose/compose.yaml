@@ -51,7 +51,7 @@ services:
       - --data-dir=/var/lib/etcd/p2pkv
       - --listen-client-urls=http://0.0.0.0:2379
       - --advertise-client-urls=http://etcd:2379
-      - --auto-compaction-retention=1h
+      - --auto-compaction-retention=30m
     restart: unless-stopped
     volumes: ["etcd:/var/lib/etcd"]
     healthcheck:

@@ -35,7 +35,7 @@ start_etcd() {
     hand_out "$key"
     export P2PKV_ETCD__ENDPOINTS=https://$host:7479
     export P2PKV_ETCD__CA_FILE=$crt P2PKV_ETCD__CERT_FILE=$crt P2PKV_ETCD__KEY_FILE=$key
-    etcd --data-dir="$private/etcd" --logger=zap --log-level=error --auto-compaction-retention=1h \
+    etcd --data-dir="$private/etcd" --logger=zap --log-level=error --auto-compaction-retention=30m \
         --listen-client-urls=https://0.0.0.0:7479 --advertise-client-urls="$P2PKV_ETCD__ENDPOINTS" \
         --listen-peer-urls=https://127.0.0.1:7480 \
         --{,peer-}client-cert-auth --{,peer-}{cert,trusted-ca}-file="$crt" --{,peer-}key-file="$key" &

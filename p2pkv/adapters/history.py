@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import enum
-import os
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
+from errno import errorcode
 from typing import NamedTuple
 
 
@@ -97,7 +97,7 @@ def with_disk(why: WhyMiss, owner: Mapping[str, float]) -> WhyMiss:
     error = owner.get("disk_errno")
     if error is None or why.reason not in (Reason.EVICTED, Reason.NEVER_STORED):
         return why
-    off = f"its node's disk is off ({os.strerror(int(error))})"
+    off = f"its node's disk is off ({errorcode.get(int(error), error)})"
     return WhyMiss(why.reason, f"{why.text}; {off if error else 'neither memory nor disk has it'}")
 
 

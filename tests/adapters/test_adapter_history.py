@@ -114,4 +114,4 @@ def test_the_first_lookup_and_the_first_hit_are_reported_and_then_each_minute() 
 def test_a_disk_that_is_off_is_named() -> None:
     why = explain(Note(Fate.STORED, 0), 0, 0, 0)
     assert with_disk(why, {}) == why
-    assert with_disk(why, {"disk_errno": 28}).text.endswith("is off (No space left on device)")
+    assert with_disk(why, {"disk_errno": 28}).text.endswith("is off (ENOSPC)")
