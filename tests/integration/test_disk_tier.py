@@ -76,6 +76,13 @@ def outlast_buffers(kv):
     wait_for(written, "the buffers are written")
 
 
+@pytest.fixture(scope="module", autouse=True)
+def state(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
 @pytest.fixture(scope="module")
 def filled(etcd, tmp_path_factory):
     with Cluster(0, etcd=etcd, **SMALL) as cluster:
@@ -108,6 +115,7 @@ def test_every_kind_of_read_finds_what_is_on_disk(filled, kind, path):
         assert figure(kv, "misses_total") == 0
 
 
+@pytest.mark.slow
 def test_one_copy_comes_back_unless_the_disk_has_missed_a_life(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")
@@ -131,6 +139,7 @@ def test_one_copy_comes_back_unless_the_disk_has_missed_a_life(etcd, tmp_path):
         assert list(kv.scan_keys()) == []
 
 
+@pytest.mark.slow
 def test_copies_outlive_a_failover_and_the_death_of_all(etcd, tmp_path):
     config = SMALL | {"replication_factor": 2, "compare_every_s": 0.1}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:

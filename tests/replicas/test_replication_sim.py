@@ -75,6 +75,17 @@ def test_mistakes_in_the_native_log_are_found() -> None:
 
 
 @pytest.mark.slow
+def test_no_disk_tells_an_old_value_unless_a_mistake_is_planted() -> None:
+    with new_pool(1, switches=True) as pool:
+        verdicts = pool.map(run, [Order(seed, disks=True) for seed in range(15)])
+        assert not [v for v in verdicts if v.violation]
+        assert any(v.recovered for v in verdicts)
+        for mutant in "keepold", "keepdeleted", "keeprange", "keepend", "nodoubt":
+            orders = (Order(seed, mutant, disks=True) for seed in range(200))
+            assert any(pool.apply(run, [order]).violation for order in orders), mutant
+
+
+@pytest.mark.slow
 def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
     verdicts = pool.map(run, [Order(seed, links=True) for seed in range(SCHEDULES)], chunksize=20)
     assert not [v for v in verdicts if v.violation]

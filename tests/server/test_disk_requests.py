@@ -4,14 +4,15 @@ import asyncio
 from random import Random
 
 import pytest
-from nodeside import KIB, A, Host, S, answered, batches, flat, leaked_bytes, owned
+from nodeside import KIB, A, B, Host, S, answered, batches, flat, leaked_bytes, owned
 
 from p2pkv import ring
 from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import BATCH
+from p2pkv.protocol.replica_messages import BATCH, SyncSession
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Kind, PutOptions, Status
+from p2pkv.replicas.learning import Learning
 from p2pkv.store import recovery
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
@@ -204,6 +205,26 @@ async def test_backups_hear_of_the_batch_pool_but_not_of_what_goes_to_disk(host)
     host.ask(Kind.PUT, wire.Put([b"job"], [0], wire.HintedOptions(batch=True)))
     [batch] = batches(host.replicas, host.now)
     assert [(op.key, op.flags) for p in batch.body.prepares for op in p.ops] == [(b"job", BATCH)]
+
+
+async def test_a_primary_that_never_served_leaves_no_heir(host):
+    assert [recovery.is_heir(host.disk.note(0), epoch) for epoch in (1, 2, 3)] == [0, 1, 0]
+    host.replicas.adopt({0: owned(A, B, epoch=3, revision=3)}, host.now)
+    assert not recovery.is_heir(host.disk.note(0), 4)
+
+
+async def test_a_learner_keeps_only_what_is_offered_with_its_stamp(host):
+    same, changed, _ = keys = host.keys_in(0, 3)
+    host.stow(dict.fromkeys(keys, b"1"))
+    stamp, session = host.disk.find(0, same, host.now).stamp, SyncSession(2, 1)
+    host.replicas.adopt({0: owned(B, epoch=2, revision=2)}, host.now)
+    learning = Learning(host.store, host.replicas)
+    learning.take(wire.Snapshot(0, 2, 1, 0, []), B, (), host.now)
+    for named, told in (None, [MISS, MISS]), (session, [OK, MISS]):
+        offer = wire.Offer(0, {same: stamp, changed: stamp}, named)
+        assert list(learning.take_offer(offer, B, host.now).statuses) == told
+    learning.take(wire.Snapshot(0, 2, 1, 1, [], last=True), B, (), host.now)
+    assert host.disk.count(0) == 1
 
 
 async def test_a_sole_copy_has_its_epoch_in_its_stamps(host):

@@ -33,6 +33,8 @@ from p2pkv.testing.sim.simulation import Simulation, Verdict
 from p2pkv.types import Member
 
 WALL_NS = 10**18
+HASTE = 500
+"""So much faster time passes for a disk, whose buckets would else be dirty throughout."""
 FAULTS: tuple[Fault, ...] = ("kill", "kill", "kill", "kill", "short", "eio", "enospc", "broken")
 
 
@@ -93,6 +95,8 @@ class DiskLife(Life):
             return
         if self.tier and any(e.bucket in self.replicas.served for e in self.objects.traced):
             self.tier.disk.settle()  # as before an acknowledgement
+            if self.world.now < self.node.frail_until and self.world.rng.random() < 0.05:
+                self.world.after(0, self.node.restart)
         if self.killed:
             self.node.restart()
         else:
@@ -104,7 +108,7 @@ class DiskLife(Life):
         for incoming in self._learning.under_way.values():
             incoming.give_up_large()
         if self.tier:
-            self.world.rng.choice([self.node.device.kill] * 3 + [self.node.device.power_cut])()
+            self.world.rng.choice([self.node.device.kill] * 2 + [self.node.device.power_cut])()
             self.tier.disk.work(self.now)
             self.tier.loads.finish(self.now)
             self.node.recovered += self.tier.recovered
@@ -129,7 +133,7 @@ class DiskLife(Life):
                 case 3 | 4:
                     tier.write(now)
                 case _:
-                    tier.disk.work(now)
+                    tier.disk.work(now + HASTE * self.world.now)
         super().tick()
         if not self.over and (replica := self.replicas.get(bucket)) and replica.synced:
             self.auditor.compare(self, bucket)
@@ -196,6 +200,8 @@ class DiskNode(SimNode):
         super().__init__(around, number)
         self.device = MemoryDevice(around.world.rng)
         self.recovered = 0
+        self.frail_until = 0
+        """So long it may die right after it has acknowledged a write."""
 
     def new_life(self, member: Member) -> Life:
         return DiskLife(self, member)
@@ -233,7 +239,8 @@ class Disks(Simulation):
             for _ in range(6):
                 self.world.after(self.world.rng.random() * measures.FAULTS_NS, self._strike)
             for node in self._disks:
-                self.world.after(measures.FAULTS_NS, node.device.fail, 0, "short")
+                node.frail_until = measures.FAULTS_NS
+                self.world.after(measures.FAULTS_NS, node.device.fail, 0, "short")  # disarms it
         super().run()
 
     def _strike(self) -> None:
