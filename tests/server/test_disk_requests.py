@@ -214,9 +214,10 @@ async def test_a_primary_that_never_served_leaves_no_heir(host):
 
 
 async def test_a_learner_keeps_only_what_is_offered_with_its_stamp(host):
-    same, changed, _ = keys = host.keys_in(0, 3)
+    same, changed, unnamed = keys = host.keys_in(0, 3)
     host.stow(dict.fromkeys(keys, b"1"))
     stamp, session = host.disk.find(0, same, host.now).stamp, SyncSession(2, 1)
+    its_stamp = host.disk.find(0, unnamed, host.now).stamp
     host.replicas.adopt({0: owned(B, epoch=2, revision=2)}, host.now)
     learning = Learning(host.store, host.replicas)
     learning.take(wire.Snapshot(0, 2, 1, 0, []), B, (), host.now)
@@ -225,6 +226,7 @@ async def test_a_learner_keeps_only_what_is_offered_with_its_stamp(host):
         assert list(learning.take_offer(offer, B, host.now).statuses) == told
     learning.take(wire.Snapshot(0, 2, 1, 1, [], last=True), B, (), host.now)
     assert host.disk.count(0) == 1
+    assert not host.disk.confirm(0, unnamed, its_stamp), "it is void, not only in doubt"
 
 
 async def test_a_sole_copy_has_its_epoch_in_its_stamps(host):
