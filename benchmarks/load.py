@@ -181,7 +181,7 @@ def main() -> None:
     parser.add_argument("--mbits", type=int, default=200, help="per second, of each node's link")
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
     parser.add_argument("--parts", nargs="+", choices=("sick", "hot"), default=("sick", "hot"))
-    parser.add_argument("--spread-s", type=float, default=20, help="hot: before it is measured")
+    parser.add_argument("--spread-s", type=float, default=30, help="hot: before it is measured")
     parser.add_argument("--seconds", type=int, default=10, help="hot: measured")
     parser.add_argument("--copies", type=int, default=1, help="hot: the replication factor")
     parser.add_argument("--reader", nargs=4, help=argparse.SUPPRESS)

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from itertools import accumulate
 
 from p2pkv.clock import SECOND_NS, monotonic
-from p2pkv.config import MiB
+from p2pkv.config import Limits, MiB
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ProtocolError
 from p2pkv.membership.loans import LOAN_NS
@@ -99,6 +99,7 @@ class HotHolder:
     async def _fetch(self, primary: Member, holder: Holder, loans: Sequence[wire.Loan]) -> None:
         """Some of them. What fails is missing again at the next renewal."""
         count = 1 + sum(size < FETCH_BYTES for size in accumulate(loan.size for loan in loans))
+        count = min(count, self._router.welcomes.within(Limits()).batch_keys_max)
         store, items = self._store, holder.allocate(loans[:count], monotonic())
         get = GetBatch([item.key for item in items], (), copy, list(map(store.value, items)))
         try:
@@ -111,6 +112,6 @@ class HotHolder:
                 item for item, size in zip(items, get.results, strict=True) if size == item.size
             ]
             self._fetched_bytes += sum(item.size for item in came)
-            holder.keep(came, monotonic())
+            holder.keep(list(set(came).difference(store.corrupt_among(came))), monotonic())
         finally:
             store.abort_batch(items)

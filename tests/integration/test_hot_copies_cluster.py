@@ -1,6 +1,7 @@
 """Hot copies on real nodes, which call themselves hosts of their own."""
 
 import asyncio
+import signal
 import threading
 import time
 from contextlib import contextmanager, suppress
@@ -145,10 +146,15 @@ def test_the_next_primary_waits_for_the_copies(etcd, end):
         cluster.wait(lambda: not figure(kv, "h", "hot_copies"), "the memory is free again")
 
 
-def test_nodes_of_one_host_are_not_even_asked(etcd):
-    with lending(etcd, ["a"], 1) as (cluster, kv, *_):
+def test_a_node_asks_none_of_its_own_host_and_leaves_no_copy_behind(etcd):
+    with lending(etcd, ["a"], 1, drain_timeout_s=0.01) as (cluster, kv, _, copies):
         cluster.add_node("near", wait=False, host="a", weight=0)
         cluster.wait(lambda: len(kv.stats()) == 3, "it has joined")
         asked = figure(kv, "h", "requests_lend_total")
         cluster.wait(lambda: figure(kv, "h", "requests_lend_total") > asked + 2, "h is asked")
         assert not figure(kv, "near", "requests_lend_total")
+        cluster.wait(copies, "there is a copy")
+        cluster["a"].send(signal.SIGTERM)
+        cluster.wait(lambda: "a" not in cluster.view().nodes, "its next boot could begin")
+        assert not copies()
+        cluster["a"].wait()

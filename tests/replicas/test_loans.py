@@ -5,6 +5,8 @@ schedules: ``PYTHONHASHSEED=0 python tests/replicas/test_loans.py COUNT [MUTANT 
 """
 
 import itertools
+import os
+import subprocess
 import sys
 from collections import Counter, defaultdict
 from contextlib import nullcontext
@@ -256,6 +258,9 @@ MUTANTS = {
     ),
     "starving": patch.object(Loans, "is_recalled", lambda *_: False),
 }
+FOUND_BY = {"put": 2, "expire": 2, "hand-over": 8, "learner": 12, "read-leases": 41, "session": 14}
+FOUND_BY |= {"ttl": 2, "under-way": 17, "clock-rate": 2, "from-answer": 2, "starving": 12}
+"""Seeds at which the search begins. They only save time."""
 
 
 def run(seed, mutant=None):
@@ -269,8 +274,27 @@ def run(seed, mutant=None):
         return schedule.verdict().violation, schedule.counts
 
 
+def test_no_copy_outlives_a_write():
+    total = Counter()
+    for seed in range(12):
+        violation, counts = run(seed)
+        assert not violation, f"seed {seed}"
+        total += counts
+    assert total["reads"] > 1000
+    for kind in ("delete", "range", "expire", "put"):
+        assert min(total[kind, "STALLED"], total[kind, "OK"]) > 0, kind
+
+
+def test_every_mutant_is_found():
+    command, env = [sys.executable, __file__, "500", *MUTANTS], os.environ | {"PYTHONHASHSEED": "0"}
+    lines = subprocess.check_output(command, env=env, text=True).splitlines()
+    for name, line in zip(MUTANTS, lines, strict=True):
+        assert ("not-well:" if name == "starving" else "stale:") in line
+
+
 if __name__ == "__main__":
     make_replayable()
     for name in sys.argv[2:] or [None]:
-        found = ((seed, why) for seed in range(int(sys.argv[1])) if (why := run(seed, name)[0]))
+        seeds = range(FOUND_BY.get(name, 0), int(sys.argv[1]))
+        found = ((seed, why) for seed in seeds if (why := run(seed, name)[0]))
         print(name, next(found, "survives"), flush=True)
