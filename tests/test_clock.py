@@ -38,7 +38,8 @@ def test_nanoseconds_come_from_one_clock() -> None:
         for path in SOURCES.rglob(pattern)
         if others.search(comments.sub("", path.read_text()))
     }
-    assert found == {"clock.py", "_native/clock.h", "_native/gil.c"}, "gil.c waits for a semaphore"
+    timed_waits = {"_native/gil.c", "_native/disk/disk.c", "_native/disk/files.c"}  # cannot use it
+    assert found - timed_waits == {"clock.py", "_native/clock.h"}
 
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="not Linux")
