@@ -233,6 +233,15 @@ class EtcdClient:
         answer, _ = await self._unary(_RANGE, pb.RangeRequest(key=key, revision=revision))
         return answer.kvs[0] if answer.kvs else None
 
+    async def may_read(self, key: bytes) -> bool:
+        """Whether our user may. A refusal is final even after ``endure``, and is no outage."""
+        attempt = _unary_attempt(_RANGE, pb.RangeRequest(key=key, keys_only=True))
+        try:
+            await self._retry(_RANGE.path, attempt, enduring=False)
+        except (ConfigError, InvalidArgument):
+            return False
+        return True
+
     async def get_prefix(self, prefix: bytes) -> Range:
         """All keys that begin with ``prefix``, as of one revision, read in pages."""
         for _ in range(_RESTARTED_READS_MAX):

@@ -39,6 +39,16 @@ class LoadBoard:
         self._told: dict[int, LoadReport] = {}
         """By the lease that it ends with."""
         self._rounds = self._revision = 0
+        self._allowed = False
+
+    async def _check_rights(self) -> None:
+        """A user may have been given only the cluster's own prefix, which is enough to serve."""
+        self._allowed = self._allowed or await self._client.may_read(self._factors)
+        if not self._allowed:
+            raise AuthorityUnavailable(
+                f"etcd refuses {self._factors.decode()}: give etcd.user readwrite on the prefix "
+                f"{ROOT.decode()}, or set balance_every_s = 0"
+            )
 
     async def publish(self, node: NodeId, report: LoadReport) -> None:
         """Once a round. Asks nothing of etcd unless there is news."""
@@ -46,6 +56,7 @@ class LoadBoard:
         self._rounds += 1
         if not report.outdates(self._told.get(lease, LoadReport()), self._rounds):
             return
+        await self._check_rights()
         if await self._is_overgrown():
             await self._client.delete(key)
             self._told = {}
@@ -68,6 +79,7 @@ class LoadBoard:
         return False
 
     async def reports(self) -> dict[NodeId, LoadReport]:
+        await self._check_rights()
         reports = {}
         for kv in (await self._client.get_prefix(self._nodes)).kvs:
             with suppress(msgspec.DecodeError, UnicodeError):
@@ -76,6 +88,7 @@ class LoadBoard:
         return reports
 
     async def factors(self, fingerprint: str) -> dict[NodeId, Factor]:
+        await self._check_rights()
         kv = await self._client.get(self._factors)
         with suppress(msgspec.DecodeError, UnicodeError):
             return _FACTORS.decode(kv.value if kv else b"{}").get(fingerprint, {})

@@ -13,6 +13,7 @@ from p2pkv.placement.authority import clusters
 from p2pkv.placement.balancer import Factor
 from p2pkv.placement.loads import LoadReport
 from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.etcd import enable_auth
 
 ROUND_S = 0.15
 VALUE = bytes(1024)
@@ -108,5 +109,22 @@ async def test_the_board_spares_etcd_and_passes_over_what_it_cannot_read(monkeyp
                 await board.publish("a", LoadReport())
             assert await board.reports() == {}
             await client.compact(last)
+            await board.publish("a", report)
+            assert await board.reports() == {"a": report}
+
+
+async def test_a_user_with_only_the_clusters_prefix_is_told_so_and_has_no_outage(caplog):
+    report = LoadReport(buckets=(4, 4), work=5, speed=10)
+    with EtcdCluster(1) as etcd:
+        enable_auth(etcd, "u", "secret", "/p2pkv/c/")
+        async with EtcdClient(etcd.config(user="u", password="secret")) as client:
+            client.endure()
+            board = load_board.LoadBoard(client, "c", lambda: 0)
+            for call in board.publish("a", report), board.reports(), board.factors("ours"):
+                with pytest.raises(AuthorityUnavailable, match="readwrite on the prefix /p2pkv/,"):
+                    await call
+            assert "permission denied" not in caplog.text
+            grant = "role", "grant-permission", "u", "readwrite", "/p2pkv/", "--prefix=true"
+            etcd.ctl(*grant, user="root:secret")
             await board.publish("a", report)
             assert await board.reports() == {"a": report}
