@@ -47,7 +47,7 @@ class LogOptions(NamedTuple):
     batch_bytes: int = 16 << 20
     message_bytes_max: int = default(Limits, "message_bytes_max")
     head_bytes_max: int = default(Limits, "head_bytes_max")
-    locate_min: int = 8 << 10
+    locate_min: int = 2 << 10
     lapsed_kept_ns: int = LAPSED_KEPT_NS
     traced: bool = False
 

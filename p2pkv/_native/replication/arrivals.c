@@ -32,9 +32,11 @@ static void make_way(Logs *logs, struct log *log, struct prepare *prepare, uint6
     log_commit(logs, log, prepare->commit, now);
     if (prepare->entries && (prepare->entries->seq <= log->last + 1 || MUTANT(gap)))
         prepare->from = log->last + 1;
-    for (const struct entry *entry = prepare->entries; entry; entry = entry->next)
+    for (const struct entry *entry = prepare->entries; entry; entry = entry->next) {
+        p2pkv_prefetch_entry(logs->store, &entry->op.key);
         if (entry->op.kind == P2PKV_OP_EVICT && is_wanted(prepare, entry))
             p2pkv_remove(logs->store, p2pkv_find(logs->store, &entry->op.key, 0), P2PKV_EVICTED);
+    }
 }
 
 static enum p2pkv_status allocate(Logs *logs, const struct p2pkv_op *op,
@@ -47,6 +49,9 @@ static enum p2pkv_status allocate(Logs *logs, const struct p2pkv_op *op,
 
 bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now) {
     struct prepare *end = arrival->prepares + arrival->prepare_count;
+    for (const struct prepare *prepare = arrival->prepares; prepare < end; prepare++)
+        for (const struct entry *entry = prepare->entries; entry; entry = entry->next)
+            p2pkv_prefetch(logs->store, &entry->op.key);
     for (struct prepare *prepare = arrival->prepares; prepare < end; prepare++) {
         struct log *log = following(logs, arrival->from, prepare);
         if (log)
