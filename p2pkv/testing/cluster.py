@@ -225,7 +225,7 @@ class Cluster:
     # -- life
 
     def start(self) -> Self:
-        """Start everything and wait until the buckets are spread over the nodes."""
+        """Start everything and wait until the buckets and their copies are spread."""
         try:
             if self._own_etcd:
                 self.etcd.start()
@@ -233,10 +233,16 @@ class Cluster:
                 self.add_node(wait=False)
             if self._count:
                 self.wait_settled()
+                self.wait(self._has_all_copies, "each bucket has its copies")
         except BaseException:
             self.stop(check=False)
             raise
         return self
+
+    def _has_all_copies(self) -> bool:
+        view = self.view()
+        wanted = min(view.replication_factor, self._count)
+        return all(len(v.record.in_sync) >= wanted for v in view.buckets.values())
 
     def stop(self, check: bool = True) -> None:
         """Stop everything: serving nodes by SIGINT, without draining, the others by SIGKILL."""

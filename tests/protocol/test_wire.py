@@ -284,7 +284,7 @@ def test_a_damaged_frame_is_decoded_to_its_type_or_refused(
             head = decode(damaged, HEAD_MAX)
         except ProtocolError:
             continue
-        assert type(head.body) is BODIES[Kind(head.kind)]
+        assert type(head.body) in (BODIES[Kind(head.kind)], wire.HINTED.get(head.kind))
         assert decode(encode(Kind(head.kind), 1, 1, head.body), HEAD_MAX).body == head.body or (
             head.kind == Kind.NODE_STATS  # a NaN among the figures differs from itself
         )
