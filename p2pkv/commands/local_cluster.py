@@ -71,7 +71,7 @@ class NodeProcess:
 class LocalCluster:
     """The processes of one cluster. ``start`` it, ``watch`` it, ``stop`` it.
 
-    All nodes have ``config``, but for their ids and ports.
+    All nodes have ``config``, but for their ids, ports and folders.
     """
 
     def __init__(self, config: NodeConfig, nodes: int, own_etcd: bool) -> None:
@@ -114,7 +114,9 @@ class LocalCluster:
         ports: dict[str, object] = {name: port + index * span for name, port in fixed.items()}
         if http_port := ports.get("http_address"):
             ports["http_address"] = f"{self.config.http_address.rpartition(':')[0]}:{http_port}"
-        return replace(self.config, node_id=f"n{index + 1}", **ports)
+        name = f"n{index + 1}"
+        folders = tuple(os.path.join(path, name) for path in self.config.disk_path)
+        return replace(self.config, node_id=name, disk_path=folders, **ports)
 
     def unused_settings(self) -> Iterator[str]:
         """A sentence for each thing that is set, and that these nodes do not take."""

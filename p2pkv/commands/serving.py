@@ -129,6 +129,9 @@ def _announce(node: Node, as_json: bool) -> None:
 
 async def _drain(node: Node, stop: asyncio.Event) -> End:
     log.info("handing the buckets over; a second signal stops at once")
+    disk_s = node.stats().figures.get("disk_value_bytes", 0) / node.config.move_bytes_per_s
+    if disk_s > node.config.drain_timeout_s:
+        log.warning("the disk needs %d s to move, more than drain_timeout_s: see disk.md", disk_s)
     deadline = time.monotonic() + node.config.drain_timeout_s
     draining = asyncio.create_task(node.drain())
     await _first(draining, stop)
@@ -140,5 +143,6 @@ async def _drain(node: Node, stop: asyncio.Event) -> End:
     if draining.result():
         return End.DRAINED
     held = int(node.stats().figures["buckets_owned"])
-    log.warning("%d buckets were not handed over; what they held is lost", held)
+    but = ", but for what is on disk if this node is back in time" * bool(node.config.disk_path)
+    log.warning("%d buckets were not handed over; what they held is lost%s", held, but)
     return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED

@@ -106,6 +106,7 @@ class Disk:
         self.shape = shape
         self._release = release
         self._reported = (0, False)
+        self._reported_size = False
         fields = {"shape": msgspec.structs.asdict(shape), **options}
         self._disk = lib.p2pkv_disk_open(ffi.new("struct p2pkv_disk_options *", fields))
         if not self._disk:
@@ -180,6 +181,10 @@ class Disk:
         """Voids its blocks and its note."""
         lib.p2pkv_disk_drop(self._disk, self._checked(bucket))
 
+    @property
+    def settled(self) -> bool:
+        return bool(lib.p2pkv_disk_is_settled(self._disk))
+
     def settle(self) -> None:
         """Waits until no power cut can undo a void or a note."""
         lib.p2pkv_disk_settle(self._disk)
@@ -224,7 +229,7 @@ class Disk:
         keys = _range(prefix, last)
         numbers = range(self.shape.buckets) if buckets is None else set(map(self._checked, buckets))
         if len(numbers) == 1:
-            yield from _decoded(lib.p2pkv_disk_list_bucket(self._disk, *numbers, keys, now))
+            yield from _decoded(lib.p2pkv_disk_list_bucket(self._disk, *numbers, 0, keys, now))
             return
         wanted = bytes(bucket in numbers for bucket in range(self.shape.buckets))
         cursor = ffi.new("uint64_t *")
@@ -233,10 +238,15 @@ class Disk:
             if not cursor[0]:
                 return
 
+    def blocks_from(self, position: int, bucket: int, now: int, prefix: bytes) -> list[Block]:
+        """As ``blocks``, without reading those that were written earlier."""
+        bucket, keys = self._checked(bucket), _range(prefix, b"")
+        return _decoded(lib.p2pkv_disk_list_bucket(self._disk, bucket, position, keys, now))
+
     # -- the whole
 
     def figures(self) -> Figures:
-        """Also logs it, once, if the disk has turned off."""
+        """Also logs it, once, if the disk has turned off or a value was too large."""
         told = lib.p2pkv_disk_figures(self._disk)
         figures = Figures(*(getattr(told, name) for name in Figures.__struct_fields__))
         if (state := (figures.error, figures.unrecorded)) > self._reported:
@@ -247,6 +257,14 @@ class Disk:
                 self.name,
                 os.strerror(figures.error),
                 "run `p2pkv disk forget` lest old values return, " * figures.unrecorded,
+            )
+        if figures.refused_size and not self._reported_size:
+            self._reported_size = True
+            log.warning(
+                "values that do not fit into %d KiB never reach the disk in %s. "
+                "With a disk_limit of 2GiB or more it takes those of up to 64 MiB",
+                self.shape.segment_bytes >> 10,
+                self.name,
             )
         return figures
 

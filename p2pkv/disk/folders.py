@@ -31,6 +31,10 @@ IDENTITY, MARKS, SEGMENTS = "p2pkv.json", "p2pkv.marks", "p2pkv.segments"
 SEGMENT_MIN, SEGMENT_MAX = 64 << 10, 64 << 20
 SEGMENTS_WANTED: Final = 32
 """A small disk has smaller segments, so that not much of it gives way at once."""
+PAGE: Final = 4096
+SPARE: Final = 256
+"""One part in so many is added for keys and footer. Else 64 MiB would hold one value of 32 MiB."""
+PATIENCE_NS: Final = 5 * clock.SECOND_NS
 BLOCKS_MAX: Final = 1 << 28
 """Bounds the index, however small the values are."""
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -58,6 +62,7 @@ def shape_for(limit_bytes: int, devices: int, buckets: int) -> Shape:
     if not least <= limit_bytes <= most:
         raise ConfigError(f"disk_limit = {limit_bytes}: must be {least} to {most}", "disk_limit")
     size = _power_of_two(min(max(limit_bytes // SEGMENTS_WANTED, SEGMENT_MIN), SEGMENT_MAX))
+    size += size // SPARE // PAGE * PAGE
     segments = limit_bytes // size
     blocks = _power_of_two(min(size // 256, BLOCKS_MAX // segments, 1 << 16))
     return Shape(buckets, devices, segments, size, blocks)
@@ -262,6 +267,7 @@ def _open(identity: Identity, folders: list[Path], held: ExitStack, **more: int)
         "wall": time.time_ns(),
         "now": clock.monotonic(),
         "random": secrets.randbits(64),
+        "patience": PATIENCE_NS,
         "threads": True,
     }
     return Disk(_name(folders), identity.shape, options | more, held.pop_all().close)

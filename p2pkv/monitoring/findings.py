@@ -270,6 +270,9 @@ def _disk(seen: Observation) -> Findings:
             message = f"{node} has used up its budget of writes, so not all values reach its disk"
             remedy = "set `disk_admission` to `second_use`, or raise `disk_writes_per_day`"
             yield Finding(NOTE, "disk", message, remedy)
+        if said.figure("disk_too_large_total"):
+            remedy = "keep values within 64 MiB, and `disk_limit` at 2GiB or more"
+            yield Finding(WARNING, "disk", f"{node} gets values too large for its disk", remedy)
         if corrupt := said.figure("disk_corrupt_total"):
             message = f"{node} has found {counted(corrupt, 'bad block', 'bad blocks')} on its disk"
             yield Finding(WARNING, "disk", message, "stop it and run `p2pkv disk check`")

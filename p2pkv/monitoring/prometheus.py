@@ -57,6 +57,7 @@ _HELP = {
     "disk_joined_total": "Loads that were spared, as another reader had begun them",
     "disk_late_total": "Values answered as not there, as they would have come too late",
     "disk_skipped_total": "Values that left memory before the disk could take them",
+    "disk_too_large_total": "Writes to disk that were refused, as the value exceeds a segment",
     "disk_recovered_total": "Values on disk that were found valid after a restart",
     "members": "Other nodes as gossip sees them",
     "buckets_owned": "Buckets of which this node is the primary",

@@ -22,6 +22,7 @@ log = logging.getLogger("p2pkv.mover")
 
 EARLY_S = 0.02
 EARLY_MAX = 100
+DISK_CHECK_S = 1.0
 ENTRY_BYTES_MAX = 80
 """What an entry of a snapshot takes beside its key."""
 
@@ -97,8 +98,17 @@ class Copier:
             max(1, self._config.move_bytes_per_s // self._config.moves_max),
             min(PIECE_BYTES, limits.message_bytes_max),
             min(PIECE_KEYS, limits.head_bytes_max // (limits.key_bytes_max + ENTRY_BYTES_MAX)),
-            self._has_disk,
+            (lambda _: False) if self._store.tier and self._store.tier.off else self._has_disk,
         )
+
+    async def _wait(self, call: Callable[[], object]) -> object:
+        """On a drive that hangs the call never returns, but the tier turns off."""
+        assert self._store.tier
+        done = asyncio.wrap_future(self._store.tier.threads.submit(call))
+        while not (await asyncio.wait([done], timeout=DISK_CHECK_S))[0]:
+            if self._store.tier.off:
+                raise Failed("the disk has failed")
+        return done.result()
 
     async def _drive(self, copy: Copy) -> None:
         outgoing = self._outgoing(copy)
@@ -113,8 +123,7 @@ class Copier:
                 elif isinstance(effect, Pause):
                     await asyncio.sleep(effect.duration_ns / 1e9)
                 elif isinstance(effect, Wait):
-                    assert self._store.tier
-                    result = await asyncio.wrap_future(self._store.tier.threads.submit(effect.call))
+                    result = await self._wait(effect.call)
                 else:
                     assert isinstance(effect, Cut)
                     now = clock.monotonic()

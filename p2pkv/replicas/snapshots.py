@@ -470,7 +470,8 @@ class Incoming:
                 return False
             self._store.commit_batch([item], now)
             ttl = entry.ttl_ms * MILLISECOND_NS  # as it is now, at the end of the transfer
-            self._store.expire_batch([self.bucket], [entry.key], ttl, now)
+            if ttl or item.ttl_ms:  # a disk would write it a second time
+                self._store.expire_batch([self.bucket], [entry.key], ttl, now)
             self._large = None
         return True
 

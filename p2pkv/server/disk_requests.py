@@ -8,7 +8,8 @@ waits, and can be cancelled.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Executor
 from functools import partial
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.disk.blocks import Block
+from p2pkv.disk.pages import Pages
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.wire import Kind, Status
@@ -24,7 +26,7 @@ from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.ranges import Ranges
 from p2pkv.server.sessions import Session
-from p2pkv.store.loads import Place
+from p2pkv.store.loads import Place, Then
 from p2pkv.store.objects import COLD, extent_bytes
 from p2pkv.store.store import Store
 from p2pkv.store.tier import Tier
@@ -60,6 +62,7 @@ class DiskRequests:
         }
         self._store = store
         self._tier = tier
+        self._pages = Pages(tier.disk)
         self._admission = admission
         self._ranges = ranges
         self._handlers = handlers
@@ -72,6 +75,28 @@ class DiskRequests:
             await loop.create_future()
         finally:
             loop.remove_reader(loads.fd)
+
+    def _after(
+        self, threads: Executor, job: Callable[[], Any], then: Callable[[Any], Answer]
+    ) -> Answer:
+        answer = Deferred()
+
+        def go_on(done: asyncio.Future[Any]) -> None:
+            if self._store.address:
+                answer.follow(then(done.result()))
+
+        asyncio.wrap_future(threads.submit(job)).add_done_callback(go_on)
+        return answer
+
+    def settle(self, response: Response) -> Answer:
+        """Holds it back until ``Disk.settle`` has returned."""
+        disk, settler = self._tier.disk, self._tier.settler
+        if disk.settled:
+            return response
+        if settler:
+            return self._after(settler, disk.settle, lambda _: response)
+        disk.settle()
+        return response
 
     # -- keys
 
@@ -90,12 +115,12 @@ class DiskRequests:
         self.late += len(late)
         if use and 0 < len(late) == len(sizes) and self._tier.loads.idle:
             # Else they would be late each time, and a disk that was slow once never measured again.
-            self._ask(sizes, lambda _: None, now)
+            self._ask(sizes, None, now)
         for place in late:
             del sizes[place]
         return sizes, {key for _, key in late}
 
-    def _ask(self, sizes: dict[Place, int], then: Callable[[list[bytes]], None], now: int) -> None:
+    def _ask(self, sizes: dict[Place, int], then: Then | None, now: int) -> None:
         self._store.take_pages(sum(map(extent_bytes, sizes.values())))
         self._tier.loads.ask(sizes, then, now)
 
@@ -116,6 +141,7 @@ class DiskRequests:
 
         def overdue() -> None:
             self.late += len(sizes)
+            self._tier.loads.withdraw(go_on)
             go_on([] if kind in wire.MUTATING else body.keys)
 
         timer = asyncio.get_running_loop().call_later((within_ms or PATIENCE_MS) / 1000, overdue)
@@ -151,7 +177,7 @@ class DiskRequests:
         keys = body.keys[: content.count] if kind == Kind.MATCH else body.keys
         sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch)
         if body.prefetch and sizes:
-            self._ask(sizes, lambda _: None, now)
+            self._ask(sizes, None, now)
         if not late:
             return answer
         if kind == Kind.MATCH:
@@ -161,23 +187,8 @@ class DiskRequests:
 
     # -- ranges, for which the keys must be read
 
-    def _listed(
-        self, buckets: Sequence[int], prefix: bytes, then: Callable[[list[Block]], Answer]
-    ) -> Answer:
-        disk, answer = self._tier.disk, Deferred()
-        buckets = [b for b in buckets if b in self._admission.primary and disk.count(b)]
-        if not buckets:
-            return then([])
-
-        def go_on(listing: asyncio.Future[list[Block]]) -> None:
-            if self._store.address:
-                answer.follow(then(listing.result()))
-
-        # One by one, which costs by their blocks and not by the disk's size.
-        blocks = (block for b in buckets for block in disk.blocks([b], monotonic(), prefix))
-        listing = self._tier.threads.submit(lambda: list(blocks))
-        asyncio.wrap_future(listing).add_done_callback(go_on)
-        return answer
+    def _with_blocks(self, buckets: Iterable[int]) -> list[int]:
+        return [b for b in buckets if b in self._admission.primary and self._tier.disk.count(b)]
 
     def _scan(self, kind: int, body: wire.Scan, run: Run, now: int) -> Answer:
         """Memory first: a key that leaves it meanwhile is on disk, and none leaves the disk so."""
@@ -185,10 +196,13 @@ class DiskRequests:
         def complete(response: Response) -> Answer:
             if response[0] != Kind.PAGE:
                 return response
-            buckets = self._ranges.buckets_of(body, response[1])
-            return self._listed(
-                buckets, body.prefix, partial(self._ranges.merge, body, response[1])
-            )
+            buckets = self._with_blocks(self._ranges.buckets_of(body, response[1]))
+            if not buckets:
+                return response
+            afters = [(b, body.after if b == body.buckets[0] else b"") for b in buckets]
+            read = partial(self._pages.first, body.limit + 1, afters, body.prefix, monotonic())
+            merge = partial(self._ranges.merge, body, response[1])
+            return self._after(self._tier.threads, read, merge)
 
         return mapped(run(self._handlers[kind], now), complete)
 
@@ -200,7 +214,11 @@ class DiskRequests:
                 stored[bucket].append(key)
             return run(partial(self._ranges.delete, stored=stored), monotonic())
 
-        return self._listed(list(stored), body.prefix, delete)
+        if not (buckets := self._with_blocks(stored)):
+            return delete([])
+        # One by one, which costs by their blocks and not by the disk's size.
+        blocks = (block for b in buckets for block in self._tier.disk.blocks([b], now, body.prefix))
+        return self._after(self._tier.threads, lambda: list(blocks), delete)
 
     # -- snapshots
 

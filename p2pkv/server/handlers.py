@@ -89,7 +89,7 @@ class Handlers:
         for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
         self.answer_also(extra)
-        tier = self._tier = store.tier
+        tier = store.tier
         self.disk = DiskRequests(store, tier, self.admission, ranges, self._kinds) if tier else None
 
     def answer_also(self, extra: Mapping[Kind, Handler]) -> None:
@@ -173,14 +173,7 @@ class Handlers:
 
     def _settled(self, answer: Response | Deferred) -> Response | Deferred:
         """The answer of a write, once no power cut can bring back what that replaced."""
-        if not (tier := self._tier):
-            return answer
-
-        def settle(response: Response) -> Response:
-            tier.disk.settle()
-            return response
-
-        return mapped(answer, settle)
+        return mapped(answer, self.disk.settle) if self.disk else answer
 
     def member_of(self, id: bytes, now: int) -> Member | None:
         """The node whose session this is, if any. The session has been heard from."""

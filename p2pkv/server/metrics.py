@@ -229,6 +229,7 @@ class Metrics:
             "disk_written_total": disk.written_blocks,
             "disk_written_bytes_total": disk.written_bytes,
             "disk_skipped_total": counts.skipped,
+            "disk_too_large_total": disk.refused_size,
             "disk_reads_total": disk.reads,
             "disk_read_bytes_total": disk.read_bytes,
             "disk_loaded_total": counts.loaded,

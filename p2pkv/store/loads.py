@@ -20,16 +20,23 @@ WAITING_MAX: Final = 4096
 SHARE: Final = 8
 """A load takes one part in so many of the memory, and none begins while two parts are taken."""
 LOAD_BYTES_MAX: Final = 256 << 20
+LOADING_BYTES_MAX: Final = 1 << 30
+"""Keeps drives busy. More would only stand before the next get, which cannot pass it there."""
 
 Place = tuple[int, bytes]
 """Bucket and key."""
+Then = Callable[[list[bytes]], object]
 
 
 class _Wish(msgspec.Struct):
     sizes: dict[Place, int]
-    then: Callable[[list[bytes]], object]
+    then: Then | None
     no_room: list[bytes] = []
     loads: int = 0
+
+    @property
+    def size(self) -> int:
+        return sum(self.sizes.values())
 
 
 class _Load(msgspec.Struct):
@@ -47,10 +54,11 @@ class Loads:
         self._call = call
         self._disk = disk
         self._share = memory_bytes // SHARE
-        self._waiting: deque[_Wish] = deque()
+        self._waiting: dict[Then, _Wish] = {}
+        self._prefetches: deque[_Wish] = deque()
         self._loads: dict[int, _Load] = {}
         self._load_of: dict[Place, int] = {}
-        self._waiting_bytes = self._loading_bytes = 0
+        self._waiting_bytes = self._prefetch_bytes = self._loading_bytes = 0
 
     @property
     def idle(self) -> bool:
@@ -66,14 +74,13 @@ class Loads:
                 late.append(place)
         return late
 
-    def ask(
-        self, sizes: Mapping[Place, int], then: Callable[[list[bytes]], object], now: int
-    ) -> None:
+    def ask(self, sizes: Mapping[Place, int], then: Then | None, now: int) -> None:
         """Load the first of these, as far as one load goes, or none if too many wait.
 
         ``then`` is called while they are held, with the keys for which no room can be made.
+        Without it this is a prefetch, which waits for all others.
         """
-        if len(self._waiting) >= WAITING_MAX:
+        if then and len(self._waiting) >= WAITING_MAX:
             then([])
             return
         wish, room = _Wish({}, then), min(self._share, LOAD_BYTES_MAX)
@@ -82,21 +89,35 @@ class Loads:
             if room < 0 and wish.sizes:
                 break
             wish.sizes[place] = extent
-        self._waiting_bytes += sum(wish.sizes.values())
         if wish.sizes.keys() <= self._load_of.keys():
             self._begin(wish, now)
-        else:
-            self._waiting.append(wish)
-            self._begin_waiting(now)
+        elif then:
+            self._waiting[then] = wish
+            self._waiting_bytes += wish.size
+        elif self._prefetch_bytes < 2 * self._share and len(self._prefetches) < WAITING_MAX:
+            self._prefetches.append(wish)  # more would evict each other
+            self._prefetch_bytes += wish.size
+        self._begin_waiting(now)
+
+    def withdraw(self, then: Then) -> None:
+        """Unless it has begun. Else a busy disk would read only what nobody waits for any more."""
+        if wish := self._waiting.pop(then, None):
+            self._waiting_bytes -= wish.size
 
     def _begin_waiting(self, now: int) -> None:
-        while (
-            self._waiting and self._loading_bytes < 2 * self._share and len(self._loads) < LOADS_MAX
-        ):
-            self._begin(self._waiting.popleft(), now)
+        most = min(2 * self._share, LOADING_BYTES_MAX)
+        while self._loading_bytes < most and len(self._loads) < LOADS_MAX:
+            if self._waiting:
+                wish = self._waiting.pop(next(iter(self._waiting)))
+                self._waiting_bytes -= wish.size
+            elif self._prefetches:
+                wish = self._prefetches.popleft()
+                self._prefetch_bytes -= wish.size
+            else:
+                return
+            self._begin(wish, now)
 
     def _begin(self, wish: _Wish, now: int) -> None:
-        self._waiting_bytes -= sum(wish.sizes.values())
         new = {place: size for place, size in wish.sizes.items() if place not in self._load_of}
         self.joined += len(wish.sizes) - len(new)
         if new:
@@ -122,7 +143,7 @@ class Loads:
             try:
                 for wish in load.wishes:
                     wish.loads -= 1
-                    if not wish.loads:
+                    if wish.then and not wish.loads:
                         wish.then(wish.no_room)
             finally:
                 self._call("end_load", address)

@@ -58,15 +58,23 @@ class Tier:
         self.loads = Loads(call, disk, memory_bytes)
         self.threads = ThreadPoolExecutor(LISTERS, "p2pkv-disk")
         """For calls of ``disk`` that wait."""
+        self.settler = ThreadPoolExecutor(1, "p2pkv-settle") if options.threaded else None
+        """For ``disk.settle``, which must not wait behind those."""
 
     def close(self) -> None:
         """Waits for all that reads."""
         self.threads.shutdown(cancel_futures=True)
+        if self.settler:
+            self.settler.shutdown(cancel_futures=True)
         self.loads.close()
 
     def write(self, now: int) -> bool:
         """One turn of the thread's work; whether it got on."""
         return bool(self._call("write", now))
+
+    @property
+    def off(self) -> bool:
+        return bool(self.disk.figures().error)
 
     def counts(self) -> TierCounts:
         return TierCounts(*self._call("tier_counts"))

@@ -16,8 +16,11 @@ from typer.testing import CliRunner
 
 from p2pkv import clock
 from p2pkv.cli import app
+from p2pkv.commands.local_cluster import LocalCluster
+from p2pkv.config import NodeConfig
 from p2pkv.disk import folders
 from p2pkv.disk.blocks import Answer, Block
+from p2pkv.disk.pages import Pages
 from p2pkv.errors import ConfigError
 
 VALUES = {b"%d" % n: bytes([n]) * (n * 997) for n in range(40)}
@@ -178,3 +181,39 @@ def test_version_1_opens_for_ever(paths, monkeypatch):
         assert disk.find(0, b"kept", 0) == Block(b"kept", 0, 7, 4000, 3, 0, 1 << 16)
         assert disk.find(0, b"ends late", 0).expires_at > clock.monotonic()
         assert disk.note(0).rstrip(b"\0") == b"a note"
+
+
+@pytest.mark.parametrize(("mib", "count"), [(32, 2), (64, 1)])
+def test_a_segment_holds_64_mib_of_values(paths, mib, count):
+    values = {b"%d" % n: bytes(mib << 20) for n in range(count)} | {b"behind": b"them"}
+    fill(paths, values, limit=2 << 30)
+    with opened(paths, 2 << 30) as disk:
+        assert {block.segment for block in disk.blocks(None, 0)} == {1}
+        assert content(disk) == values
+    folders.forget(paths)
+
+
+def test_values_that_are_too_large_are_told_once(paths, caplog):
+    with opened(paths) as disk:
+        for _ in range(2):
+            assert disk.write(Block(b"k", 0, 1, 1 << 20), bytes(1 << 20), 0) is Answer.TOO_LARGE
+            disk.figures()
+    assert caplog.text.count("do not fit into 128 KiB") == 1
+
+
+def test_later_pages_read_no_key_again_and_know_of_changes(paths):
+    fill(paths, dict.fromkeys([b"a", b"b", b"d", b"e", b"f"], b""))
+    with opened(paths) as disk:
+        pages = Pages(disk)
+        assert [block.key for block in pages.first(1, [(0, b"")], b"", 0)] == [b"a"]
+        reads = disk.figures().read_bytes
+        disk.void(0, b"b")
+        for key in b"c", b"d":
+            disk.write(Block(key, 0, 2, 0), b"", 0)
+        assert [block.key for block in pages.first(3, [(0, b"a")], b"", 0)] == [b"c", b"d", b"e"]
+        assert disk.figures().read_bytes == reads
+
+
+def test_the_nodes_of_up_have_a_folder_each():
+    config = NodeConfig(node_id="n1", disk_path=("/a", "/b"), disk_limit=1 << 30)
+    assert LocalCluster(config, 2, own_etcd=True)._config_of(1).disk_path == ("/a/n2", "/b/n2")

@@ -198,3 +198,15 @@ def test_an_etcd_restored_while_no_node_lived_brings_no_old_value_back(tmp_path)
             cluster["n0"].terminate()
             restart(cluster, "n0")
             assert kv.get("k") == b"newer"
+
+
+@pytest.mark.slow
+def test_a_disk_too_large_to_drain_comes_back_with_its_node(etcd, tmp_path):
+    config = SMALL | {"move_bytes_per_s": 64 * KIB, "drain_timeout_s": 0.5, "reset_after_s": 120}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0", "n1")
+        values = fill(kv, b"k")
+        cluster["n0"].terminate()
+        assert "more than drain_timeout_s" in cluster["n0"].log()
+        restart(cluster, "n0")
+        assert wrong(kv, values) == []

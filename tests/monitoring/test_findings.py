@@ -84,6 +84,7 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a={"objects_corrupt_total": 1}), ["warning a has dropped 1 corrupt value"]),
         (seen(a={"disk_errno": 28}), ["warning a has turned its disk off (ENOSPC)"]),
         (seen(a={"disk_over_budget": 1}), ["note a has used up its budget of writes"]),
+        (seen(a={"disk_too_large_total": 1}), ["warning a gets values too large"]),
         (seen(a={"disk_corrupt_total": 2}), ["warning a has found 2 bad blocks"]),
         (seen(a={"hidden_from_clients": 1}), ["warning clients cannot connect to a"]),
         (

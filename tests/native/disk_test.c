@@ -63,7 +63,7 @@ static void get(uint32_t bucket, unsigned first, bool own) {
 static void list(uint32_t bucket) {
     struct p2pkv_disk_range all = {0};
     uint64_t cursor = 0;
-    p2pkv_disk_free(p2pkv_disk_list_bucket(disk, bucket, &all, 0));
+    p2pkv_disk_free(p2pkv_disk_list_bucket(disk, bucket, 0, &all, 0));
     p2pkv_disk_free(p2pkv_disk_list(disk, (uint8_t[BUCKETS]){1, 1, 1}, &all, &cursor, 0));
 }
 
@@ -108,6 +108,51 @@ static int64_t plain_sync(int file) {
     return fdatasync(file);
 }
 
+static _Atomic int hung = -1; /* a file */
+
+static int when_it_answers(int file) {
+    while (file == hung)
+        usleep(1000);
+    return file;
+}
+
+static int64_t hanging_read(int file, void *bytes, uint64_t n, uint64_t at) {
+    return pread(when_it_answers(file), bytes, n, at);
+}
+
+static int64_t hanging_sync(int file) {
+    return fdatasync(when_it_answers(file));
+}
+
+static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, bool in_a_read) {
+    options.device = &(struct p2pkv_device){hanging_read, failing_write, hanging_sync};
+    options.shape.devices = 1;
+    options.witness = memfd_create("witness", 0);
+    disk = p2pkv_disk_open(&options);
+    put(0, 0, 1), put(0, 1, 1);
+    p2pkv_disk_close(disk);
+    options.patience = 10e6;
+    disk = p2pkv_disk_open(&options);
+    struct p2pkv_disk_read read = {{keys[0], 2}, (uint8_t[VALUE_MAX]){0}};
+    assert(p2pkv_disk_find(disk, &read.block, 0));
+    if (in_a_read) {
+        hung = options.files[0];
+        p2pkv_disk_read(disk, &read, 1);
+        while (!p2pkv_disk_figures(disk).error)
+            usleep(1000);
+    } else {
+        hung = options.marks;
+        p2pkv_disk_void(disk, 0, keys[0], 2);
+    }
+    p2pkv_disk_settle(disk);
+    assert(p2pkv_disk_figures(disk).error == ETIMEDOUT && p2pkv_disk_is_settled(disk));
+    hung = -1;
+    p2pkv_disk_close(disk);
+    disk = p2pkv_disk_open(&options);
+    assert(p2pkv_disk_figures(disk).blocks == 0);
+    p2pkv_disk_close(disk);
+}
+
 int main(void) {
     const struct p2pkv_device failing = {plain_read, failing_write, plain_sync};
     struct p2pkv_disk_options options = {
@@ -115,6 +160,7 @@ int main(void) {
         .files = {memfd_create("a", 0), memfd_create("b", 0)},
         .marks = memfd_create("marks", 0),
         .witness = -1,
+        .patience = 600e9,
         .threads = true,
     };
     for (int key = 0; key < KEYS; key++)
@@ -134,5 +180,7 @@ int main(void) {
         p2pkv_disk_close(disk);
     }
     assert(hits > CALLS);
+    a_drive_that_hangs_is_given_up(options, false);
+    a_drive_that_hangs_is_given_up(options, true);
     return 0;
 }

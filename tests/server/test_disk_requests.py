@@ -155,6 +155,24 @@ async def test_a_disk_that_hangs_makes_a_miss(host):
     assert value_of(await answer) == MISS
 
 
+async def test_a_get_passes_prefetches_and_gets_that_were_given_up(host):
+    keys = [b"%d" % n for n in range(5)]
+    for key in keys:
+        host.stow({key: bytes(MEMORY // 4)})
+    for key in keys[:3]:
+        host.begin(Kind.EXISTS, wire.Lookup([key], prefetch=True))
+    given_up = asyncio.get_running_loop().create_future()
+    host.begin(Kind.GET, wire.TimedGet([keys[3]], within_ms=5)).then(given_up.set_result)
+    await given_up
+    get = host.begin(Kind.GET, wire.Get([keys[4]]))
+    host.work()
+    host.work()
+    assert value_of(get.response) == bytes(MEMORY // 4)
+    host.work()
+    assert host.store.tier.loads.idle
+    assert [key for key in keys if not host.find(key)] == keys[2:4]
+
+
 async def test_a_failing_disk_fails_no_request_and_says_so_once(host, caplog):
     host.stow({b"a": b"1", b"b": b"1"})
     host.device.fail(0, "enospc")

@@ -19,9 +19,7 @@ static void keep_house(Disk *disk, uint64_t now) {
     disk_sync_blocks(disk);
     disk_sweep(disk);
     disk_clean(disk, disk->now - min(disk->now, DIRTY_FOR));
-    unlock(disk);
-    p2pkv_disk_settle(disk);
-    lock(disk);
+    disk_sync_marks(disk, disk->syncs_asked);
 }
 
 static void *keeper(void *argument) {
@@ -87,7 +85,8 @@ static void release(Disk *disk) {
 }
 
 static void make_locks(Disk *disk) {
-    pthread_cond_t *signals[] = {&disk->to_read, &disk->to_write, &disk->to_keep, &disk->progress};
+    pthread_cond_t *signals[] = {&disk->to_read,  &disk->to_write, &disk->to_keep, &disk->to_sync,
+                                 &disk->to_watch, &disk->progress, &disk->settled};
     pthread_condattr_t monotonic;
     pthread_condattr_init(&monotonic);
     pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
@@ -124,6 +123,8 @@ Disk *p2pkv_disk_open(const struct p2pkv_disk_options *options) {
     disk_load(disk);
     start(disk, disk_writer, "p2pkv-disk-put", 1);
     start(disk, keeper, "p2pkv-disk-keep", 1);
+    start(disk, disk_syncer, "p2pkv-disk-sync", 1);
+    start(disk, disk_watchdog, "p2pkv-disk-dog", 1);
     unlock(disk);
     p2pkv_disk_settle(disk);
     return disk;
@@ -135,6 +136,8 @@ void p2pkv_disk_close(Disk *disk) {
     pthread_cond_broadcast(&disk->to_read);
     pthread_cond_signal(&disk->to_write);
     pthread_cond_signal(&disk->to_keep);
+    pthread_cond_signal(&disk->to_sync);
+    pthread_cond_signal(&disk->to_watch);
     unlock(disk);
     for (uint32_t i = 0; i < disk->thread_count; i++)
         pthread_join(disk->threads[i], NULL);

@@ -33,7 +33,7 @@ enum { P2PKV_DISK_DEVICES = 32, P2PKV_DISK_NOTE = 64 };
 /* Files that were written in another shape count as empty. */
 struct p2pkv_disk_shape {
     uint32_t buckets, devices, segments;
-    uint32_t segment_bytes;  /* whole pages, up to 64 MiB */
+    uint32_t segment_bytes;  /* whole pages, up to 65 MiB */
     uint32_t segment_blocks; /* a power of two, from 32 to 65,536 */
 };
 
@@ -46,6 +46,7 @@ struct p2pkv_disk_options {
     uint64_t host_boot;                  /* changes when what was not synced may be lost */
     uint64_t now, wall;                  /* one moment by both clocks */
     uint64_t random;
+    uint64_t patience; /* with threads: a drive that holds up `p2pkv_disk_settle` longer has failed */
     bool threads; /* without them nothing happens but in `p2pkv_disk_work` and calls that wait */
     bool uring;   /* if the kernel allows it */
 };
@@ -176,9 +177,10 @@ struct p2pkv_disk_listing {
 };
 P2PKV_EXPORT void p2pkv_disk_free(struct p2pkv_disk_listing listing);
 
-/* Waits, as keys are only on disk. Gives the disk.Block of one bucket, reading a page of each. */
+/* Waits, as keys are only on disk. Gives the disk.Block of one bucket from a position on, reading a
+ * page of each. */
 P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list_bucket(struct p2pkv_disk *disk,
-                                                              uint32_t bucket,
+                                                              uint32_t bucket, uint64_t from,
                                                               const struct p2pkv_disk_range *range,
                                                               uint64_t now);
 

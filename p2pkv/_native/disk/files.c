@@ -58,26 +58,42 @@ bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
 
 /* -- failing */
 
-/* Whether one of the two files has taken it. */
-static bool write_tombstones(const Disk *disk, bool synced) {
-    const int files[] = {disk->options.witness, disk->options.marks};
+static bool write_tombstone(const Disk *disk, int file) {
     uint64_t tombstone = UINT64_MAX;
-    bool taken = false;
-    for (int i = files[0] < 0; i < 2; i++)
-        taken |= !disk_transfer(disk, true, files[i], &tombstone, 8, TOMBSTONE_AT) &&
-                 !(synced && disk->options.device->sync(files[i]));
-    return taken;
+    return file >= 0 && !disk_transfer(disk, true, file, &tombstone, 8, TOMBSTONE_AT);
 }
 
 /* Turns the disk off unless `error` is 0; whether it is on. */
 bool disk_check(Disk *disk, int error) {
     if (error && is_on(disk)) {
+        bool taken = write_tombstone(disk, disk->options.witness);
+        if (!taken || error != ETIMEDOUT) /* a drive that hangs may not even take it into its cache */
+            taken |= write_tombstone(disk, disk->options.marks);
         disk->figures.error = error;
-        disk->figures.unrecorded = !write_tombstones(disk, false);
+        disk->figures.unrecorded = !taken;
         disk->syncs_asked++;
         pthread_cond_broadcast(&disk->progress);
+        pthread_cond_signal(&disk->to_watch);
     }
     return is_on(disk);
+}
+
+static void note_synced(Disk *disk, uint64_t asked) {
+    disk->syncs_done = max(disk->syncs_done, asked);
+    pthread_cond_broadcast(&disk->settled);
+}
+
+/* Of a disk that is off: syncs its tombstones. */
+void disk_bury(Disk *disk) {
+    const int files[] = {disk->options.witness, disk->options.marks};
+    for (int i = 0; i < 2; i++) {
+        unlock(disk);
+        bool taken = write_tombstone(disk, files[i]) && !disk->options.device->sync(files[i]);
+        lock(disk);
+        disk->buried |= taken;
+    }
+    disk->figures.unrecorded = !disk->buried;
+    note_synced(disk, disk->syncs_asked);
 }
 
 void *disk_need(Disk *disk, void *memory) {
@@ -99,41 +115,21 @@ static bool sync_file(Disk *disk, int file) {
 
 /* One at a time, since the kernel tells a lost write to only one who syncs. Unless `needed` is
  * UINT64_MAX, the sync of another thread may do. */
-static void sync_marks(Disk *disk, uint64_t needed) {
+void disk_sync_marks(Disk *disk, uint64_t needed) {
+    unlock(disk);
     pthread_mutex_lock(&disk->sync_lock);
     lock(disk);
     uint64_t asked = disk->syncs_asked;
-    if (disk->syncs_done < needed) {
-        if (!sync_file(disk, disk->options.marks)) {
-            unlock(disk);
-            bool taken = write_tombstones(disk, true);
-            lock(disk);
-            disk->figures.unrecorded = !taken;
-            asked = disk->syncs_asked;
-        }
-        disk->syncs_done = asked;
-    }
-    unlock(disk);
+    if (disk->syncs_done < needed)
+        sync_file(disk, disk->options.marks) ? note_synced(disk, asked) : disk_bury(disk);
     pthread_mutex_unlock(&disk->sync_lock);
 }
 
 bool disk_sync(Disk *disk, int file) {
     if (file != disk->options.marks || !is_on(disk))
         return sync_file(disk, file);
-    unlock(disk);
-    sync_marks(disk, UINT64_MAX);
-    lock(disk);
+    disk_sync_marks(disk, UINT64_MAX);
     return is_on(disk);
-}
-
-bool p2pkv_disk_is_settled(const Disk *disk) {
-    uint64_t asked = disk->syncs_asked;
-    return disk->syncs_done >= asked;
-}
-
-void p2pkv_disk_settle(Disk *disk) {
-    if (!p2pkv_disk_is_settled(disk))
-        sync_marks(disk, disk->syncs_asked);
 }
 
 /* -- the system's other services */

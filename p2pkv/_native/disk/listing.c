@@ -125,15 +125,16 @@ static int rising(const void *a, const void *b) {
 static bool list_heads(Disk *disk, uint32_t bucket, uint64_t from,
                        const struct p2pkv_disk_range *range, struct p2pkv_items *found) {
     struct heads *heads = disk_need(disk, malloc(sizeof *heads));
-    uint64_t count, at = 0, *positions = disk_positions(disk, bucket, &count);
+    uint64_t all, count = 0, *positions = disk_positions(disk, bucket, &all);
     bool gone = false;
     unlock(disk);
+    for (uint64_t i = 0; i < all; i++)
+        if (positions[i] >= from)
+            positions[count++] = positions[i];
     if (count)
         qsort(positions, count, sizeof *positions, rising);
-    while (at < count && positions[at] < from)
-        at++;
     lock(disk);
-    for (uint64_t n; (n = min(count - at, HEADS_AT_ONCE)); at += n) {
+    for (uint64_t at = 0, n; (n = min(count - at, HEADS_AT_ONCE)); at += n) {
         read_heads(disk, positions + at, n, heads);
         for (const Read *read = heads->reads; read < heads->reads + n; read++) {
             if (read->status != P2PKV_READ_OK)
@@ -147,14 +148,14 @@ static bool list_heads(Disk *disk, uint32_t bucket, uint64_t from,
     return gone;
 }
 
-struct p2pkv_disk_listing p2pkv_disk_list_bucket(Disk *disk, uint32_t bucket,
+struct p2pkv_disk_listing p2pkv_disk_list_bucket(Disk *disk, uint32_t bucket, uint64_t from,
                                                  const struct p2pkv_disk_range *range,
                                                  uint64_t now) {
     struct p2pkv_items found = {0};
     lock(disk);
     disk->now = max(disk->now, now);
     uint64_t later = next_position(disk);
-    if (disk->buckets[bucket].blocks && list_heads(disk, bucket, 0, range, &found))
+    if (disk->buckets[bucket].blocks && list_heads(disk, bucket, from, range, &found))
         list_heads(disk, bucket, later, range, &found);
     struct p2pkv_disk_listing listing = listing_of(disk, &found);
     unlock(disk);

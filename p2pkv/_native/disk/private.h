@@ -31,7 +31,7 @@
 typedef struct p2pkv_disk Disk;
 typedef struct p2pkv_disk_read Read;
 
-enum { PAGE = 4096, LINE = 64, HUGE_PAGE = 2 << 20, SEGMENT_MAX = 64 << 20 };
+enum { PAGE = 4096, LINE = 64, HUGE_PAGE = 2 << 20, SEGMENT_MAX = 65 << 20 };
 enum { BUFFERS_MAX = 16, READERS_MAX = 16, FOOTERS_AT_ONCE = 32 };
 enum { ORDINAL_BITS = 16, WORD_BLOCKS = 32, TOMBSTONE_AT = 512 };
 
@@ -77,8 +77,8 @@ struct __attribute__((packed)) range_mark {
 
 struct entry {
     uint64_t hash, stamp;
-    uint64_t ends : 47, doubted : 1, flags : 16;
-    uint64_t size : 26, line : 20, bucket : 16, live : 1, filled : 1;
+    uint64_t ends : 45, live : 1, filled : 1, doubted : 1, flags : 16;
+    uint64_t size : 27, line : 21, bucket : 16;
     uint32_t more_hash, next;
 };
 _Static_assert(sizeof(struct entry) == 40, "with its share of chains, under 48 bytes");
@@ -108,11 +108,11 @@ struct p2pkv_disk {
     struct p2pkv_disk_shape shape;
     uint64_t wall_offset; /* fixed, so that no step of the wall clock changes a running life */
     uint32_t rows, buffer_count, thread_count;
-    pthread_t threads[READERS_MAX + 2];
+    pthread_t threads[READERS_MAX + 4];
 
     /* In this order. `lock` covers all below, and is never held while a device is waited for. */
     pthread_mutex_t sync_lock, lock, marks_lock;
-    pthread_cond_t to_read, to_write, to_keep, progress;
+    pthread_cond_t to_read, to_write, to_keep, to_sync, to_watch, progress, settled;
     _Atomic uint64_t syncs_asked, syncs_done;
 
     struct header header;
@@ -122,6 +122,7 @@ struct p2pkv_disk {
     uint64_t oldest, writing, next;
     uint64_t now, paced_until, flush_to, flushed_to;
     bool appending, unsynced, has_ends, closing;
+    bool buried;  /* a tombstone is synced */
     bool crowded; /* a bucket's range marks should be swept at once */
 
     Read *this_pass, *next_pass;
@@ -201,11 +202,17 @@ int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t
 bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
 bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
 bool disk_sync(Disk *disk, int file); /* * */
+void disk_sync_marks(Disk *disk, uint64_t needed); /* * */
+void disk_bury(Disk *disk); /* * */
 bool disk_check(Disk *disk, int error);
 void *disk_need(Disk *disk, void *memory);
 void *disk_pages(uint64_t bytes); /* - */
 uint64_t disk_copy(void *target, const void *source, uint64_t size); /* - */
 bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns); /* * */
+
+/* settling.c */
+void *disk_syncer(void *disk); /* - */
+void *disk_watchdog(void *disk); /* - */
 
 /* marks.c */
 void disk_load_header(Disk *disk); /* * */

@@ -237,6 +237,8 @@ static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
             lock(disk);
             under_way -= max(run->pages.iov_len, RUN_BYTES);
             end_run(disk, run, result == (int)run->pages.iov_len);
+            if (run != runs && run->room > RUN_BYTES) /* lest each keep room for a whole segment */
+                free_pages(run);
         }
     }
 }

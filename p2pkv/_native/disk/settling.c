@@ -1,0 +1,75 @@
+/*
+ * Waiting for a drive that may hang. No system call on a file can be given a deadline, so a thread
+ * syncs while callers wait for it. Time is counted in naps: a process that was paused has had one.
+ */
+
+#include "private.h"
+
+enum { NAPS = 5 /* in `patience` */, READ_NAPS = 6 * NAPS };
+
+/* Whether it was a whole one. */
+static bool nap(Disk *disk, pthread_cond_t *signal) {
+    return !disk_sleep(disk, signal, disk->options.patience / NAPS);
+}
+
+bool p2pkv_disk_is_settled(const Disk *disk) {
+    uint64_t asked = disk->syncs_asked;
+    return disk->syncs_done >= asked;
+}
+
+static bool await_sync(Disk *disk, int naps) {
+    uint64_t needed = disk->syncs_asked;
+    pthread_cond_signal(&disk->to_sync);
+    while (disk->syncs_done < needed && naps > 0)
+        naps -= nap(disk, &disk->settled);
+    return disk->syncs_done >= needed;
+}
+
+static void give_up(Disk *disk) {
+    disk_check(disk, ETIMEDOUT);
+    if (!await_sync(disk, 1)) {
+        disk->figures.unrecorded = !disk->buried;
+        disk->syncs_done = disk->syncs_asked;
+        pthread_cond_broadcast(&disk->settled);
+    }
+}
+
+void p2pkv_disk_settle(Disk *disk) {
+    if (p2pkv_disk_is_settled(disk))
+        return;
+    lock(disk);
+    if (!disk->options.threads)
+        disk_sync_marks(disk, disk->syncs_asked);
+    else if (!await_sync(disk, NAPS))
+        give_up(disk);
+    unlock(disk);
+}
+
+void *disk_syncer(void *argument) {
+    Disk *disk = argument;
+    lock(disk);
+    while (!disk->closing && is_on(disk)) {
+        if (p2pkv_disk_is_settled(disk))
+            pthread_cond_wait(&disk->to_sync, &disk->lock);
+        else
+            disk_sync_marks(disk, disk->syncs_asked);
+    }
+    unlock(disk);
+    return NULL;
+}
+
+/* Ends a disk whose reads stand still. Only this thread is sure to be free for the tombstones. */
+void *disk_watchdog(void *argument) {
+    Disk *disk = argument;
+    lock(disk);
+    for (int silent = 0; !disk->closing && is_on(disk);) {
+        uint64_t reads = disk->figures.reads;
+        nap(disk, &disk->to_watch);
+        silent = disk->runs_under_way && disk->figures.reads == reads ? silent + 1 : 0;
+        disk_check(disk, silent > READ_NAPS ? ETIMEDOUT : 0);
+    }
+    if (!is_on(disk))
+        disk_bury(disk);
+    unlock(disk);
+    return NULL;
+}

@@ -1,0 +1,52 @@
+"""A disk's blocks in the order of their keys, page by page."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from itertools import groupby, islice
+from threading import Lock
+from typing import Final
+
+from p2pkv.disk.blocks import Block, Disk
+
+KEPT_MAX: Final = 8
+
+
+class Pages:
+    """Keeps the keys of unfinished buckets, so that the next page reads only those of new blocks.
+
+    Any thread may call it, for buckets that have no block in doubt.
+    """
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        self._lock = Lock()
+        self._kept: dict[tuple[int, bytes], tuple[list[bytes], int]] = {}
+
+    def first(
+        self, count: int, afters: Iterable[tuple[int, bytes]], prefix: bytes, now: int
+    ) -> list[Block]:
+        """Waits. ``afters``: buckets in turn, each with the key behind which it begins."""
+        found: list[Block] = []
+        for bucket, after in afters:
+            keys, position = self._keys(bucket, prefix, now)
+            rest = islice(keys, bisect_right(keys, after), None)
+            blocks = filter(None, (self._disk.find(bucket, key, now) for key in rest))
+            found += islice(blocks, count - len(found))
+            if len(found) == count:
+                with self._lock:
+                    self._kept[bucket, prefix] = keys, position
+                    if len(self._kept) > KEPT_MAX:
+                        del self._kept[next(iter(self._kept))]
+                break
+        return found
+
+    def _keys(self, bucket: int, prefix: bytes, now: int) -> tuple[list[bytes], int]:
+        """Sorted, with some that have gone; and the position of the first block not among them."""
+        with self._lock:
+            keys, position = self._kept.pop((bucket, prefix), ([], 0))
+        if new := self._disk.blocks_from(position, bucket, now, prefix):
+            keys = [key for key, _ in groupby(sorted(keys + [block.key for block in new]))]
+            position = new[-1].position + 1
+        return keys, position
