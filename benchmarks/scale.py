@@ -37,6 +37,7 @@ from p2pkv import Client, ClientConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster
 
+SETTINGS = dict(SHIPPED)
 KEY = b"object:%017d"
 SMALL = [bytes(size) for size in range(1, 257)]
 """The values of one batch."""
@@ -132,7 +133,7 @@ def node_for(count: int, etcd: EtcdCluster) -> Cluster:
         etcd=etcd,
         memory_limit_bytes=1024 * MIB + 400 * count,
         metadata_limit_bytes=16 * MIB + 1000 * count,
-        **SHIPPED,
+        **SETTINGS,
     )
 
 
@@ -227,7 +228,9 @@ def main() -> None:
     parser.add_argument("--parts", type=chosen(tuple(PARTS)), default=list(PARTS), metavar="A,B")
     parser.add_argument("--share", type=float, default=1.0, help="of the sizes above")
     parser.add_argument("--rounds", type=int, default=1, help="turns of each part")
+    parser.add_argument("--prefault", action="store_true", help="nodes take their memory first")
     options = parser.parse_args()
+    SETTINGS["prefault"] = options.prefault
     about, rows = machine(), []
     gc.disable()  # our own pauses are not the node's
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # servers end with this process
