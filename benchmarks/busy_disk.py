@@ -15,9 +15,11 @@ import time
 from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from multiprocessing import get_context
 from statistics import median, quantiles
 from tempfile import TemporaryDirectory
+from timeit import repeat
 
 from p2pkv import Client, ClientConfig
 from p2pkv.config import MiB
@@ -46,11 +48,9 @@ def one_round(cluster: Cluster, other: ProcessPoolExecutor, mib_per_s: float) ->
         gets = {"shm": (shm, "hit"), "tcp": (tcp, "hit"), "shm_miss": (shm, "miss")}
         churning = other.submit(churn, cluster.client_config(), mib_per_s)
         while not churning.done():
-            time.sleep(0.001)
-            for name, (kv, key) in [*gets.items()] * 5:
-                began = time.perf_counter()
-                kv.get(key)
-                times[name].append(1e6 * (time.perf_counter() - began))
+            for name, (kv, key) in gets.items():
+                time.sleep(0.001)
+                times[name] += [1e6 * s for s in repeat(partial(kv.get, key), repeat=20, number=1)]
         churning.result()
     return {f"{name}_p{p}": quantiles(times[name], n=100)[p - 1] for name in gets for p in (50, 99)}
 

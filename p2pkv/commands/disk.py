@@ -50,7 +50,9 @@ def forget(paths: Folders, *, as_json: Json = False) -> None:
     if as_json:
         print_json({"freed_bytes": taken})
     else:
-        print(f"{size(taken)} freed.")
+        print(
+            f"{size(taken)} freed." if taken else "No disk tier was there. Is that the disk_path?"
+        )
 
 
 COMMANDS = (check, compact, forget)

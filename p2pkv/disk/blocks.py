@@ -9,6 +9,7 @@ import enum
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from errno import ETIMEDOUT
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -255,7 +256,7 @@ class Disk:
                 "the disk tier in %s is off and its blocks are lost: %s. Memory serves on. "
                 "Mend the drive or lower disk_limit, %sthen restart the node",
                 self.name,
-                os.strerror(figures.error),
+                "the drive hangs" if figures.error == ETIMEDOUT else os.strerror(figures.error),
                 "run `p2pkv disk forget` lest old values return, " * figures.unrecorded,
             )
         if figures.refused_size and not self._reported_size:

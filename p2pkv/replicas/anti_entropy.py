@@ -256,8 +256,8 @@ class AntiEntropy:
             for h in found.extra
             if (bucket, h) not in corrupt and not self._gave_up(bucket, h, stamps[h])
         ]
-        if self._store.tier:
-            extra = []  # they are on our disk, or were: nobody is told what that gives up
+        if self._store.tier or self._has_disk(member):
+            extra = []  # they are on a disk, or were: nobody is told what goes there or comes back
         self.stale_total += len(found.stale)
         self.extra_total += len(extra)
         if found.stale or extra:

@@ -61,9 +61,15 @@ class Compared(Cluster):
         self.peers = {me: Peers(self, me) for me in self.members}
         config = NodeConfig(cluster="c", node_id="a", beacon_s=0.004,
                             limits=LIMITS)  # fmt: skip
+        self.disks: set[Member] = set()
         self.sides = {
             me: AntiEntropy(
-                config, node.journal, self.peers[me], random.Random(1), lambda: self.now
+                config,
+                node.journal,
+                self.peers[me],
+                random.Random(1),
+                lambda: self.now,
+                self.disks.__contains__,
             )
             for me, node in self.nodes.items()
         }
@@ -168,10 +174,12 @@ def test_a_copy_of_another_write_is_replaced(cluster: Compared) -> None:
     assert same(cluster)
 
 
-def test_what_only_a_copy_has_is_given_up(cluster: Compared) -> None:
+@pytest.mark.parametrize("disks", [[], [C]])
+def test_what_only_a_copy_has_is_given_up(cluster: Compared, disks: list[Member]) -> None:
+    cluster.disks.update(disks)
     plant(cluster[C].store, 0, b"{k}extra", b"1")
     side = cluster.compare(rounds=2)
-    assert (side.differing_total, side.extra_total) == (1, 1)
+    assert side.differing_total == side.extra_total == (0 if disks else 1)
     assert same(cluster)
 
 

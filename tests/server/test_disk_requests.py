@@ -1,10 +1,13 @@
 """Handlers over a real store and disk, whose reads are done only when the test says so."""
 
 import asyncio
+from contextlib import closing
 from random import Random
 
 import pytest
+from dataside import DataNode
 from nodeside import KIB, A, B, Host, S, answered, batches, flat, leaked_bytes, owned
+from rawclient import Greeted
 
 from p2pkv import ring
 from p2pkv.clock import monotonic
@@ -214,6 +217,24 @@ async def test_an_acknowledged_delete_outlasts_a_power_cut(host):
     steps = host.device.steps
     host.disk.settle()
     assert host.device.steps == steps, "there is nothing left to sync"
+
+
+async def test_native_code_too_syncs_before_it_acknowledges():
+    disk = MemoryDevice(Random(1)).open(Host.BUCKETS, monotonic(), 10**18)
+    with closing(disk), Arena.create(MEMORY, prefault=True) as arena:
+        node = DataNode(
+            arena,
+            bucket_count=Host.BUCKETS,
+            tier=TierOptions(disk, lambda: FIRST, threaded=False),
+        )
+        node.host.put({b"k": b"1"})
+        node.store.tier.write(monotonic())
+        disk.work(monotonic() + 60 * S)
+        syncs = disk.figures().syncs
+        async with node, Greeted(node) as client:
+            await client.ask(Kind.PUT, 1, wire.Put([b"k"], [0], wire.PLAIN))
+            assert (node.natively(Kind.PUT), disk.figures().syncs) == (1, syncs + 1)
+        node.store.close()
 
 
 async def test_backups_hear_of_the_batch_pool_but_not_of_what_goes_to_disk(host):

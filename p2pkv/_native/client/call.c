@@ -24,13 +24,19 @@ static uint64_t extent_of(uint64_t size) {
 
 /* -- routing */
 
+/* Where the node's memory is within reach, values are read from there. But what the index of a node
+ * with a disk leaves open is a miss as a rule. */
+static int takes_get(const struct call *call, const p2pkv_client_connection *connection) {
+    return !connection->arena_bytes ||
+           (connection->arena && connection->has_disk && !call_is_hinted(call));
+}
+
 static struct share *share_of(struct call *call, const struct item *item) {
     const p2pkv_client_routes *routes = call->routes;
     int32_t member = routes->owners[p2pkv_bucket_of(item->key, item->key_bytes, routes->buckets)];
     p2pkv_client_connection *connection = member < 0 ? NULL : routes->connections[member];
     call->meets_late |= member >= 0 && call->began < routes->rests_until[member];
-    /* Where the node's memory is within reach, values are read from there. */
-    if (!connection || connection->busy || (call->kind == CALL_GET && connection->arena_bytes))
+    if (!connection || connection->busy || (call->kind == CALL_GET && !takes_get(call, connection)))
         return NULL;
     if (!connection->takes_hints && call_is_hinted(call))
         return NULL;

@@ -21,6 +21,7 @@ typedef struct {
     uint32_t vain_spins; /* waits since the last one that polling was enough for */
     uint32_t share;      /* its number in the call under way */
     int takes_hints;     /* see protocol/hints.py */
+    int has_disk;        /* then its index tells no miss */
 } p2pkv_client_connection;
 
 typedef struct {

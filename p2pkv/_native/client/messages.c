@@ -28,6 +28,9 @@ size_t call_buffer_bytes(const struct call *call, const struct share *share) {
 
 enum { PLAIN_OPTIONS = 6, NO_KEYS_BYTES = 2 };
 
+/* `tell_once` is false, `locate` true. An answer that lacks a value's bytes is left to Python. */
+static const uint8_t LOCATE[] = {0xc2, 0xc3};
+
 static size_t fields_of_options(const struct call *call) {
     const uint8_t *begin = call->options.iov_base;
     struct p2pkv_unpacker in = {begin, begin + call->options.iov_len, 0};
@@ -53,12 +56,15 @@ void call_write_request(const struct call *call, struct share *share) {
     int put = call->kind == CALL_PUT, filled = share->way == P2PKV_WAY_FILL;
     uint8_t *begin = memset(share->buffer, 0, BODY_AT);
     size_t fields = filled ? 6 : put ? 4 : call_is_hinted(call) ? fields_of_options(call) : 1;
-    uint8_t *at = p2pkv_pack_array(begin + BODY_AT, fields);
+    int locates = call->kind == CALL_GET && share->connection->arena_bytes;
+    uint8_t *at = p2pkv_pack_array(begin + BODY_AT, locates ? 1 + sizeof LOCATE : fields);
     at = p2pkv_pack_array(at, share->count);
     for (size_t i = 0; i < share->count; i++)
         at = p2pkv_pack_bytes(at, share->items[i]->key, share->items[i]->key_bytes);
     if (put)
         at = pack_put(at, call, share);
+    else if (locates)
+        at = mempcpy(at, LOCATE, sizeof LOCATE);
     else if (fields > 1)
         at = mempcpy(at, (uint8_t *)call->options.iov_base + NO_KEYS_BYTES,
                      call->options.iov_len - NO_KEYS_BYTES);
