@@ -40,7 +40,7 @@ class NodeProcess:
         environ = config_sources.as_environment(config, os.environ)
         with log.open("wb") as file:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "p2pkv.cli", "node", f"--node-id={self.node_id}"],
+                [sys.executable, "-m", "p2pkv.commands.bare_node", self.node_id],  # named for ps
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,
