@@ -6,6 +6,7 @@ Nodes run in network namespaces. Clients read write-once blocks, and compare eve
 
 sick: Four nodes with two copies. One client reads batches, as many blocks of each node. In the
 disturbed run one node is stopped for 200 ms as every tenth batch begins, unless it still stands.
+In the slow run, a fifth as long, a new client meets a link with a tenth of the bandwidth.
 Prints a line for each kind of client.
 
 hot: Nine nodes. A prompt lies under one hash tag, so it has one owner, and a client on each of the
@@ -108,24 +109,34 @@ def gets(kv: Client) -> float:
 
 def sick_node(options: argparse.Namespace) -> None:
     with (
-        hosts(NODES, options.mbits * 10**6, replication_factor=2) as (cluster, _),
+        hosts(NODES, options.mbits * 10**6, replication_factor=2) as (cluster, network),
         cluster.client() as kv,
     ):
         blocks = put_blocks(kv)
+
+        def run(read: Read, count: int, sick: NodeProcess | None = None) -> dict[str, float]:
+            before = gets(kv)
+            times = batches(read, blocks, count, sick)
+            cuts = quantiles(times, n=100, method="inclusive")
+            return {
+                "p50_ms": round(cuts[49], 1),
+                "mean_ms": round(sum(times) / count, 1),
+                "p99_ms": round(cuts[98], 1),
+                "max_ms": round(max(times), 1),
+                "requests_per_batch": round((gets(kv) - before) / count, 3),
+            }
+
         for kind in options.clients:
             row: dict[str, Any] = {"client": kind}
             with reader(cluster, kind) as read:
                 batches(read, blocks, WARM_UP)
-                for name, sick in ("undisturbed", None), ("disturbed", cluster["n1"]):
-                    before = gets(kv)
-                    times = batches(read, blocks, options.batches, sick)
-                    cuts = quantiles(times, n=100, method="inclusive")
-                    row[name] = {
-                        "p50_ms": round(cuts[49], 1),
-                        "p99_ms": round(cuts[98], 1),
-                        "max_ms": round(max(times), 1),
-                        "requests_per_batch": round((gets(kv) - before) / len(times), 3),
-                    }
+                row["undisturbed"] = run(read, options.batches)
+                row["disturbed"] = run(read, options.batches, cluster["n1"])
+            with reader(cluster, kind) as read:
+                batches(read, blocks, WARM_UP)
+                network.slow("n1", options.mbits * 10**5)
+                row["slow"] = run(read, max(2, options.batches // 5))
+                network.slow("n1", options.mbits * 10**6)
             row["p99_ratio"] = round(row["disturbed"]["p99_ms"] / row["undisturbed"]["p99_ms"], 2)
             print(json.dumps(row), flush=True)
 

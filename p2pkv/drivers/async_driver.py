@@ -234,6 +234,7 @@ class AsyncDriver:
                     channel.look(calls, hedge, deadline_ns)
                     if not countdown.left:
                         await _copies_ended(calls)
+        channel.compare(calls, hedge)
         return outcomes(calls)
 
     def _submit(self, calls: list[Call]) -> None:

@@ -70,6 +70,7 @@ class BlockingChannel(Channel):
                 self.look(calls, hedge, deadline_ns)
                 while not countdown.left and any(call.awaits for call in calls):
                     turn(monotonic() + SECOND_NS)  # until UCX has let go
+        self.compare(calls, hedge)
         return outcomes(calls)
 
     def anew(self) -> BlockingChannel:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator
 from typing import Any, TypeVar
 
 from p2pkv.errors import P2PKVError
+from p2pkv.operations.hedging import Flow
 from p2pkv.protocol.requests import Answer, Lost, Request
 
 T = TypeVar("T")
@@ -21,8 +22,8 @@ CLOSED = Lost("the client was closed")
 class Call:
     """A request on its way. ``told`` is called once, with what came of it."""
 
-    __slots__ = ("_told", "awaits", "copying", "deadline_ns", "ended", "error", "message",
-                 "outcome", "request", "steps")  # fmt: skip
+    __slots__ = ("_told", "awaits", "copying", "deadline_ns", "ended", "error", "flow",
+                 "message", "outcome", "request", "start", "steps")  # fmt: skip
 
     def __init__(
         self, request: Request, told: Callable[[Answer], object], deadline_ns: int = 0
@@ -41,6 +42,9 @@ class Call:
         self.awaits: Future[Any] | None = None
         self.copying = False
         """Whether what it ``awaits`` uses its caller's memory."""
+        self.start: tuple[int, int] | None = None
+        """Of a get over TCP: how many bytes its connection had brought as it began, and when."""
+        self.flow: Flow | None = None
         self._told = told
 
     def answer(self, answer: Answer) -> None:

@@ -25,6 +25,7 @@ from p2pkv.drivers.transfers import SharedTransfers
 from p2pkv.drivers.ucx_transfers import Slots
 from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
 from p2pkv.operations.abandoned_writes import Abandoned
+from p2pkv.operations.hedging import Flow
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
@@ -99,10 +100,11 @@ class Channel:
         self._seed_session = ClientSession(shared.id)
         """A node may be asked as a seed and as a member: one link must not take over the other."""
         self._shared = shared
-        self._router = shared.router
+        self.router = shared.router
         self._table = shared.router.table
         self._routes: Routes | None = None
         self._slots: Slots | None = None
+        self._hedging = shared.router.hedging
         self._hedges = False
         self._overdue: set[Peer] = set()
 
@@ -112,20 +114,22 @@ class Channel:
         self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
     ) -> Outcome:
         """See ``direct``. After an exception the channel is to be closed."""
-        routes, hot = self._routes, self._router.hot
+        routes, hot = self._routes, self.router.hot
         if hot.told and kind == GET and hot.meets(keys, monotonic()):
             return None
-        if routes is None or self._table is not self._router.table:
+        if self._hedges and kind == GET and len(keys) > 1 and self._hedging.watches(monotonic()):
+            return None
+        if routes is None or self._table is not self.router.table:
             routes = self._new_routes()
             if routes is None:
                 return None
         if self._overdue:
             self._follow_overdue()
-            routes.compare_notes(self._router)
+            routes.compare_notes(self.router)
         number = self.session.used = self.session.used + 1
         outcome = native_call(routes.address, kind, keys, buffers, options, number, wait_ns)
         if self._hedges and (type(outcome) is not list or not number % NOTES_EVERY):
-            routes.compare_notes(self._router)
+            routes.compare_notes(self.router)
         return routes.adopt(number, *outcome) if type(outcome) is tuple else outcome
 
     def poll_again(self) -> None:
@@ -136,7 +140,7 @@ class Channel:
 
     def submit(self, calls: Sequence[Call]) -> None:
         """Send them, credit permitting. Raises TooManyOpenFiles, and then nothing was sent."""
-        if self._table is not self._router.table:
+        if self._table is not self.router.table:
             self._follow_ring()
         if self._overdue:
             self._follow_overdue()
@@ -157,30 +161,41 @@ class Channel:
 
     # -- late nodes
 
-    def goes_around(self) -> bool:
-        return bool(self._router.hedging.late(monotonic()))
-
     def next_look(self, hedge: Hedge | None, deadline_ns: int) -> int:
         """When an exchange is to ``look`` at its calls."""
         if hedge is None:
             return deadline_ns
-        return min(monotonic() + self._router.hedging.delay_ns // 3, deadline_ns)
+        return min(monotonic() + self._hedging.delay_ns // 3, deadline_ns)
 
     def look(self, calls: Sequence[Call], hedge: Hedge | None, deadline_ns: int) -> None:
-        """End those without an answer at the deadline, or if all are overdue and hedged."""
+        """End those without an answer at the deadline, or if all are late and hedged."""
         if hedge is None or monotonic() >= deadline_ns:
             self.give_up(calls)
             return
         left = [call for call in calls if not call.ended]
         peers = {call.request.to for call in left}
         self._follow_overdue(peers)
+        late, hedging = self._overdue, self._hedging
+        if hedging.lags:
+            late = late | hedging.lagging(self._flows(calls)).intersection(hedging.lags)
         waiting = all(call.message.kind == wire.Kind.GET and not call.awaits for call in left)
-        if waiting and peers <= self._overdue and hedge([call.request for call in left]):
+        if waiting and peers <= late and hedge([call.request for call in left]):
             self.give_up(left, OVERDUE)
+
+    def compare(self, calls: Sequence[Call], hedge: Hedge | None) -> None:
+        """At the end of an exchange."""
+        if hedge is not None and len(calls) > 1:
+            self._hedging.compare(self._flows(calls), monotonic())
+
+    def _flows(self, calls: Sequence[Call]) -> dict[Peer, Flow]:
+        for call in calls:
+            if not call.ended and (peer := self.peers.get(call.request.to)) and peer.connection:
+                peer.connection.measure(call)
+        return {call.request.to: call.flow for call in calls if call.flow}
 
     def _follow_overdue(self, more: Iterable[Peer] = ()) -> None:
         """Tell hedging for how long nodes are silent, also once nobody waits for them."""
-        hedging, now = self._router.hedging, monotonic()
+        hedging, now = self._hedging, monotonic()
         peers, self._overdue, delay_ns = self._overdue.union(more), set(), hedging.delay_ns
         for to in peers & self.peers.keys():
             connection = self.peers[to].connection
@@ -204,7 +219,7 @@ class Channel:
             call.answer(Lost(str(e)))
 
     def _new_peer(self, to: Peer, needed: set[Peer]) -> NodePeer:
-        endpoint, shared, table = self._router.endpoint(to), self._shared, self._router.table
+        endpoint, shared, table = self.router.endpoint(to), self._shared, self.router.table
         if endpoint is None:
             raise Unreachable(f"no address of {to} is known")
         for other in self.peers.keys() - needed:
@@ -213,27 +228,27 @@ class Channel:
         session = self._seed_session if isinstance(to, str) else self.session
         hello = wire.Hello(self.config.cluster, shared.member)
         link = Link(
-            shared.context, endpoint, session, hello, self.config.limits, self._router.welcomed,
+            shared.context, endpoint, session, hello, self.config.limits, self.router.welcomed,
             shared.key_file,
         )  # fmt: skip
         peer = self.peers[to] = NodePeer(to, link, self)
         return peer
 
     def _follow_ring(self) -> None:
-        self._table, self._routes = self._router.table, None
+        self._table, self._routes = self.router.table, None
         for to, peer in list(self.peers.items()):
-            if self._router.moved(to, peer.link.endpoint):
+            if self.router.moved(to, peer.link.endpoint):
                 self.peers.pop(to).close()
 
     def _new_routes(self) -> Routes | None:
         self._follow_ring()
         if self._table is not None:
             connections = {to: peer.connection for to, peer in self.peers.items()}
-            limits = self._router.welcomes.within(self.config.limits)
+            limits = self.router.welcomes.within(self.config.limits)
             self._routes = Routes(self._table, connections, limits, self.blocking, self._shared.pid)
             self._hedges = bool(self._table.backups) and self.config.read == "any"
             if self._hedges:
-                self._routes.compare_notes(self._router)
+                self._routes.compare_notes(self.router)
         return self._routes
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:

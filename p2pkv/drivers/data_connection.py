@@ -21,6 +21,8 @@ from p2pkv.config import Limits
 from p2pkv.drivers.calls import LATE, Call
 from p2pkv.drivers.transfers import Transfers
 from p2pkv.errors import DeviceError, P2PKVError, ProtocolError
+from p2pkv.operations.hedging import Flow
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
@@ -47,8 +49,7 @@ _CHANGE_ROOM = frozenset({Kind.LEASE, Kind.FILLED})
 class Owner(Protocol):
     """Who uses a connection."""
 
-    def goes_around(self) -> bool:
-        """Whether gets go around a late node."""
+    router: Router
 
     def connection_ready(self) -> None: ...
 
@@ -99,7 +100,7 @@ class DataConnection(Stream):
         """It did not come about."""
         self.refused: list[tuple[Call, Reply]] = []
         """Calls that have not run, as the node has forgotten the session."""
-        self.heard_ns = self._asked_ns = 0
+        self.heard_ns = self._asked_ns = self._received = 0
         self._endpoint = welcome.data[0]
         self._owner = owner
         self._blocking = blocking
@@ -136,6 +137,11 @@ class DataConnection(Stream):
         unread.register(self._fd, select.POLLIN)
         return 0 if unread.poll(0) else now - max(self.heard_ns, self._asked_ns)
 
+    def measure(self, call: Call) -> None:
+        """Bring its ``flow`` up to date."""
+        if call.start is not None:
+            call.flow = Flow(self._received - call.start[0], monotonic() - call.start[1])
+
     def hold_open(self) -> socket.socket:
         return self._sock.dup()
 
@@ -145,6 +151,8 @@ class DataConnection(Stream):
         self.native.busy = 1
         call.steps = self.transfers.steps(self, call)
         if call.steps is None:
+            if call.request.kind == Kind.GET:
+                call.start = self._received, monotonic()
             self._ask(call, call.request)
         else:
             self._go_on(call, None)
@@ -193,6 +201,7 @@ class DataConnection(Stream):
 
     def _finish(self, call: Call, answer: Answer) -> None:
         call.stop_steps()
+        self.measure(call)
         if isinstance(answer, Reply) and _has_no_session(answer) and not self.closed:
             self.ready = False
             self.refused.append((call, answer))
@@ -265,8 +274,9 @@ class DataConnection(Stream):
 
     def _stay(self, move: Any, views: list[memoryview]) -> int:
         """Bytes that were moved. A connection that has failed says so again when it is used."""
-        stay_ns = STAY_BRIEFLY_NS if self._owner.goes_around() else STAY_NS
-        count: int = move(self._fd, views, monotonic() + stay_ns)[0]
+        now = monotonic()
+        stay_ns = STAY_BRIEFLY_NS if self._owner.router.hedging.reads_evenly(now) else STAY_NS
+        count: int = move(self._fd, views, now + stay_ns)[0]
         return count
 
     # -- receiving
@@ -298,6 +308,7 @@ class DataConnection(Stream):
         except BlockingIOError:
             return None
         self._note(count)
+        self._received += count
         self.heard_ns = self.progress_ns
         self.native.busy = 1
         protocol.received(count)
@@ -317,6 +328,8 @@ class DataConnection(Stream):
             self._go_on(call, reply)
 
     def _take_unwanted(self, reply: Reply) -> None:
+        # Else who always turns from a late primary would never hear that its backup is out.
+        self._owner.router.hear(reply.revision)
         if not self.proven:
             if reply.kind != Kind.PONG:
                 raise Closed("the node does not know the session")

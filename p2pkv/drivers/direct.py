@@ -190,7 +190,7 @@ class Routes:
         """For hedging: take what direct calls have counted, and tell them who is late, and when."""
         native, hedging = self._native, router.hedging
         hedging.asked(native.gets)
-        router.revision_heard = max(router.revision_heard, native.revision)
+        router.hear(native.revision)
         native.gets, native.revision, native.overdue_ns = 0, 0, hedging.delay_ns
         if self._rests is not hedging.rests:
             rests = self._rests = hedging.rests

@@ -21,6 +21,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
 from p2pkv.drivers.ucx_transfers import NO_UCX_NS, Slots, UcxTransfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
+from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.hints import is_hinted, without_hints
 from p2pkv.protocol.node_limits import for_answers
@@ -41,6 +42,7 @@ class Home(Protocol):
     """What the peers of a channel share."""
 
     config: ClientConfig
+    router: Router
     loop: AbstractEventLoop
     blocking: bool
     """Whether the loop runs only while a call waits, so that nothing is done in the background."""
@@ -48,8 +50,6 @@ class Home(Protocol):
 
     def slots(self) -> Slots:
         """Raises P2PKVError where there is no UCX."""
-
-    def goes_around(self) -> bool: ...
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None: ...
 
@@ -64,6 +64,7 @@ class NodePeer:
         self.backlog: deque[Call] = deque()
         self._to = to
         self._home = home
+        self.router = home.router
         self._wanted = "zmq" if isinstance(to, str) else home.config.path
         self._no_data_before = self._no_ucx_before = 0
         self._closed = self._attaching = self._sending = False
@@ -303,9 +304,6 @@ class NodePeer:
         except (OSError, ValueError):
             transfers.stop()
             self._no_data_before = monotonic() + NO_DATA_NS
-
-    def goes_around(self) -> bool:
-        return self._home.goes_around()
 
     def connection_ready(self) -> None:
         self._no_data_before = 0

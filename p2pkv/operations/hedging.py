@@ -3,12 +3,16 @@
 A node is *overdue* when it owes an answer and has sent no byte for ``delay_ns``. Silence, unlike
 the time of an answer, does not depend on how much was asked for. Its keys are then asked of other
 copies, a *hedge*, and it *rests*: for a while gets go to those from the start.
+
+A node that sends slowly is never silent. It *lags* behind the others of a batch, and rests when it
+does so again. Direct calls read one node after the other and cannot tell, so now and then a batch
+is *watched*: left to its operation.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
@@ -25,6 +29,13 @@ DELAY_RISE, DELAY_HALF_LIFE = 1.5, 400
 """The delay rises with each overdue answer and halves in so many requests. It settles at the
 silence that one request in 230 exceeds."""
 REST_MAX_NS = 10 * SECOND_NS
+
+LAG_FACTOR = 3
+LAG_REST_NS = SECOND_NS
+"""After the second batch in a row; twice as long after each further one."""
+WATCH_BATCHES, WATCH_GAP_NS = 16, SECOND_NS
+"""Both pass between two watched batches, unless a node lags."""
+WATCH_NS = 100 * MILLISECOND_NS
 
 
 def which_copies(
@@ -63,6 +74,13 @@ def _levelled(choices: Sequence[Sequence[int]]) -> list[int]:
     return chosen
 
 
+class Flow(NamedTuple):
+    """What a node has sent since it was asked, until its answer was whole or until now."""
+
+    bytes: int
+    ns: int
+
+
 class Rest(NamedTuple):
     until_ns: int
     length_ns: int
@@ -78,6 +96,9 @@ class Hedging:
         self.rests: dict[Peer, Rest] = {}
         """Replaced, never changed."""
         self._last_overdue: Peer | None = None
+        self.lags: dict[Peer, int] = {}
+        """In how many batches in a row. Replaced, never changed."""
+        self._unwatched = self._watched_ns = self._wary_until_ns = 0
 
     def asked(self, requests: int) -> None:
         self.credit = min(self.credit + EXTRA_SHARE * requests, CREDIT_MAX)
@@ -96,6 +117,45 @@ class Hedging:
             self._last_overdue = peer
         length = min(max(length, earned), REST_MAX_NS)
         self.rests = rests | {peer: Rest(now + length, length)}
+
+    def watches(self, now: int) -> bool:
+        """Asked as each batch begins."""
+        self._unwatched += 1
+        due = now - self._watched_ns > WATCH_GAP_NS and self._unwatched > WATCH_BATCHES
+        if due or (self.lags and now < self._wary_until_ns):
+            self._unwatched, self._watched_ns = 0, now
+        return not self._unwatched
+
+    def reads_evenly(self, now: int) -> bool:
+        """Whether no link may stand still for another: they are compared, or make up for one."""
+        return now - self._watched_ns < WATCH_NS or bool(self.late(now))
+
+    def lagging(self, flows: Mapping[Peer, Flow]) -> set[Peer]:
+        """Those that take far longer than the median one did, and would for as many bytes."""
+        if len(flows) < 2:
+            return set()
+        usual = sorted(flows.values(), key=lambda f: f.bytes / max(f.ns, 1))[len(flows) // 2]
+        return {
+            peer
+            for peer, flow in flows.items()
+            if (flow.ns - self.delay_ns) * usual.bytes
+            > LAG_FACTOR * usual.ns * max(flow.bytes, usual.bytes)
+        }
+
+    def compare(self, flows: Mapping[Peer, Flow], now: int) -> None:
+        """A batch has ended."""
+        if len(flows) < 2:
+            return
+        known = self.lags if now < self._wary_until_ns else {}
+        lags = {peer: times for peer, times in known.items() if peer not in flows}
+        for peer in self.lagging(flows):
+            times, length = known.get(peer, 0), 0
+            if times:
+                length = min(LAG_REST_NS << times - 1, REST_MAX_NS)
+                self.rests = self.rests | {peer: Rest(now + length, length)}
+            lags[peer] = times + (length < REST_MAX_NS)
+            self._wary_until_ns = max(self._wary_until_ns, now + length + REST_MAX_NS)
+        self.lags = lags
 
     def late(self, now: int) -> set[Peer]:
         """Those that rest."""

@@ -250,6 +250,10 @@ class Router:
         """For drivers: a session has begun."""
         self.welcomes.add(welcome, self.table.endpoints if self.table else ())
 
+    def hear(self, revision: int) -> None:
+        if revision > self.revision_heard:
+            self.revision_heard = revision
+
     def is_local(self, member: Member) -> bool:
         """Whether it is known to be on this host."""
         return member == self._me or bool(self.published and self.published.memory_of(member))
@@ -466,8 +470,8 @@ class Context:
         for answer in answers:
             if isinstance(answer, Lost):
                 lost |= answer is not OVERDUE
-            elif answer.revision > self.router.revision_heard:
-                self.router.revision_heard = answer.revision
+            else:
+                self.router.hear(answer.revision)
         if lost or self.router.absences:
             now = self.clock()
             for peer, answer in {r.to: a for r, a in zip(requests, answers, strict=True)}.items():

@@ -58,12 +58,12 @@ def served(kv, endpoint, keys):
 
 
 @contextmanager
-def lending(etcd, owners, count, **settings):
+def lending(etcd, owners, count, of_holder=None, **settings):
     """``a`` is the primary of the blocks. ``h`` has no bucket, and alone takes copies."""
     with Cluster(0, etcd=etcd, balance_every_s=0, replication_factor=len(owners)) as cluster:
         for name in owners:
             cluster.add_node(name, wait=False, host=name, hot_copies=name == "a", **SLOW | settings)
-        cluster.add_node("h", wait=False, host="h", weight=0)
+        cluster.add_node("h", wait=False, host="h", weight=0, **of_holder or {})
         cluster.wait_settled(owners)
         cluster.wait(lambda: cluster["h"].serves, "h serves")
         blocks, holder = blocks_of(cluster, count), cluster.endpoint("h")
@@ -158,3 +158,14 @@ def test_a_node_asks_none_of_its_own_host_and_leaves_no_copy_behind(etcd):
         cluster.wait(lambda: "a" not in cluster.view().nodes, "its next boot could begin")
         assert not copies()
         cluster["a"].wait()
+
+
+def test_copies_stay_off_the_disk_and_a_delete_from_disk_waits_for_them(etcd, tmp_path):
+    disk = {"memory_limit_bytes": 4 * MiB, "disk_limit": 256 * MiB, "disk_writes_per_day": 0}
+    a, h = (disk | {"disk_path": [str(tmp_path / name)]} for name in "ah")
+    with lending(etcd, ["a"], 1, h, **a) as (cluster, kv, _, copies):
+        [key] = cluster.wait(copies, "there is a copy")
+        cluster.wait(lambda: figure(kv, "a", "disk_blocks"), "it is on the primary's disk")
+        cluster.wait(lambda: kv.put("all", bytes(4 * MiB - 8 * KiB)), "it leaves the memory")
+        assert kv.delete(key)
+        assert (copies(), kv.get(key), figure(kv, "h", "disk_blocks")) == ([], None, 0)

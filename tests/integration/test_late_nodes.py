@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from flipping import PROXY, FlippingProxy
 from support import KINDS, client_of, figure
 
 from p2pkv import InvalidArgument
 from p2pkv.adapters.cache import Cache, CacheConfig, Reason
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.drivers.channel import NOTES_EVERY
+from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations import node_health
 from p2pkv.operations.routing import Router
@@ -78,6 +81,52 @@ def test_a_copy_answers_for_a_stopped_node_whose_late_bytes_go_nowhere(
         cluster["n0"].resume()
     assert kv.delete(key), "whose answer comes behind the late one"
     assert target == bytes(len(value))
+
+
+def test_a_late_answer_still_tells_that_the_ring_has_changed(
+    kv: Any, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_health.Usual, "overdue_ns", lambda *_: 20 * SECOND_NS)
+    key, router, heard = cluster.key_of("n0"), router_of(kv), []
+    put_and_read_from_backup(kv, cluster, key, b"v")
+    router.hedging.rests = {}
+    cluster["n0"].pause()
+    try:
+        assert kv.get(key) == b"v"
+        monkeypatch.setattr(router, "hear", heard.append)
+    finally:
+        cluster["n0"].resume()
+    assert kv.delete(key)
+    assert sum(revision > 0 for revision in heard) >= 2
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_gets_go_around_a_node_that_sends_slowly(
+    etcd: EtcdCluster, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node_health.Usual, "overdue_ns", lambda *_: 20 * SECOND_NS)
+    monkeypatch.setattr(DataConnection, "silence_ns", lambda *_: 0)
+    monkeypatch.setattr("p2pkv.operations.hedging.WATCH_BATCHES", 1)
+    monkeypatch.setattr("flipping.CHUNK_BYTES", 4096)
+    monkeypatch.setattr(FlippingProxy, "_damaged", lambda _, data, __: time.sleep(0.002) or data)
+    with FlippingProxy() as proxy, Cluster(1, etcd=etcd, replication_factor=2) as cluster:
+        cluster.add_node(wait=False, advertise=PROXY, insecure=True)
+        record = cluster.wait(lambda: cluster.view().nodes.get("n1"), "it is registered")
+        for endpoint in (*record.control, *record.data, *record.gossip, *record.replication):
+            proxy.serve(int(endpoint.rpartition(":")[2]))
+        cluster.wait_settled()
+        cluster.wait(lambda: not lacking(cluster.view()), "every bucket has its copies")
+        values = {cluster.key_of(name): name.encode() * 100_000 for name in ("n0", "n1")}
+        with client_of(kind, cluster, path="tcp", timeout_s=30.0) as kv:
+            kv.batch_put(values, write_once=True)
+            router_of(kv).hedging.asked(10_000)
+
+            def spares_n1() -> bool:
+                before = gets(kv)[1]
+                assert kv.batch_get(list(values)) == list(values.values())
+                return gets(kv)[1] == before
+
+            cluster.wait(spares_n1, "n0 alone serves them")
 
 
 @pytest.mark.parametrize("delete", ["delete", "delete_range"])

@@ -26,3 +26,18 @@ async def test_a_resting_node_takes_over_from_one_that_stops(etcd: EtcdCluster) 
             peer.pause()
             await asyncio.to_thread(cluster.wait, lambda: not cluster.owned("n0"), "taken over")
             assert await kv.batch_get(list(values)) == list(values.values())
+
+
+async def test_readers_in_shared_memory_are_use(etcd: EtcdCluster) -> None:
+    async with Cluster(0, etcd=etcd) as cluster, Node(cluster.node_config("here")) as node:
+        await asyncio.to_thread(cluster.wait_settled, ["here"])
+
+        def read() -> None:
+            with cluster.client() as kv:
+                kv.put("k", b"v")
+                published = kv._ops.router.published
+                cluster.wait(lambda: kv.get("k") and published.reader, "the index is mapped")
+                cluster.wait(lambda: node._rhythm.resting, "it rests")
+                cluster.wait(lambda: published.get([b"k"]) and not node._rhythm.idle, "it wakes")
+
+        await asyncio.to_thread(read)
