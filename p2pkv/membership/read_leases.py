@@ -71,7 +71,7 @@ class Leases:
 
     def beacon(self, to: Member, claims: Mapping[int, int], now: int) -> Beacon:
         """A beacon that claims these buckets; ``claims`` must not change afterwards."""
-        held = self._held.setdefault(to, Held())
+        held = self._held.get(to) or self._held.setdefault(to, Held())
         while now in held.sent:
             now -= 1  # on a coarse clock; to count from a little earlier is safe
         held.sent[now] = claims

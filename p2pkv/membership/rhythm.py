@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from typing import Protocol
 
 IDLE_BEATS = 8
 """Without clients, until a node is idle."""
@@ -18,19 +19,33 @@ REST_BEATS = 3
 Pause = Callable[[float], Awaitable[None]]
 
 
+class Timer(Protocol):
+    def cancel(self) -> None: ...
+
+
+class Timers(Protocol):
+    """Of an event loop."""
+
+    def time(self) -> float: ...
+
+    def call_later(self, delay: float, callback: Callable[[], object], /) -> Timer: ...
+
+
 class Rhythm:
     """``usage()`` is looked at each ``beat_s``, and differs when clients have used the node."""
 
-    def __init__(self, beat_s: float, usage: Callable[[], object]) -> None:
+    def __init__(
+        self, beat_s: float, usage: Callable[[], object], timers: Timers | None = None
+    ) -> None:
         self.beat_s = beat_s
         self.beats = 0
-        self._loop = asyncio.get_running_loop()
+        self.timers: Timers = timers or asyncio.get_running_loop()
         self._usage = usage
         self._last_usage: object = None
         self._used = self._stirred = 0
-        self._sleepers: dict[asyncio.Future[None], int] = {}
+        self._sleepers: dict[Callable[[], None], int] = {}
         """With the beat that ends their pause."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
         self._beaten_s = math.inf
 
     @property
@@ -45,7 +60,7 @@ class Rhythm:
         """Beat until cancelled."""
         self.beat()
         try:
-            await self._loop.create_future()
+            await asyncio.Future()
         finally:
             assert self._timer is not None
             self._timer.cancel()
@@ -56,9 +71,12 @@ class Rhythm:
         if not self.resting:
             await asyncio.sleep(seconds)
             return
-        sleeper = self._loop.create_future()
-        self._sleepers[sleeper] = self.beats + int(seconds * stretch / self.beat_s)
-        await sleeper
+        woken = asyncio.Event()
+        self.doze(seconds * stretch, woken.set)
+        await woken.wait()
+
+    def doze(self, seconds: float, wake: Callable[[], None]) -> None:
+        self._sleepers[wake] = self.beats + int(seconds / self.beat_s)
 
     def stretched(self, stretch: float) -> Pause:
         return lambda seconds: self.pause(seconds, stretch)
@@ -66,18 +84,19 @@ class Rhythm:
     def stir(self) -> None:
         """Something has happened: all tasks go back to their own pace."""
         self._stirred = self.beats
-        self._wake(math.inf)
+        if self._sleepers:
+            self._wake(math.inf)
 
     def join_in(self) -> None:
         """A peer's beat has woken us. Ours comes now, if it is near, which saves a wake-up."""
-        if self.resting and self._loop.time() - self._beaten_s > self.beat_s / 2:
+        if self.resting and self.timers.time() - self._beaten_s > self.beat_s / 2:
             self.beat()
 
     def beat(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(self.beat_s, self.beat)
-        self._beaten_s = self._loop.time()
+        self._timer = self.timers.call_later(self.beat_s, self.beat)
+        self._beaten_s = self.timers.time()
         self.beats += 1
         if (usage := self._usage()) != self._last_usage:
             self._last_usage, self._used = usage, self.beats
@@ -85,7 +104,6 @@ class Rhythm:
         self._wake(self.beats)
 
     def _wake(self, beat: float) -> None:
-        for sleeper in [s for s, due in self._sleepers.items() if due <= beat]:
-            del self._sleepers[sleeper]
-            if not sleeper.cancelled():
-                sleeper.set_result(None)
+        for wake in [w for w, due in self._sleepers.items() if due <= beat]:
+            del self._sleepers[wake]
+            wake()

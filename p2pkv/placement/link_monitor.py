@@ -124,7 +124,7 @@ class LinkMonitor:
         self._alarm_ns = 0
         """When a link last began to fail. Everybody is probed then, to see how far that goes."""
         self._swept_ns = -_NEVER
-        self._crowd = 1
+        self._crowd = self._turns = 1
         self._clients = False
         """Whether a client of another host was heard since."""
 
@@ -143,7 +143,8 @@ class LinkMonitor:
         members = (Member(n, r.boot) for n, r in view.nodes.items() if n != self._me.node)
         heard_ns = self._replicas.leases.heard_ns
         self._peers = {m: self._peers.get(m) or _Link(heard_ns(m), self._now) for m in members}
-        self._crowd = min(CROWD_MAX, max(1, len(self._peers) // PROBES_AT_ONCE))
+        self._turns = max(1, len(self._peers) // PROBES_AT_ONCE)
+        self._crowd = min(CROWD_MAX, self._turns)
         asked = dict(self._reported.unheard) if self._reported else {}
         for member, link in self._peers.items():
             if asked.get(member) == link.question:
@@ -210,7 +211,7 @@ class LinkMonitor:
                 self.verdicts[member] = self._judge(member, link, member in partners)
             elif self._now < link.trusted_ns:
                 self.verdicts[member] = Verdict.OPEN
-            if member in self.verdicts or min(link.beacon_ns, link.ping_ns) != _NEVER:
+            if self.verdicts or link.beacon_ns != _NEVER or link.ping_ns != _NEVER:
                 self.calm = False
             if self._is_due(link, member in watched, stretch):
                 self._probe(member, link, now)
@@ -238,9 +239,7 @@ class LinkMonitor:
         if not link.tried:
             interval //= 4  # the planner waits for it
         elif not watched and link.beacon_ns == link.ping_ns == _NEVER:
-            interval = (
-                self._patience.probe_ns * stretch * max(1, len(self._peers) // PROBES_AT_ONCE)
-            )
+            interval = self._patience.probe_ns * stretch * self._turns
         return self._now - link.probed_ns >= interval or link.probed_ns < self._swept_ns
 
     def _probe(self, member: Member, link: _Link, now: int) -> None:
@@ -271,7 +270,7 @@ class LinkMonitor:
             link.beacon_ns = mute_since
             link.refuses |= not link.question
             self._alarm()
-        if min(link.beacon_ns, link.ping_ns) <= mute_since:
+        if link.beacon_ns <= mute_since or link.ping_ns <= mute_since:
             if not link.question:
                 self._ask(link)
             return

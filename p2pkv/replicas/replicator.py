@@ -27,6 +27,7 @@ from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.senders import Sender, Threads
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE
+from p2pkv.replicas.ticker import Ticker
 from p2pkv.transport.datagrams import Gossip
 from p2pkv.transport.stream import parse_endpoint
 from p2pkv.types import Member
@@ -34,8 +35,6 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.replicator")
 
 TICKS_PER_BEACON = 5
-ALONE_STRETCH = 50
-"""A resting node that shares no bucket has no lease to renew, and ticks so much more seldom."""
 CONTACT_MAX_NS = 2 * clock.SECOND_NS
 """A bucket is not handed over if etcd was last heard from longer ago: it would stay stopped."""
 LATE_BEACONS = 1.5
@@ -82,15 +81,12 @@ class Replicator:
         self._driver = driver
         self._sockets = sockets
         self._copier = copier
-        self._link_prober = link_prober
+        self._ticker = Ticker(replicas, link_prober, rhythm, config.beacon_s)
         self._authority = authority
         self._random = random
         self._rhythm = rhythm
         self._on_granted = on_granted
-        self._beats = 0
         self._proposing = self._decided_ns = 0
-        self._watchdog: asyncio.TimerHandle | None = None
-        """Ends the node's rest unless all beacons are answered in time."""
         self._senders: dict[Member, Sender] = {}
         self._knocking: set[Member] = set()
         self._group: asyncio.TaskGroup | None = None
@@ -106,27 +102,15 @@ class Replicator:
             try:
                 while True:
                     self._tick(clock.monotonic())
-                    await self._rhythm.pause(
-                        tick_s, 1 if self._replicas.partners else ALONE_STRETCH
-                    )
+                    await self._rhythm.pause(tick_s, self._ticker.stretch)
             finally:
                 self._group = None  # from here on it takes no tasks
 
     def _tick(self, now: int) -> None:
-        replicas, rhythm, beacon_s = self._replicas, self._rhythm, self._config.beacon_s
-        idle = rhythm.idle
-        late = replicas.late(now, clock.seconds(rhythm.beat_s + beacon_s / 2)) if idle else None
-        if idle and self._beats != rhythm.beats:
-            self._beats = rhythm.beats
-            replicas.renew_leases()
-        replicas.tick(now, self._etcd_answers(now), self._link_prober.tick(now, late), idle)
+        rhythm, beacon_s = self._rhythm, self._config.beacon_s
+        if self._ticker.tick(now, self._etcd_answers(now)):
+            self._knock(now, (rhythm.beat_s if rhythm.idle else beacon_s) + LATE_BEACONS * beacon_s)
         self._learning.reap(now)
-        if late or not idle:
-            self._knock(now, (rhythm.beat_s if idle else beacon_s) + LATE_BEACONS * beacon_s)
-        if late or not (replicas.calm and self._link_prober.calm):
-            rhythm.stir()
-        elif rhythm.resting and replicas.unanswered:
-            self._watchdog = asyncio.get_running_loop().call_later(beacon_s / 2, rhythm.stir)
         for member in self._senders.keys() - self._replicas.partners:
             self._senders.pop(member).close()
         for sender in self._senders.values():
@@ -166,12 +150,7 @@ class Replicator:
         talk = decode(frame)
         if not self._cluster_view.is_newest(talk.sender):
             return
-        self._replicas.take_talk(talk, clock.monotonic())
-        if talk.beacon:
-            self._rhythm.join_in()
-        if talk.grant and self._rhythm.idle and not self._replicas.unanswered:
-            if self._watchdog:
-                self._watchdog.cancel()
+        if self._ticker.take_talk(talk, clock.monotonic()):
             self._on_granted()
         self.wake()
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from p2pkv.placement.census import enter, strike
 from p2pkv.replication import Replica
 from p2pkv.types import Member
 
 
-class _Tie(NamedTuple):
+class _Tie(Struct, frozen=True, gc=False):
     """Under which keys a bucket stands in ``Ties``."""
 
     tenure: int = 0
@@ -51,6 +52,8 @@ class Ties:
     def follow(self, replica: Replica) -> None:
         bucket = replica.bucket
         old, new = self._ties.get(bucket, _Tie()), _Tie.of(replica)
+        if old == new:
+            return
         self._ties[bucket] = new
         strike(self.backed, old.backed, bucket)
         enter(self.backed, new.backed, bucket)

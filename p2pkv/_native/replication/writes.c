@@ -263,7 +263,7 @@ void tell_evictions(Logs *logs, struct log *log) {
     while (log->untold && !p2pkv_refusal(logs, log->bucket, 1)) {
         struct entry *entry = log->untold;
         log->untold = entry->next;
-        if (log->followers && !prospect_of(logs, &entry->op.key, 0).there)
+        if (log->followers && (!prospect_of(logs, &entry->op.key, 0).there || MUTANT(evictnew)))
             propose(log, entry);
         else
             free(entry);

@@ -53,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _report(verdicts: list[Verdict], bad: list[Verdict], seconds: float) -> dict[str, object]:
     count = max(1, len(verdicts))
-    names = ("acknowledged", "committed", "records", "generations", "recovered")
+    names = ("acknowledged", "committed", "records", "generations", "evicted", "rests", "recovered")
     means = {name: round(sum(getattr(v, name) for v in verdicts) / count, 2) for name in names}
     healed = sorted(v.healed_ns for v in verdicts if v.healed_ns)
     return {

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
+from p2pkv.placement.census import copies
 from p2pkv.placement.records import BucketRecord, Versioned, View
+from p2pkv.protocol.replica_messages import OpKind
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
 from p2pkv.replication_log import Entry, Traced
@@ -25,6 +27,11 @@ class Audited(Protocol):
 
     @property
     def view(self) -> View: ...
+
+    @property
+    def now(self) -> int: ...
+
+    def left_ns(self, until: int) -> float: ...
 
     def may_read(self, bucket: int) -> bool: ...
 
@@ -56,8 +63,11 @@ class Auditor:
         self.forgotten: set[int] = set()
         """Buckets of which nobody alive knew the newest record when etcd had lost it: what was
         written under that one is lost."""
+        self.evicted: set[int] = set()
+        """Values that some node has evicted: any copy may lack these, and no others."""
+        self._booted: set[Member] = set()
         self._tenures: dict[tuple[int, int], Member] = {}
-        etcd.on_record = self.recorded
+        etcd.on_record.append(self.recorded)
 
     def _history(self, bucket: int, generation: int) -> History:
         key = (bucket, generation)
@@ -97,6 +107,9 @@ class Auditor:
             raise Violation(f"early-commit: {life.me} is not primary of {bucket} and commits {seq}")
         if seq != len(history.operations) + 1:
             raise Violation(f"gap: {life.me} commits {seq} of bucket {bucket} first")
+        gone = history.states[-1].get(entry.op.key) if entry.op.kind == OpKind.EVICT else None
+        if gone and gone[0] not in self.evicted and not self._disks:
+            raise Violation(f"eviction: {life.me} takes {gone} from all, which nobody gave up")
         history.operations.append(entry)
         history.states.append(changed(history.states[-1], entry.op))
         self.committed += 1
@@ -111,13 +124,24 @@ class Auditor:
         if seq >= len(states):
             raise Violation(f"early-commit: {life.me} learned {seq} of {bucket}")
         content = life.objects.content(bucket)
-        if not (content.items() <= states[seq].items() if self._disks else content == states[seq]):
+        if content != states[seq] and not self._is_part(content, states[seq]):
             raise Violation(
                 f"content: {life.me} has {content} of bucket {bucket} after {seq}, "
                 f"not {states[seq]}"
             )
 
+    def _is_part(self, content: Content, whole: Content) -> bool:
+        lacking = {whole[key][0] for key in whole.keys() - content.keys()}
+        return content.items() <= whole.items() and (self._disks or lacking <= self.evicted)
+
     # -- membership
+
+    def booted(self, life: Audited) -> None:
+        """An etcd that was emptied knows only the boots that the living remember."""
+        if life.me in self._booted and (self.etcd.backed_up or not self.etcd.data):
+            raise Violation(f"reborn: there was a {life.me} before (I10)")
+        self._booted.add(life.me)
+        self.lives[life.me] = life
 
     def recorded(self, bucket: BucketId, old: Versioned | None, new: Versioned) -> None:
         record = new.record
@@ -131,10 +155,23 @@ class Auditor:
         if record.primary not in record.in_sync:
             raise Violation(f"record: the primary is not in sync in {record}")
         self._members_have(bucket, record)
+        if bucket not in self.forgotten:
+            self._members_agree(bucket, record)
+
+    def _members_agree(self, bucket: int, record: BucketRecord) -> None:
+        """Those who may be promoted differ only in how much they have prepared."""
+        prepared: dict[int, Entry] = {}
+        for member in self.lives.keys() & copies(record):
+            replica = self.lives[member].replicas.get(bucket)
+            for entry in replica.log.entries() if replica else ():
+                if prepared.setdefault(entry.seq, entry) != entry:
+                    raise Violation(f"suffix: {member} has {entry}, another {prepared[entry.seq]}")
 
     def in_force(self, bucket: int) -> BucketRecord:
         """The newest record of a bucket, unless it died with all who had heard of it."""
         place, etcd = BucketId(bucket), self.etcd
+        if not etcd.data:
+            return etcd.in_force[place].record
         newest = etcd.in_force.get(place) or etcd.read(place)
         assert newest is not None, f"bucket {bucket} has no record"
         if etcd.read(place) != newest:
@@ -175,8 +212,8 @@ class Auditor:
                     raise Violation(
                         f"two-primaries: {owner} and {life.me}, epoch {replica.tenure} of {bucket}"
                     )
-            if life.may_read(bucket):
-                self.may_read(life, bucket)
+                if life.may_read(bucket):
+                    self.may_read(life, bucket)
 
     def check_memory(self, life: Audited) -> None:
         """At the end of a life: nothing is allocated or held but for the logs."""

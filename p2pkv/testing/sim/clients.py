@@ -10,7 +10,7 @@ from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Status
 from p2pkv.replication_log import Results, Row
 from p2pkv.store.objects import IF_ABSENT
-from p2pkv.testing.linearizability import Kind, Operation
+from p2pkv.testing.linearizability import Kind, Operation, check
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Violation
 from p2pkv.testing.sim.objects import TTL_MS
@@ -24,6 +24,8 @@ NOT_HERE = "not here"
 WEIGHTS = {
     "get": 8, "put": 8, "put_if_absent": 3, "delete": 3, "delete_range": 1, "expire": 1,
 }  # fmt: skip
+KINDS = [kind for kind, weight in WEIGHTS.items() for _ in range(weight)]
+CALLS = list(itertools.product(KINDS, range(measures.BUCKETS), range(measures.KEYS)))
 
 
 def key_of(bucket: int, number: int) -> bytes:
@@ -36,7 +38,6 @@ class Records:
     def __init__(self) -> None:
         self.histories: dict[tuple[int, int, bytes], list[list[Any]]] = {}
         self.acknowledged = 0
-        self.reads = 0
         self.values = itertools.count(1)
 
     def begin(
@@ -83,10 +84,11 @@ class Client:
     def _call(self) -> None:
         if self.stopped:
             return
-        rng = self.world.rng
-        kinds = list(WEIGHTS)
-        kind = rng.choices(kinds, list(WEIGHTS.values()))[0]
-        self.call(kind, rng.randrange(measures.BUCKETS), rng.randrange(measures.KEYS))
+        world, lull = self.world, self.around.plan.lull
+        if world.now in lull:
+            world.after(lull.stop - world.now, self._call)
+        else:
+            self.call(*world.rng.choice(CALLS))
 
     def call(self, kind: str, bucket: int, number: int) -> None:
         rng, world = self.world.rng, self.world
@@ -159,7 +161,6 @@ class Served:
         else:
             getattr(self, f"_{kind}")()
             life.replicas.settle(life.now)
-            life.flush()
 
     def _row(self, kind: Kind, key: bytes, value: Any = None) -> list[Any]:
         row = self.records.begin(
@@ -174,12 +175,14 @@ class Served:
             return
         self.life.auditor.may_read(self.life, self.bucket)
         found = self.life.objects.content(self.bucket).get(self.key)
-        self._read(Kind.GET, found[0] if found else None)
+        if found or not self.life.plan.evictions:
+            self._read(Kind.GET, found[0] if found else None)
+        else:  # another copy may have it still; the auditor knows which values may be missed
+            self.reply([])
 
     def _read(self, kind: Kind, result: Any, value: Any = None) -> None:
         """Answer at once: nothing is changed."""
         self._row(kind, self.key, value)
-        self.records.reads += 1
         self.reply([result])
 
     def _put(self) -> None:
@@ -208,7 +211,7 @@ class Served:
             self._row(Kind.DELETE, key)
         answer = self._answer(lambda _: [key in prospect for key in keys])
         count, *_ = life.replicas.logs.submit_range(self.bucket, b"b", len(keys), answer, life.now)
-        if count != len(prospect) and not life.node.around.plan.disks:
+        if count != len(prospect) and not life.plan.disks:
             raise Violation(f"count: {life.me} deletes {count} keys of {prospect}")
 
     def _expire(self) -> None:
@@ -229,10 +232,8 @@ class Served:
         return answer
 
 
-def check_histories(records: Records, forgotten: set[int]) -> None:
+def check_histories(records: Records, forgotten: set[int], evictions: bool = False) -> None:
     """Raises Violation if what clients saw of a key cannot be explained by one register."""
-    from p2pkv.testing.linearizability import check
-
     for place, operations in records.operations().items():
         if place[0] in forgotten:
             continue
@@ -240,6 +241,6 @@ def check_histories(records: Records, forgotten: set[int]) -> None:
             op for op in operations
             if op.returned is not None or op.kind in (Kind.PUT, Kind.DELETE, Kind.PUT_IF_ABSENT)
         ]  # fmt: skip
-        violation = check(known)
+        violation = check(known, evictions=evictions)
         if violation is not None:
             raise Violation(f"history: bucket, generation, key {place}: {violation}")

@@ -9,7 +9,7 @@ import msgspec
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.replication import Copy
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Audited, Auditor
+from p2pkv.testing.sim.audit import Audited, Auditor, Violation
 from p2pkv.testing.sim.objects import SimObjects
 from p2pkv.testing.sim.world import World
 from p2pkv.types import Member
@@ -27,7 +27,9 @@ class Piece(msgspec.Struct, frozen=True):
     session: SyncSession
     index: int
     items: dict[bytes, Any]
-    base: int | None = None
+    base: int | None
+    revision: int
+    """Of the record that the primary went by at first."""
 
 
 class Process(Audited, Protocol):
@@ -41,9 +43,6 @@ class Process(Audited, Protocol):
     @property
     def objects(self) -> SimObjects: ...
 
-    @property
-    def now(self) -> int: ...
-
     def send(self, to: Member, what: str, *arguments: Any) -> None: ...
 
 
@@ -55,6 +54,7 @@ class Copier:
         self.bucket = copy.bucket
         self.to = copy.to
         self.session = copy.session
+        self._revision = life.replicas.by_bucket[copy.bucket].revision
         self._index = -1
         self._rounds = 0
         self._tries = 0
@@ -94,7 +94,7 @@ class Copier:
         self._tries = 0
         self._piece = Piece(
             self.life.me, self.to, self.bucket, self.session, self._index,
-            {key: store.get(key) for key in keys}, base,
+            {key: store.get(key) for key in keys}, base, self._revision,
         )  # fmt: skip
         self._send()
 
@@ -128,10 +128,14 @@ class Copier:
 class Student:
     """The receiving side, in the learner."""
 
-    def __init__(self, life: Process, piece: Piece) -> None:
+    def __init__(self, life: Process, piece: Piece, before: Student | None) -> None:
+        if before and before.session > piece.session:
+            raise Violation(f"learning: {life.me} goes back to {piece.session} (I11)")
+        if life.replicas.by_bucket[piece.bucket].revision < piece.revision:
+            raise Violation(f"learning: {life.me} may yet hear that it is out (I11)")
         self.life = life
         self.bucket = piece.bucket
-        self.session = piece.session
+        self.session: SyncSession = piece.session
         self._next = 0
         self._heard_ns = life.now
         self._complete = False

@@ -20,15 +20,14 @@ from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.snapshots import Failed, Outgoing, Steps, Wait
 from p2pkv.replication import Copy
-from p2pkv.replication_log import Event, LostCopy, Row
-from p2pkv.store.objects import Object
+from p2pkv.replication_log import Row
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.clients import key_of
 from p2pkv.testing.sim.node import Answer, Life, SimNode, Surroundings
-from p2pkv.testing.sim.objects import ARENA_BYTES, VALUE_BYTES, Content, SimObjects
+from p2pkv.testing.sim.objects import VALUE_BYTES, Content, SimObjects
 from p2pkv.testing.sim.simulation import Simulation, Verdict
 from p2pkv.types import Member
 
@@ -40,10 +39,6 @@ FAULTS: tuple[Fault, ...] = ("kill", "kill", "kill", "kill", "short", "eio", "en
 
 class DiskObjects(SimObjects):
     """A value is known by its real checksum, which the disk verifies."""
-
-    def take(self, event: Event, now: int) -> None:
-        if not isinstance(event, LostCopy):
-            super().take(event, now)
 
     def stage(self, bucket: int, key: bytes, value: int, flags: int = 0) -> Row | None:
         row = super().stage(bucket, key, value, flags)
@@ -59,12 +54,6 @@ class DiskObjects(SimObjects):
             if tier and block and tier.disk.read([block], [value]) != [None]:
                 found[block.key] = bytes(value), block.expires_at
         return {key: (xxh3_64_intdigest(value), end > 0) for key, (value, end) in found.items()}
-
-    def evict(self, now: int) -> None:
-        for bucket in sorted(self.store.buckets)[:1]:
-            sizes = [ARENA_BYTES >> shift for shift in range(1, 14) for _ in range(2)]
-            made = self.store.allocate_batch([bucket] * len(sizes), [b"-"] * len(sizes), sizes, now)
-            self.store.abort_batch(item for item in made if isinstance(item, Object))
 
 
 class DiskLife(Life):
@@ -229,6 +218,8 @@ class Disks(Simulation):
             min_in_sync=min(plan.min_in_sync, copies),
             clients=rng.choice([1, 2]),
             fault_gap_ns=2 * plan.fault_gap_ns,
+            lull=range(0),
+            evictions=False,
             disks=True,
         )
 

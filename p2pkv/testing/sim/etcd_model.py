@@ -21,7 +21,7 @@ from p2pkv.placement.records import (
     Versioned,
     View,
 )
-from p2pkv.testing.sim.plan import BUCKETS, RESET_NS, SESSION_NS, Plan
+from p2pkv.testing.sim.plan import BUCKETS, RESET_NS, RETURN_NS, SESSION_NS, Plan
 from p2pkv.testing.sim.world import World
 from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 
@@ -33,7 +33,7 @@ CALENDAR = 1000
 
 
 class EtcdModel:
-    """One etcd, seen by all at once. ``on_record`` is told of each bucket record in force."""
+    """One etcd, seen by all at once. ``on_record`` are told of each bucket record in force."""
 
     def __init__(self, world: World, plan: Plan) -> None:
         self.world = world
@@ -57,11 +57,13 @@ class EtcdModel:
         """Rises when the data are replaced. All connections end then."""
         self.in_force: dict[BucketId, Versioned] = {}
         """The newest record of each bucket, as somebody knows it who has seen them all."""
-        self.on_record: Callable[[BucketId, Versioned | None, Versioned], None] = lambda *_: None
+        self.on_record: list[Callable[[BucketId, Versioned | None, Versioned], None]] = []
         self.lineage = ""
         """The mark of the last history that was declared by one who knew the one before."""
         self.backed_up = 0
         """Up to this revision of its own all data come from a backup."""
+        self.returning_until: dict[str, int] = {}
+        """By the mark of a history, how long nodes have to write back what they know."""
         self._backups: list[View] = []
         self._sessions: dict[Member, int] = {}
         self._gone_ns: dict[Member, int] = {}
@@ -119,6 +121,7 @@ class EtcdModel:
             self._put("meta", None, known.meta)
         if (history.line or ("",))[-1] == self.lineage:
             self.lineage = history.mark
+        self.returning_until[history.mark] = self.world.now + RETURN_NS
         since = Revision(history.base + self.view.revision + 1)
         self._put("history", None, msgspec.structs.replace(history, since=since))
 
@@ -201,7 +204,8 @@ class EtcdModel:
         known = self.in_force.get(change.bucket)
         if history.mark == self.lineage and (known is None or replaces(new, known, history)):
             self.in_force[change.bucket] = new
-            self.on_record(change.bucket, known, new)
+            for tell in self.on_record:
+                tell(change.bucket, known, new)
         return True, new
 
     def restart_lost(self, change: BucketChange, history: History) -> tuple[bool, Versioned | None]:

@@ -8,12 +8,13 @@ from p2pkv.clock import MILLISECOND_NS
 from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, WAYS, Wire
 
 if TYPE_CHECKING:
+    from p2pkv.placement.records import Versioned
     from p2pkv.testing.sim.node import SimNode, Surroundings
 
 WEIGHTS = {
     "partition": 5, "bridge": 1, "one_way": 3, "etcd_cut": 4, "etcd_down": 1, "pause": 5,
     "crash": 4, "rumour": 4, "drain": 2, "link": 5,
-    "restore": 1, "empty": 1,
+    "restore": 1, "empty": 1, "stall": 2,
 }  # fmt: skip
 
 
@@ -26,21 +27,35 @@ class Faults:
         self.nodes = nodes
         self.healed = False
         self.weights = dict(WEIGHTS)
+        if around.plan.ambushes:
+            around.etcd.on_record.append(self._ambush)
 
     def begin(self) -> None:
         gap = self.world.rng.expovariate(1.0) * self.around.plan.fault_gap_ns
-        self.world.after(gap, self._strike)
+        self.world.after(gap, self._go_on)
 
-    def _strike(self) -> None:
-        if self.healed:
+    def _go_on(self) -> None:
+        if not self.healed:
+            self._strike(*self.world.rng.choices(list(self.weights), list(self.weights.values())))
+            self.begin()
+
+    def _ambush(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
+        """While some have heard of the record, and others not."""
+        rng = self.world.rng
+        kind = rng.choice(["restore", "empty", "etcd_cut", "pause", "rumour"])
+        if old and old.record.in_sync != new.record.in_sync and rng.random() < 0.2:
+            self.world.after(
+                self.around.network.delay_ns() + 5 * MILLISECOND_NS, self._strike, kind
+            )
+
+    def _strike(self, kind: str) -> None:
+        if self.healed or not self.weights[kind]:
             return
         rng = self.world.rng
-        kind = rng.choices(list(self.weights), list(self.weights.values()))[0]
         duration = rng.choice([60, 200, 500, 1200]) * rng.uniform(0.5, 1.5) * MILLISECOND_NS
         if rng.random() < 0.3 and not self.around.etcd.down:
             self.around.etcd.back_up()
         getattr(self, f"_{kind}")(duration)
-        self.begin()
 
     def heal(self) -> None:
         self.healed = True
@@ -83,6 +98,17 @@ class Faults:
     def _link(self, duration: float) -> None:
         wires = self.break_link(*self.world.rng.sample(self.nodes, 2))
         self.world.after(duration, self.around.network.mend, wires)
+
+    def _stall(self, duration: float) -> None:
+        """A node's answers get lost, so that logs stay full while others are said to be dead."""
+        rng, network = self.world.rng, self.around.network
+        mute = rng.randrange(len(self.nodes))
+        wires = {(mute, other.number, REPLIES) for other in self.nodes}
+        self.world.note("cut", sorted(wires))
+        network.part(wires)
+        self.world.after(duration, network.mend, wires)
+        for _ in range(3):
+            self.world.after(rng.random() * duration / 2, self._strike, "rumour")
 
     def _pairs(self, left: set[int], right: set[int]) -> set[tuple[int, int]]:
         return {(a, b) for a in left for b in right if a != b}

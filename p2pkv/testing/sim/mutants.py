@@ -55,6 +55,7 @@ SWITCHES = DISK_SWITCHES | {
     "earlyrefusal": "a refusal does not wait for the entry that it rests on (I4)",
     "onlycommitted": "conditions ignore what is under way",
     "norange": "conditions ignore a range that is being deleted",
+    "evictnew": "the copies are told of an eviction though the key has a new value",
     "tellprepared": "backups are told that all is committed that is prepared (I5)",
     "gap": "a backup appends operations that do not follow on its log (I5)",
     "dropstaged": "a new primary drops what it has prepared (I9)",
@@ -195,7 +196,8 @@ def hbonly() -> list[Patch]:
 def staleafter() -> list[Patch]:
     decided = Replica.decided
     return [
-        (Replica, "decided", lambda self, change, current, now: decided(self, change, None, now))
+        (Replica, "decided", lambda self, change, current, now: decided(self, change, None, now)),
+        (cluster_view.ClusterView, "take_records", lambda self, records: None),
     ]
 
 

@@ -9,9 +9,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.membership.rhythm import Rhythm
+from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.histories import brought_back, following, is_ahead
 from p2pkv.placement.link_monitor import LinkMonitor, Patience
+from p2pkv.placement.links import Verdicts
 from p2pkv.placement.records import (
     BucketChange,
     Delta,
@@ -21,26 +23,29 @@ from p2pkv.placement.records import (
     View,
     difference,
 )
-from p2pkv.protocol.replica_messages import PrepareAck, Talk
+from p2pkv.protocol.replica_messages import PrepareAck, Talk, decode, encode
 from p2pkv.protocol.wire import Replicate, Status
 from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replicas.ticker import Ticker
 from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.replication_log import Arrival, Batch, LogOptions
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Auditor
+from p2pkv.testing.sim.audit import Auditor, Violation
+from p2pkv.testing.sim.beliefs import Beliefs
 from p2pkv.testing.sim.copying import Copier, Piece, Student
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.objects import VALUE_BYTES, Content, SimObjects, changed
-from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, Network, World
+from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, Network, Pending, World
 from p2pkv.types import BucketId, Member, NodeId, Revision
 
 LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 
 WAY_OF = {
-    "take_talk": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS, "take_ping": REQUESTS,
-    "take_acks": REPLIES, "take_piece_ack": REPLIES, "take_pong": REPLIES,
+    "take_talk": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS,
+    "take_acks": REPLIES, "take_piece_ack": REPLIES,
     "take_request": REQUESTS, "take_reply": REPLIES,
 }  # fmt: skip
+NUMBERS = {f"n{number}": number for number in range(10)}
 PATIENCE = replace(
     Patience.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
 )
@@ -68,13 +73,13 @@ class SimNode:
         self.name = NodeId(f"n{number}")
         self.life: Life | None = None
         self.others: list[SimNode] = []
-        self.paused_until = 0
-        self._rate = 1 + rng.uniform(-measures.RATE_ERROR, measures.RATE_ERROR)
+        self.paused_until = self.rests = 0
+        self.rate = 1 + rng.uniform(-measures.RATE_ERROR, measures.RATE_ERROR)
         self._offset = rng.randrange(1, 10**12)
         self._waiting: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
 
     def clock(self) -> int:
-        return self._offset + int(self.around.world.now * self._rate)
+        return self._offset + int(self.around.world.now * self.rate)
 
     @property
     def paused(self) -> bool:
@@ -82,18 +87,23 @@ class SimNode:
 
     def do(self, life: Life, what: Callable[..., None], *arguments: Any) -> None:
         """Do something in a life, unless it is over; later, if it is paused."""
+        if self.do_aside(life, what, arguments):
+            life.flush()
+
+    def do_aside(self, life: Life, what: Callable[..., None], arguments: tuple[Any, ...]) -> bool:
+        """The same for what leaves the replicas alone. Whether it was done."""
         if life is not self.life:
-            return
-        if self.paused or self._waiting:
+            return False
+        if self._waiting or self.paused_until > life.world.now:
             self._waiting.append((what, arguments))
-            return
+            return False
         what(*arguments)
-        life.flush()
+        return True
 
     def receive(self, what: str, *arguments: Any) -> None:
         """A message for whoever lives here now."""
-        if self.life is not None:
-            self.do(self.life, getattr(self.life, what), *arguments)
+        if (life := self.life) and self.do_aside(life, getattr(life, what), arguments):
+            life.flush()
 
     def pause(self, duration_ns: float) -> None:
         world = self.around.world
@@ -136,9 +146,45 @@ class SimNode:
             self.around.world.note(self.life.me, "crashes")
             self.around.auditor.lives.pop(self.life.me, None)
             self.life.end()
-            self.life = None
+            self.life.over, self.life = True, None
             self._waiting.clear()
             self.paused_until = 0
+
+
+class Prober:
+    """Carries the PINGs and reports of a life's link monitor."""
+
+    def __init__(self, life: Life) -> None:
+        self._life = life
+        self._reported_ns = 0
+        self.calm = True
+
+    def tick(self, now: int, late: set[Member] | None) -> Verdicts:
+        life, monitor = self._life, self._life.link_monitor
+        if life.is_older:
+            return monitor.verdicts
+        for member in monitor.tick(now, late):
+            if other := life.node.others[NUMBERS[member.node]].life:
+                self._send(life, other, REQUESTS, self._answer, other, member)
+        if monitor.is_report_due():
+            report = monitor.report
+            life.ask_etcd(lambda: self._write_report(report, now), lambda _: None)
+        self.calm = monitor.calm
+        return monitor.verdicts
+
+    def _send(self, sender: Life, to: Life, way: str, what: Any, *arguments: Any) -> None:
+        wire = sender.node.number, to.node.number, way
+        sender.network.send(wire, to.node.do_aside, to, what, arguments)
+
+    def _answer(self, other: Life, member: Member) -> None:
+        if other.me == member:
+            self._send(other, self._life, REPLIES, self._life.link_monitor.take_pong, member)
+
+    def _write_report(self, report: LinkReport | None, sent_ns: int) -> None:
+        """A node writes one at a time: none overtakes another while etcd is prompt."""
+        if sent_ns >= self._reported_ns or not self._life.plan.short:
+            self._reported_ns = sent_ns
+            self._life.etcd.report_links(self._life.me, report)
 
 
 class Life:
@@ -150,7 +196,9 @@ class Life:
         self.me = me
         self.world, self.network = around.world, around.network
         self.etcd, self.auditor = around.etcd, around.auditor
-        self.round_trips = around.plan.round_trips
+        self.plan = around.plan
+        self.is_older = node.number < around.plan.older
+        self.over = False
         self.objects = objects
         self._generations: dict[int, int] = {}
         """Of the buckets here, after the last step."""
@@ -169,7 +217,7 @@ class Life:
             me,
             around.etcd.snapshot(),
             "sim",
-            on_news=lambda news: self.replicas.adopt(news, self.now),
+            on_news=self._adopt,
             proposed=self.replicas.proposed,
         )
         self.asked_ns = 0
@@ -177,6 +225,11 @@ class Life:
         self.link_monitor = LinkMonitor(
             self.replicas, PATIENCE, lambda: self.asked_ns, node.clock()
         )
+        self._rhythm = Rhythm(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
+        self._ticker = Ticker(self.replicas, Prober(self), self._rhythm, measures.BEACON_NS / 1e9)
+        self._beliefs = Beliefs(self, self.auditor)
+        self._echoes: dict[int, dict[object, tuple[Any, ...]]] = {}
+        """By bucket the last message of each kind, sender and session."""
         self.arriving: set[Arrival] = set()
         self.copiers: dict[int, Copier] = {}
         self.students: dict[int, Student] = {}
@@ -189,14 +242,15 @@ class Life:
         self.born = self._data = self.etcd.data
         self.newcomer = bool(self.etcd.backed_up)
         """Which of etcd's data that is a history of."""
-        self._reported_ns = 0
         self._looking = False
         self._returning: set[BucketId] = set()
         """Buckets whose records are being written back."""
-        self._kept_alive_ns = node.clock()
 
     def start(self) -> None:
-        self.auditor.lives[self.me] = self
+        self.auditor.booted(self)
+        if self.plan.lull:
+            self._rhythm.beat()
+        self.call_later(measures.SESSION_NS / 4e9, self._keep_alive)
         self.cluster_view.begin()
         self._adopt_links()
         self.world.after(self.world.rng.random() * measures.TICK_NS, self._ticking)
@@ -213,13 +267,13 @@ class Life:
     def now(self) -> int:
         return self.node.clock()
 
+    def left_ns(self, until: int) -> float:
+        """In true time, until the clock here shows that."""
+        return (until - self.now) / self.node.rate
+
     @property
     def view(self) -> View:
         return self.cluster_view.view
-
-    @property
-    def over(self) -> bool:
-        return self.node.life is not self
 
     def _member_of(self, node: NodeId) -> Member | None:
         record = self.view.nodes.get(node)
@@ -230,56 +284,68 @@ class Life:
 
     # -- time
 
+    def time(self) -> float:
+        return self.now / 1e9
+
+    def call_later(self, delay_s: float, call: Callable[[], object]) -> Pending:
+        pending = Pending(call)
+        self.world.after(delay_s * 1e9, self.node.do_aside, self, pending, ())
+        return pending
+
     def _ticking(self) -> None:
         if self.over:
             return
+        world = self.world
         if not self.node.paused:
             self.tick()
-        self.world.after(measures.TICK_NS * self.world.rng.uniform(0.7, 1.3), self._ticking)
+        if self._rhythm.resting:
+            self.node.rests += 1
+            pause_s = measures.TICK_NS / 1e9 * self._ticker.stretch
+            self._rhythm.doze(pause_s, lambda: world.after(0, self._ticking))
+        else:
+            world.after(measures.TICK_NS * (0.7 + 0.6 * world.rng.random()), self._ticking)
 
     def tick(self) -> None:
-        now = self.now
-        if now - self._kept_alive_ns > measures.SESSION_NS // 4:
-            self._kept_alive_ns = now
-            self.ask_etcd(
-                lambda: self.etcd.keep_alive(self.me),
-                lambda revision: self._in_contact(now, revision),
-            )
+        now, plan, random = self.now, self.plan, self.world.rng.random
         self._write_back()
-        answers = now - self.contact_ns < measures.SESSION_NS // 2
-        self._probe(now)
-        self.replicas.tick(now, answers, self.link_monitor.verdicts)
+        if plan.evictions and self.world.now < measures.FAULTS_NS and random() < 0.03:
+            self._evict()
+        self._ticker.tick(now, now - self.contact_ns < measures.SESSION_NS // 2)
         for copier in list(self.copiers.values()):
             copier.tick(now)
         for student in list(self.students.values()):
             student.tick(now)
         self.flush()
-        if not self.over and (not self.node.around.plan.short or self.world.rng.random() < 0.1):
+        if not self.over and (not plan.short or random() < 0.1):
             self.auditor.check(self)
+            self._beliefs.check(self.link_monitor.verdicts)
+
+    def _evict(self) -> None:
+        for bucket in self.objects.store.buckets:
+            self.auditor.evicted.update(value for value, _ in self.objects.content(bucket).values())
+            # Backups make way for an eviction early, so also by what is put and deleted before it.
+            ops = (entry.op for entry in self.replicas.by_bucket[bucket].log.entries())
+            staying = self.prospect(bucket)
+            self.auditor.evicted.update(
+                op.checksum for op in ops if op.size and op.key not in staying
+            )
+        self.objects.evict(self.now)
+
+    def _adopt(self, news: News) -> None:
+        self.replicas.adopt(news, self.now)
+        self._rhythm.stir()
+        for bucket in news:
+            self._echo(bucket)
 
     def _adopt_links(self) -> None:
-        if self.node.number >= self.node.around.plan.older:
+        if not self.is_older:
             self.link_monitor.adopt(self.view)
 
-    def _probe(self, now: int) -> None:
-        for member in self.link_monitor.tick(now):
-            self.send(member, "take_ping", self.me, member)
-        if self.link_monitor.is_report_due():
-            report = self.link_monitor.report
-            self.ask_etcd(lambda: self._write_report(report, now), lambda _: None)
-
-    def _write_report(self, report: LinkReport | None, sent_ns: int) -> None:
-        """A node writes one at a time: none overtakes another while etcd is prompt."""
-        if sent_ns >= self._reported_ns or not self.node.around.plan.short:
-            self._reported_ns = sent_ns
-            self.etcd.report_links(self.me, report)
-
-    def take_ping(self, sender: Member, to: Member) -> None:
-        if to == self.me:
-            self.send(sender, "take_pong", self.me)
-
-    def take_pong(self, sender: Member) -> None:
-        self.link_monitor.take_pong(sender)
+    def _keep_alive(self) -> None:
+        now = self.now
+        self.ask_etcd(lambda: self.etcd.keep_alive(self.me), lambda r: self._in_contact(now, r))
+        self._write_back()
+        self.call_later(measures.SESSION_NS / 4e9, self._keep_alive)
 
     def _in_contact(self, sent_ns: int, revision: int) -> None:
         """etcd has answered. It counts once what stood there then has been read."""
@@ -287,7 +353,7 @@ class Life:
         self._count_contacts()
 
     def _count_contacts(self) -> None:
-        if self.cluster_view.memories():
+        if self._data and self.cluster_view.memories():
             return
         while self._fencing and self._fencing[0][1] <= self.view.revision:
             self.contact_ns = max(self.contact_ns, self._fencing.pop(0)[0])
@@ -305,8 +371,10 @@ class Life:
                 self._send_batch(batch)
         if not (replicas.talks or replicas.proposals or replicas.copies):
             return
-        for talk in self.replicas.talk():
-            self.send(talk.to, "take_talk", self._encoded(talk))
+        for talk in replicas.talk():
+            if talk.grant and self.fenced(self.now):
+                raise Violation(f"fenced: {self.me} grants")
+            self.send(talk.to, "take_talk", decode(encode(talk)) if self.plan.round_trips else talk)
         proposals, self.replicas.proposals = self.replicas.proposals, []
         for change in proposals:
             self.propose(change)
@@ -327,21 +395,35 @@ class Life:
                     self.students.pop(bucket, None)
                     self.auditor.dropped(self, bucket)
 
-    def _encoded(self, message: Any) -> Any:
-        if not self.round_trips:
-            return message
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message))
+    def _keep_echo(self, bucket: int, name: object, *message: Any) -> None:
+        if self.plan.echoes:
+            self._echoes.setdefault(bucket, {})[name] = message
+
+    def _echo(self, bucket: int) -> None:
+        """Old messages come again just when they might be mistaken for new ones."""
+        if bucket in self._echoes and self.network.twice:
+            for message in self._echoes[bucket].values():
+                if self.world.rng.random() < 0.5:
+                    self.world.after(self.network.delay_ns(), self.node.do, self, *message)
 
     def send(self, to: Member, what: str, *arguments: Any) -> None:
-        target = int(to.node[1:])
+        target = NUMBERS[to.node]
         peer = self.node.others[target]
         self.network.send((self.node.number, target, WAY_OF[what]), peer.receive, what, *arguments)
 
     def hear_of_death(self, member: Member) -> None:
         self.replicas.suspect(member)
+        self._rhythm.stir()
 
     def take_talk(self, talk: Talk) -> None:
-        self.replicas.take_talk(talk, self.now)
+        for word in talk.stepped_down:
+            self._beliefs.released.add((word.bucket, word.epoch + 1))
+        said: Any
+        for said in (*talk.new_epochs, *talk.new_epoch_acks, *talk.stepped_down):
+            self._keep_echo(
+                said.bucket, (type(said), said.epoch, talk.sender), self.take_talk, talk
+            )
+        self._ticker.take_talk(talk, self.now)
 
     def _send_batch(self, batch: Batch) -> None:
         logs = self.replicas.logs
@@ -370,8 +452,13 @@ class Life:
         self.send(sender, "take_acks", self.me, sender, arrival.accept().acks)
 
     def take_acks(self, sender: Member, to: Member, acks: Sequence[PrepareAck]) -> None:
-        if to == self.me:
-            self.replicas.take_prepare_acks(sender, acks, self.now)
+        if to != self.me:
+            return
+        self.replicas.take_prepare_acks(sender, acks, self.now)
+        for ack in acks if self.plan.echoes else ():
+            self._keep_echo(ack.bucket, (sender, ack.session), self.take_acks, sender, to, [ack])
+            if sender in (replica := self.replicas.by_bucket[ack.bucket]).followers:
+                self._beliefs.check_acked(replica, sender, replica.log.progress(sender))
 
     # -- etcd
 
@@ -403,7 +490,7 @@ class Life:
         if rng.random() >= self.network.loss:
             self.world.after(self.network.delay_ns(), arrive)
         timeout = measures.ETCD_TIMEOUT_NS * rng.uniform(0.8, 1.2)
-        self.world.after(timeout, self.node.do, self, close, lost, None)
+        self.world.after(timeout, self.node.do_aside, self, close, (lost, None))
 
     def propose(self, change: BucketChange) -> None:
         """Issue the change until its outcome is known."""
@@ -424,7 +511,7 @@ class Life:
             lambda: self.etcd.change(change, history), decided, lambda _: self.propose(change)
         )
 
-    def plan(self, change: BucketChange) -> None:
+    def issue(self, change: BucketChange) -> None:
         """As the elected node: issue a change once, whatever comes of it."""
         history = self.view.history
 
@@ -448,7 +535,7 @@ class Life:
         else:
             events = self.etcd.events
             limit = len(events)
-            if not self.node.around.plan.short and self.world.rng.random() < 0.5:
+            if not self.plan.short and self.world.rng.random() < 0.5:
                 limit = min(limit, self._seen + 1)
             if limit > self._seen:
                 news, self._seen = events[self._seen : limit], limit
@@ -544,8 +631,8 @@ class Life:
 
     def may_read(self, bucket: int) -> bool:
         """As the read path decides it: by the limit for all buckets, else for this one."""
-        replicas, now = self.replicas, self.now
-        if bucket not in replicas.served or self.fenced(now):
+        replicas = self.replicas
+        if bucket not in replicas.served or self.fenced(now := self.now):
             return False
         return now < replicas.read_limit(now) or replicas.status(bucket, now) == Status.OK
 
@@ -560,12 +647,14 @@ class Life:
         if piece.to != self.me:
             return
         student = self.students.get(piece.bucket)
-        if piece.index == 0 and (student is None or student.session < piece.session):
+        if piece.index == 0 and (student is None or student.session != piece.session):
             if not self.replicas.may_learn(piece.bucket, piece.session, piece.sender):
                 return
             self.replicas.begin_learning(piece.bucket, piece.session, self.now)
             self.auditor.dropped(self, piece.bucket)
-            student = self.students[piece.bucket] = Student(self, piece)
+            student = self.students[piece.bucket] = Student(self, piece, student)
+            self._echo(piece.bucket)
+            self._keep_echo(piece.bucket, piece.session, self.take_piece, piece)
         if student is not None and student.session == piece.session:
             student.take(piece)
 
@@ -573,3 +662,4 @@ class Life:
         copier = self.copiers.get(bucket)
         if to == self.me and copier is not None and copier.session == session:
             copier.acknowledged(index)
+            self._echo(bucket)

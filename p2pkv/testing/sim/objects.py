@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Mapping
 
 from p2pkv.protocol.replica_messages import Op, OpKind
-from p2pkv.replication_log import Event, Row, Traced
+from p2pkv.replication_log import Event, LostCopy, Row, Traced
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import DECIDED, Object
 from p2pkv.store.store import Store
@@ -56,8 +56,16 @@ class SimObjects:
         self.traced: list[Traced] = []
 
     def take(self, event: Event, now: int) -> None:
-        assert isinstance(event, Traced), event
-        self.traced.append(event)
+        if not isinstance(event, LostCopy):
+            assert isinstance(event, Traced), event
+            self.traced.append(event)
+
+    def evict(self, now: int) -> None:
+        """All that nobody holds, by asking for all memory."""
+        for bucket in sorted(self.store.buckets)[:1]:
+            sizes = [ARENA_BYTES >> shift for shift in range(1, 14) for _ in range(2)]
+            made = self.store.allocate_batch([bucket] * len(sizes), [b"-"] * len(sizes), sizes, now)
+            self.store.abort_batch(item for item in made if isinstance(item, Object))
 
     def content(self, bucket: int) -> Content:
         items, value = self.store.objects(bucket, 0), self.store.value

@@ -15,6 +15,8 @@ KEYS = 2
 LEASE_NS = 120 * MILLISECOND_NS
 BEACON_NS = 30 * MILLISECOND_NS
 PROBE_EVERY_NS = 2 * BEACON_NS
+BEAT_NS = 2 * BEACON_NS
+"""Between the beacons of an idle node."""
 RESEND_NS = 60 * MILLISECOND_NS
 SLOW_NS = 300 * MILLISECOND_NS
 PROMOTE_STEP_NS = 20 * MILLISECOND_NS
@@ -33,6 +35,8 @@ PROBE_NS = 200 * MILLISECOND_NS
 PIECE_TIMEOUT_NS = 50 * MILLISECOND_NS
 PIECE_TRIES_MAX = 5
 PLANNER_NS = 100 * MILLISECOND_NS
+RETURN_NS = 900 * MILLISECOND_NS
+"""The planner waits so long for records that etcd has lost."""
 CLIENT_TIMEOUT_NS = 250 * MILLISECOND_NS
 
 FAULTS_NS = 3000 * MILLISECOND_NS
@@ -61,6 +65,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     rebuild_ns: int
     older: int = 0
     """So many nodes are of a version that answers probes, and knows nothing else of links."""
+    lull: range = range(0)
+    """The times at which no client calls, so that nodes come to rest."""
+    evictions: bool = False
+    echoes: bool = False
+    """Whether old messages come again when a bucket changes hands or is copied."""
+    ambushes: bool = False
+    """Whether faults also strike right after a record has changed."""
     short: bool = False
     """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
     nodes are looked at after a tenth of their ticks."""
@@ -69,6 +80,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def draw(rng: Random, seed: int) -> Plan:
+    lull_ns = rng.randrange(FAULTS_NS * 2 // 3)
     return Plan(
         nodes=5,
         replication_factor=rng.choice([2, 3, 3]),
@@ -79,6 +91,10 @@ def draw(rng: Random, seed: int) -> Plan:
         round_trips=seed % 16 == 0,
         rebuild_ns=rng.choice([400, 10_000]) * MILLISECOND_NS,
         older=rng.choice([0, 2, 5]),
+        lull=range(lull_ns, lull_ns + rng.choice([0, 0, 0, 0, FAULTS_NS // 2, HEALING_NS])),
+        evictions=rng.random() < 0.2,
+        echoes=rng.random() < 0.3,
+        ambushes=rng.random() < 0.3,
     )
 
 

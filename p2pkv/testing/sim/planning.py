@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from p2pkv.placement.histories import counts
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Violation
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.node import Life, SimNode
 from p2pkv.testing.sim.world import World
@@ -19,7 +21,9 @@ class Planning:
         self.etcd = etcd
         self.nodes = nodes
         self._limits = PlannerLimits(
-            settle_s=0 if plan.short else 0.05, return_s=0.9, rebuild_delay_s=plan.rebuild_ns / 1e9
+            settle_s=0 if plan.short else 0.05,
+            return_s=measures.RETURN_NS / 1e9,
+            rebuild_delay_s=plan.rebuild_ns / 1e9,
         )
         self._deposed = 0.0 if plan.short else 0.02
         self._pause_ns = measures.PLANNER_NS / (2 if plan.short else 1)
@@ -38,6 +42,10 @@ class Planning:
             changes = self.planner.step(
                 view, registered(view), self.etcd.lost(), self.world.now, life.link_monitor.untried
             )
+            early = self.world.now < self.etcd.returning_until.get(view.history.mark, 0)
             for change in changes:
-                life.plan(change)
+                known = view.buckets.get(change.bucket)
+                if early and not (known and counts(known, view.history)):
+                    raise Violation(f"planned: {change}, whose record may yet be written back")
+                life.issue(change)
         self.world.after(self._pause_ns * self.world.rng.uniform(0.3, 1.5), self._plan)

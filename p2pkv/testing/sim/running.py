@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterator, Sequence
 from multiprocessing import get_context
 from multiprocessing.pool import Pool
+from operator import attrgetter
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -42,11 +44,13 @@ def make_replayable() -> None:
     The order of a set follows the hashes of what is in it, and a struct's hash is, by itself, one
     of where its class lies in memory, too.
     """
-    Member.__hash__ = _hash_by_value  # type: ignore[method-assign, assignment]
+    Member.__hash__ = property(attrgetter("node.__hash__"))  # type: ignore[method-assign, assignment]
 
 
-def _hash_by_value(member: Member) -> int:
-    return hash((member.node, member.boot))
+def _prepare_process() -> None:
+    make_replayable()
+    gc.freeze()
+    gc.set_threshold(50_000)
 
 
 def new_pool(processes: int | None = None, switches: bool = False) -> Pool:
@@ -59,7 +63,7 @@ def new_pool(processes: int | None = None, switches: bool = False) -> Pool:
         _build.Build("mutants").library(_build.HERE / _build.library_name("mutants"))
         variables["P2PKV_TEST_NATIVE"] = "mutants"
     with patch.dict(os.environ, variables):
-        return get_context("spawn").Pool(processes, make_replayable)
+        return get_context("spawn").Pool(processes, _prepare_process)
 
 
 def run_many(

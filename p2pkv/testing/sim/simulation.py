@@ -29,6 +29,9 @@ class Verdict:
     promotions: int
     generations: int
     healed_ns: int
+    evicted: int
+    rests: int
+    """Ticks after which a node rested."""
     recovered: int = 0
     """Blocks that counted again on a disk."""
 
@@ -71,7 +74,7 @@ class Simulation:
         self.healed_ns = self.world.now - measures.FAULTS_NS
         self._probe()
         if not self.plan.disks:
-            check_histories(self.records, self.auditor.forgotten)
+            check_histories(self.records, self.auditor.forgotten, self.plan.evictions)
 
     def _await_wellness(self) -> None:
         """Everything has to be well within a time, and to stay so."""
@@ -110,14 +113,15 @@ class Simulation:
         """Every bucket takes a write, and all copies have the same."""
         for client in self.clients:
             client.stopped = True
-        self.world.run_until(self.world.now + measures.CLIENT_TIMEOUT_NS)
         self._await_wellness()
         buckets = [BucketId(b) for b in range(measures.BUCKETS)]
         answers: list[object] = []
         for bucket in buckets:
+            self._compare(bucket)
             primary = self._primary(bucket)
             served = Served(primary, self.records, "probe", self.world.now, [], answers.append)
-            served.serve("put", bucket, 0)
+            primary.asked_ns = primary.now
+            primary.node.do(primary, served.serve, "put", bucket, 0)
         self.world.run_until(self.world.now + measures.PROBE_NS)
         if answers != [[True]] * len(buckets):
             raise Violation(f"not-well: writes to all buckets were answered {answers}")
@@ -136,7 +140,9 @@ class Simulation:
             life = self.auditor.lives[member]
             replica = life.replicas.by_bucket[bucket]
             differs = life.objects.content(bucket) != primary.objects.content(bucket)
-            if replica.log.applied < last or (differs and not self.plan.disks):
+            if replica.log.applied < last or (
+                differs and not (self.plan.disks or self.plan.evictions)
+            ):
                 raise Violation(f"not-well: {member} has applied {replica.log.applied} of {last}")
 
     def state(self) -> str:
@@ -167,6 +173,7 @@ class Simulation:
             self.seed, violation, self.records.acknowledged, self.auditor.committed,
             sum(v.record.epoch for v in self.etcd.view.buckets.values()),
             sum(life.replicas.promotions for life in self.lives()), generations, self.healed_ns,
+            len(self.auditor.evicted), sum(node.rests for node in self.nodes),
         )  # fmt: skip
 
 

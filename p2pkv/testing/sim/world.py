@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import heapq
 from collections import deque
 from collections.abc import Callable
+from heapq import heappop, heappush
 from math import log
 from random import Random
 from typing import Any
@@ -28,23 +28,37 @@ class World:
         """True time; nodes see it through clocks of their own."""
         self.trace: deque[tuple[int, str]] = deque(maxlen=TRACE_MAX)
         self.tracing = False
-        self._events: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._events: list[tuple[int, int, Callable[..., object], tuple[Any, ...]]] = []
         self._count = 0
 
-    def after(self, delay_ns: float, do: Callable[..., None], *arguments: Any) -> None:
+    def after(self, delay_ns: float, do: Callable[..., object], *arguments: Any) -> None:
         self._count += 1
-        heapq.heappush(self._events, (self.now + int(delay_ns), self._count, do, arguments))
+        heappush(self._events, (self.now + int(delay_ns), self._count, do, arguments))
 
     def run_until(self, end: int) -> None:
         events = self._events
         while events and events[0][0] <= end:
-            self.now, _, do, arguments = heapq.heappop(events)
+            self.now, _, do, arguments = heappop(events)
             do(*arguments)
         self.now = end
 
     def note(self, *words: Any) -> None:
         if self.tracing:
             self.trace.append((self.now, " ".join(map(str, words))))
+
+
+class Pending:
+    """A call that may be cancelled until its time has come."""
+
+    def __init__(self, call: Callable[[], object]) -> None:
+        self._call: Callable[[], object] | None = call
+
+    def cancel(self) -> None:
+        self._call = None
+
+    def __call__(self) -> None:
+        if self._call:
+            self._call()
 
 
 class Network:
@@ -73,16 +87,17 @@ class Network:
             delay += random() * 200 * MILLISECOND_NS
         return delay
 
-    def send(self, wire: Wire, do: Callable[..., None], *arguments: Any) -> None:
+    def send(self, wire: Wire, do: Callable[..., object], *arguments: Any) -> None:
         """Have ``do(*arguments)`` done at the wire's end, or not."""
         world = self.world
-        if wire in self.cut or (self.loss and world.rng.random() < self.loss):
+        fate = world.rng.random()
+        if fate < self.loss or wire in self.cut:
             return
         world.after(self.delay_ns(), self._arrive, wire, do, arguments)
-        if self.twice and world.rng.random() < self.twice:
+        if fate > 1 - self.twice:
             world.after(self.delay_ns(), self._arrive, wire, do, arguments)
 
-    def _arrive(self, wire: Wire, do: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+    def _arrive(self, wire: Wire, do: Callable[..., object], arguments: tuple[Any, ...]) -> None:
         if wire not in self.cut:
             do(*arguments)
 

@@ -1,0 +1,69 @@
+"""A tick of the replicas and of the link monitor, and whether the node may rest after it."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from p2pkv.clock import seconds
+from p2pkv.membership.rhythm import Rhythm, Timer
+from p2pkv.placement.links import Verdicts
+from p2pkv.protocol.replica_messages import Talk
+from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.types import Member
+
+ALONE_STRETCH = 50
+"""A resting node that shares no bucket has no lease to renew, and ticks so much more seldom."""
+
+
+class Prober(Protocol):
+    """Drives a ``LinkMonitor``."""
+
+    @property
+    def calm(self) -> bool: ...
+
+    def tick(self, now: int, late: set[Member] | None) -> Verdicts: ...
+
+
+class Ticker:
+    """See the module. It has no time but that of ``rhythm``, so the simulator runs it too."""
+
+    def __init__(self, replicas: Replicas, prober: Prober, rhythm: Rhythm, beacon_s: float) -> None:
+        self._replicas = replicas
+        self._prober = prober
+        self._rhythm = rhythm
+        self._leeway_s = beacon_s / 2
+        self._beats = 0
+        self._watchdog: Timer | None = None
+        """Ends the node's rest unless all beacons are answered in time."""
+
+    @property
+    def stretch(self) -> int:
+        """Of the pause between two ticks, at rest."""
+        return 1 if self._replicas.partners else ALONE_STRETCH
+
+    def tick(self, now: int, etcd_answers: bool) -> bool:
+        """Whether some partner may be silent."""
+        replicas, rhythm = self._replicas, self._rhythm
+        idle = rhythm.idle
+        late = replicas.late(now, seconds(rhythm.beat_s + self._leeway_s)) if idle else None
+        if idle and self._beats != rhythm.beats:
+            self._beats = rhythm.beats
+            replicas.renew_leases()
+        replicas.tick(now, etcd_answers, self._prober.tick(now, late), idle)
+        if late or not (replicas.calm and self._prober.calm):
+            rhythm.stir()
+        elif rhythm.resting and replicas.unanswered:
+            self._watchdog = rhythm.timers.call_later(self._leeway_s, rhythm.stir)
+        return bool(late) or not idle
+
+    def take_talk(self, talk: Talk, now: int) -> bool:
+        """Whether the leases of an idle node are all renewed by it."""
+        self._replicas.take_talk(talk, now)
+        if not self._rhythm.idle:
+            return False
+        if talk.beacon:
+            self._rhythm.join_in()
+        renewed = talk.grant is not None and not self._replicas.unanswered
+        if renewed and self._watchdog:
+            self._watchdog.cancel()
+        return renewed

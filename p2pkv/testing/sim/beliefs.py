@@ -1,0 +1,75 @@
+"""What a primary goes by, compared with what is so on the other nodes.
+
+A wrong belief does harm only if several rare things follow. Here it is found without them.
+"""
+
+from __future__ import annotations
+
+from p2pkv.placement.census import copies
+from p2pkv.placement.links import Verdicts
+from p2pkv.replication import Copying, Replica
+from p2pkv.replication_log import Progress
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Audited, Auditor, Violation
+from p2pkv.types import Member
+
+
+class Beliefs:
+    """Of one life. Raises Violation."""
+
+    def __init__(self, life: Audited, auditor: Auditor) -> None:
+        self._life = life
+        self._auditor = auditor
+        self.released: set[tuple[int, int]] = set()
+        """Buckets and epochs in which it need not wait for grants to lapse, or has done so."""
+
+    def check(self, verdicts: Verdicts) -> None:
+        """Right after a tick."""
+        for replica in self._life.replicas.by_bucket.values():
+            if replica.tenure:
+                self._check_grace(replica)
+                self._check_leases(replica)
+                if replica.copying:
+                    self._check_learner(replica, replica.copying)
+                for member in replica.followers if replica.log else ():
+                    progress = replica.log.progress(member)
+                    self.check_acked(replica, member, progress)
+                    if member not in verdicts and self._is_stuck(replica, progress):
+                        raise Violation(f"stuck: {replica.me} still waits for {member} (I14)")
+
+    def _check_grace(self, replica: Replica) -> None:
+        bucket, leases = replica.bucket, replica.leases
+        if replica.active and (bucket, replica.tenure) not in self.released:
+            self.released.add((bucket, replica.tenure))
+            if self._life.now <= leases.granted_ns(bucket) + leases.grace_ns:
+                raise Violation(f"grace: {replica.me} serves {bucket} while its grants last (I8)")
+
+    def _check_leases(self, replica: Replica) -> None:
+        life, bucket, until = self._life, replica.bucket, replica.serve_until()
+        if until <= life.now or (record := self._auditor.in_force(bucket)).epoch != replica.tenure:
+            return
+        for member in copies(record):
+            if (other := self._auditor.lives.get(member, life)) is not life:
+                leases = other.replicas.leases
+                if life.left_ns(until) > other.left_ns(leases.granted_ns(bucket) + leases.grace_ns):
+                    raise Violation(
+                        f"lease: {life.me} has more of {bucket} than {member} gave (I7)"
+                    )
+
+    def _check_learner(self, replica: Replica, copy: Copying) -> None:
+        """Who follows without being named does so by its latest copy."""
+        follower, record = replica.followers.get(copy.member), replica.record
+        if not follower or not record or replica.proposing or copy.member in copies(record):
+            return
+        if not copy.session.nonce or follower.session not in (None, copy.session):
+            raise Violation(f"uncopied: {copy.member} follows {replica.me} as {follower} (I11)")
+
+    def check_acked(self, replica: Replica, member: Member, progress: Progress) -> None:
+        other, session = self._auditor.lives.get(member), replica.followers[member].session
+        copy = other.replicas.get(replica.bucket) if other else None
+        if copy and copy.synced and copy.session == session and copy.log.last < progress.acked:
+            raise Violation(f"acked: {member} lacks {progress.acked} of {replica.bucket} (I11)")
+
+    def _is_stuck(self, replica: Replica, progress: Progress) -> bool:
+        overdue = self._life.now > max(progress.at_ns + 2 * measures.SLOW_NS, replica.patient_ns)
+        return overdue and progress.acked < progress.tried and not replica.proposing
