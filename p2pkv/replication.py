@@ -208,6 +208,8 @@ class Replica:
         self.copying: Copying | None = None
         self.proposing: BucketChange | None = None
         """What etcd has not answered yet."""
+        self._taught: dict[NodeId, SyncSession] = {}
+        """The last complete copy that each got from us."""
         self._reconcile_to = 0
         self._released = 0
         """The epoch whose primary told us that it serves no more."""
@@ -565,7 +567,7 @@ class Replica:
             return
         self.tenure = 0
         self.active = False
-        self.followers = {}
+        self.followers, self._taught = {}, {}
         self.handing = self.copying = self.proposing = None
         self._changed(now)
         if not resumed:
@@ -595,6 +597,8 @@ class Replica:
             return
         if self._copied(sender) or ack.session.epoch != ack.epoch:
             return  # of before it had to be copied anew
+        if ack.last < self.log.applied or ack.session < self._taught.get(sender.node, ack.session):
+            return  # of an earlier time that it was taken back: it would never seem to catch up
         follower.session = ack.session
         follower.base = ack.last
         self._changed(now)
@@ -703,7 +707,7 @@ class Replica:
         follower = self.followers.get(copying.member) if copying else None
         if copying is None or copying.session != session or follower is None:
             return
-        follower.session = session
+        follower.session = self._taught[copying.member.node] = session
         self._changed(now)
         self.activate(now)
 

@@ -269,6 +269,26 @@ def test_an_eligible_member_comes_back_without_a_copy() -> None:
     assert not a.replicas.copies
 
 
+@pytest.mark.parametrize("stale", ["last", "session"])
+def test_an_old_confirmation_does_not_keep_an_eligible_member_out(stale: str) -> None:
+    cluster = Cluster("ab", min_in_sync=2)
+    a, b = cluster.start("a", "b"), cluster["b"]
+    a.write("k")
+    cluster.replicate(a)
+    a.replicas.suspect(b.me)
+    cluster.tick("a")
+    cluster.decide(a)
+    a.replica._take_back(b.me, cluster.now)
+    epoch = a.replica.tenure
+    last, session = (0, b.replica.session) if stale == "last" else (1, SyncSession(epoch))
+    a.replica.take_new_epoch_ack(b.me, NewEpochAck(BUCKET, epoch, last, session), cluster.now)
+    assert not a.replica.followers[b.me].confirmed
+    for _ in range(4):
+        cluster.tick()
+    assert cluster.decide(a).record.in_sync == (a.me, b.me)
+    assert a.replica.followers[b.me].session == b.replica.session
+
+
 def test_an_eligible_member_that_is_named_no_more_is_not_taken_back() -> None:
     """It drops what it has when it learns that, which the primary does not see."""
     cluster = Cluster("ab", min_in_sync=2)
