@@ -128,7 +128,7 @@ class Lending(simulation.Simulation):
     def draw(rng, seed):
         copies = rng.choice([1, 2, 2, 3])
         measures = {"nodes": 4, "clients": 0, "min_in_sync": 1, "replication_factor": copies}
-        return replace(plan.draw(rng, seed), **measures)
+        return replace(plan.draw(rng, seed), **measures, evictions=False, lull=range(0))
 
     def run(self):
         self.counts, self.values, self.evicted = Counter(), itertools.count(1), defaultdict(set)

@@ -19,8 +19,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m p2pkv.testing.sim", description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="how many schedules")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    parser.add_argument("--links", action="store_true", help="short schedules of failing links")
-    parser.add_argument("--disks", action="store_true", help="nodes with disks")
+    for kind, what in ("links", "failing links"), ("disks", "disks"), ("races", "aimed faults"):
+        parser.add_argument(
+            f"--{kind}", dest="kind", action="store_const", const=kind, help=f"with {what}"
+        )
+    parser.set_defaults(kind="long")
     parser.add_argument(
         "--mutant", default="", choices=["", *MUTANTS, *SWITCHES], help="a mistake to plant"
     )
@@ -34,11 +37,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             os.environ["PYTHONHASHSEED"] = "0"
             os.execv(sys.executable, [sys.executable, "-m", "p2pkv.testing.sim", *sys.argv[1:]])
         make_replayable()
-        return _trace(Order(options.first, options.mutant, options.links, options.disks))
+        return _trace(Order(options.first, options.mutant, options.kind))
     started = time.monotonic()
     seeds = range(options.first, options.first + options.seeds)
     verdicts, bad = [], []
-    for verdict in run_many(seeds, options.mutant, options.processes, options.links, options.disks):
+    for verdict in run_many(seeds, options.mutant, options.processes, options.kind):
         verdicts.append(verdict)
         if verdict.violation:
             bad.append(verdict)

@@ -6,7 +6,7 @@ nothing is unsafe when they are not is for the long schedules to show.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import combinations
 
 from p2pkv.placement.planner import copies
@@ -127,15 +127,3 @@ class BadLinks(Simulation):
 
     def _records(self) -> Iterator[tuple[int, BucketRecord]]:
         return ((bucket, versioned.record) for bucket, versioned in self.etcd.view.buckets.items())
-
-    # -- time
-
-    def _wait(self, duration_ns: float) -> None:
-        self.world.run_until(self.world.now + int(duration_ns))
-
-    def _await(self, complain: Callable[[], str], limit_ns: int, name: str) -> None:
-        end = self.world.now + limit_ns
-        while complaint := complain():
-            if self.world.now >= end:
-                raise Violation(f"{name}: {complaint}")
-            self._wait(measures.TICK_NS)

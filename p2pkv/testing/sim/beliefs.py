@@ -28,7 +28,7 @@ class Beliefs:
         for replica in self._life.replicas.by_bucket.values():
             if replica.tenure:
                 self._check_grace(replica)
-                self._check_leases(replica)
+                self.check_leases(replica)
                 if replica.copying:
                     self._check_learner(replica, replica.copying)
                 for member in replica.followers if replica.log else ():
@@ -44,7 +44,7 @@ class Beliefs:
             if self._life.now <= leases.granted_ns(bucket) + leases.grace_ns:
                 raise Violation(f"grace: {replica.me} serves {bucket} while its grants last (I8)")
 
-    def _check_leases(self, replica: Replica) -> None:
+    def check_leases(self, replica: Replica) -> None:
         life, bucket, until = self._life, replica.bucket, replica.serve_until()
         if until <= life.now or (record := self._auditor.in_force(bucket)).epoch != replica.tenure:
             return

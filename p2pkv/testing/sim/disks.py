@@ -15,16 +15,18 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.clock import MILLISECOND_NS
+from p2pkv.placement.records import Versioned
 from p2pkv.protocol.requests import Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.snapshots import Failed, Outgoing, Steps, Wait
-from p2pkv.replication import Copy
+from p2pkv.replication import Copy, Replica
 from p2pkv.replication_log import Row
-from p2pkv.store.recovery import Lineage
-from p2pkv.store.tier import TierOptions
+from p2pkv.store.recovery import Lineage, is_heir
+from p2pkv.store.tier import Tier, TierOptions
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Violation
 from p2pkv.testing.sim.clients import key_of
 from p2pkv.testing.sim.node import Answer, Life, SimNode, Surroundings
 from p2pkv.testing.sim.objects import VALUE_BYTES, Content, SimObjects
@@ -126,6 +128,17 @@ class DiskLife(Life):
         super().tick()
         if not self.over and (replica := self.replicas.get(bucket)) and replica.synced:
             self.auditor.compare(self, bucket)
+            if tier:
+                self._check_legacy(tier, replica)
+
+    def _check_legacy(self, tier: Tier, replica: Replica) -> None:
+        """What the next life would find."""
+        disk, bucket = tier.disk, replica.bucket
+        if not replica.active and replica.log and is_heir(disk.note(bucket), replica.tenure + 1):
+            raise Violation(f"legacy: {self.me} vouches for {bucket} before it has committed all")
+        whole = sum(r.synced > 0 for r in self.replicas.by_bucket.values()) == measures.BUCKETS
+        if whole and disk.figures().blocks > sum(map(disk.count, range(measures.BUCKETS))):
+            raise Violation(f"legacy: {self.me} hides blocks")
 
     # -- snapshots
 
@@ -227,12 +240,21 @@ class Disks(Simulation):
         self._disks = [node for node in self.nodes if isinstance(node, DiskNode)]
         if self.world.rng.random() < 0.75:  # else etcd may lose what only the living remember
             self.faults.weights |= {"restore": 0, "empty": 0}
+            if self.plan.ambushes:
+                self.etcd.on_record.append(self._ambush)
             for _ in range(6):
                 self.world.after(self.world.rng.random() * measures.FAULTS_NS, self._strike)
             for node in self._disks:
                 node.frail_until = measures.FAULTS_NS
                 self.world.after(measures.FAULTS_NS, node.device.fail, 0, "short")  # disarms it
         super().run()
+
+    def _ambush(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
+        """All die soon after a bucket has moved, so that it may start anew where it was before."""
+        moved = old and old.record.primary.node != new.record.primary.node
+        if moved and self.world.now < measures.FAULTS_NS - measures.SLOW_NS:
+            for node in self._disks:
+                self.world.after(measures.SLOW_NS / 2, node.restart)
 
     def _strike(self) -> None:
         rng = self.world.rng

@@ -148,9 +148,9 @@ def lateconfirm() -> list[Patch]:
     take = Replica.take_new_epoch_ack
 
     def taking(self: Any, sender: Any, ack: Any, now: int) -> None:
-        copying, self.copying = self.copying, None
+        self._copied = lambda member: False
         take(self, sender, ack, now)
-        self.copying = copying
+        del self._copied
 
     return [(Replica, "take_new_epoch_ack", taking)]
 

@@ -506,6 +506,7 @@ class Life:
             self.cluster_view.take_records([(change.bucket, current)])
             known = self.view.buckets.get(change.bucket)
             self.replicas.decided(change, known, self.now)
+            self._beliefs.check_leases(self.replicas.by_bucket[change.bucket])
 
         self.ask_etcd(
             lambda: self.etcd.change(change, history), decided, lambda _: self.propose(change)

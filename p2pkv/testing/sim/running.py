@@ -15,8 +15,11 @@ from p2pkv._native import _build
 from p2pkv.testing.sim.bad_links import BadLinks
 from p2pkv.testing.sim.disks import Disks
 from p2pkv.testing.sim.mutants import SWITCHES, planted
+from p2pkv.testing.sim.races import Races
 from p2pkv.testing.sim.simulation import Simulation, Verdict
 from p2pkv.types import Member
+
+KINDS = {"long": Simulation, "links": BadLinks, "disks": Disks, "races": Races}
 
 
 class Order(NamedTuple):
@@ -24,12 +27,10 @@ class Order(NamedTuple):
 
     seed: int
     mutant: str = ""
-    links: bool = False
-    """A short one of ``bad_links``."""
-    disks: bool = False
+    kind: str = "long"
 
     def simulation(self, tracing: bool = False) -> Simulation:
-        return (Disks if self.disks else BadLinks if self.links else Simulation)(self.seed, tracing)
+        return KINDS[self.kind](self.seed, tracing)
 
 
 def run(order: Order) -> Verdict:
@@ -67,13 +68,9 @@ def new_pool(processes: int | None = None, switches: bool = False) -> Pool:
 
 
 def run_many(
-    seeds: Sequence[int],
-    mutant: str = "",
-    processes: int | None = None,
-    links: bool = False,
-    disks: bool = False,
+    seeds: Sequence[int], mutant: str = "", processes: int | None = None, kind: str = "long"
 ) -> Iterator[Verdict]:
     """Verdicts in any order, from several processes."""
     with new_pool(processes, mutant in SWITCHES) as pool:
-        orders = [Order(seed, mutant, links, disks) for seed in seeds]
+        orders = [Order(seed, mutant, kind) for seed in seeds]
         yield from pool.imap_unordered(run, orders, chunksize=4)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from traceback import extract_tb
 
@@ -62,26 +63,44 @@ class Simulation:
         self.faults = Faults(around, self.nodes)
         self.healed_ns = 0
 
-    def run(self) -> None:
-        """Raises Violation."""
+    def go_wrong(self) -> None:
         for number, node in enumerate(self.nodes):
             late = number >= self.plan.nodes - self.plan.late_joiners
             self.world.after(self.world.rng.random() * 1e9 if late else 0, node.boot)
         self.faults.begin()
-        self.world.run_until(measures.FAULTS_NS)
+        self._wait(measures.FAULTS_NS)
+
+    def run(self) -> None:
+        """Raises Violation."""
+        self.go_wrong()
         self.faults.heal()
+        began = self.world.now
         self._await_wellness()
-        self.healed_ns = self.world.now - measures.FAULTS_NS
+        self.healed_ns = self.world.now - began
         self._probe()
         if not self.plan.disks:
             check_histories(self.records, self.auditor.forgotten, self.plan.evictions)
+
+    def _wait(self, duration_ns: float) -> None:
+        self.world.run_until(self.world.now + int(duration_ns))
+
+    def _await(self, complain: Callable[[], str], limit_ns: int, name: str) -> None:
+        end = self.world.now + limit_ns
+        while complaint := complain():
+            if self.world.now >= end:
+                raise Violation(f"{name}: {complaint}")
+            self._wait(measures.TICK_NS)
+
+    def _stop_clients(self) -> None:
+        for client in self.clients:
+            client.stopped = True
 
     def _await_wellness(self) -> None:
         """Everything has to be well within a time, and to stay so."""
         end = self.world.now + measures.HEALING_NS
         well = 0
         while well < measures.CALM_CHECKS:
-            self.world.run_until(self.world.now + measures.CHECK_NS)
+            self._wait(measures.CHECK_NS)
             complaint = self.complaint()
             well = 0 if complaint else well + 1
             if self.world.now >= end and complaint:
@@ -111,8 +130,7 @@ class Simulation:
 
     def _probe(self) -> None:
         """Every bucket takes a write, and all copies have the same."""
-        for client in self.clients:
-            client.stopped = True
+        self._stop_clients()
         self._await_wellness()
         buckets = [BucketId(b) for b in range(measures.BUCKETS)]
         answers: list[object] = []
@@ -122,7 +140,7 @@ class Simulation:
             served = Served(primary, self.records, "probe", self.world.now, [], answers.append)
             primary.asked_ns = primary.now
             primary.node.do(primary, served.serve, "put", bucket, 0)
-        self.world.run_until(self.world.now + measures.PROBE_NS)
+        self._wait(measures.PROBE_NS)
         if answers != [[True]] * len(buckets):
             raise Violation(f"not-well: writes to all buckets were answered {answers}")
         for bucket in buckets:

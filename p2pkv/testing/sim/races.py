@@ -1,0 +1,114 @@
+"""Schedules that aim their faults, at races for which chance alone needs thousands of tries."""
+
+from __future__ import annotations
+
+from random import Random
+
+from msgspec.structs import replace
+
+from p2pkv.placement.records import Versioned
+from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.node import Life
+from p2pkv.testing.sim.simulation import Simulation
+from p2pkv.testing.sim.world import REPLIES
+from p2pkv.types import BucketId
+
+AIM = BucketId(0)
+LOSS = 0.25
+
+
+class Races(Simulation):
+    """Two or three nodes, each with all buckets, go through two stories."""
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.Plan:
+        nodes = rng.choice([2, 3])
+        return replace(
+            measures.draw(rng, seed), nodes=nodes, replication_factor=nodes, older=nodes, clients=3,
+            late_joiners=0, lull=range(0), evictions=False, echoes=True, ambushes=False,
+        )  # fmt: skip
+
+    def go_wrong(self) -> None:
+        rng = self.world.rng
+        for node in self.nodes:
+            node.boot()
+        stories = [self._hand_over, self._copy_again, self._flap, self._shrink_late]
+        stories += [self._lose_answer, self._reboot]
+        for story in rng.choices(stories, k=2):
+            self.network.calm()
+            self._await(self.complaint, measures.HEALING_NS, "not-well")
+            self.network.twice = 0.01
+            primary = self._primary(AIM)
+            story(primary, rng.choice([life for life in self.lives() if life is not primary]))
+        self.network.loss = LOSS  # of the last commits, too
+        self._stop_clients()
+        self._wait(2 * measures.BEACON_NS)
+
+    def _hand_over(self, primary: Life, backup: Life) -> None:
+        """Away and back, while the word that the primary has stepped down may get lost."""
+        self.network.loss = LOSS
+        for draining in True, False:
+            self.etcd.drain(primary.node.name, draining)
+            self._wait(measures.SLOW_NS)
+
+    def _copy_again(self, primary: Life, backup: Life) -> None:
+        """A backup is left behind and copied anew, while another one holds up all commits."""
+        others = (life for life in self.lives() if life is not backup)
+        wires = {(life.node.number, primary.node.number, REPLIES) for life in others}
+        self.network.part(wires)
+        self._wait(2 * measures.BEACON_NS)
+        self._slander(primary, backup)
+        self._wait(measures.SLOW_NS)
+
+    def _flap(self, primary: Life, backup: Life) -> None:
+        """Buckets lose a backup again and again, while others are just getting it back."""
+        self.network.straggling = LOSS
+        for _ in range(6):
+            self._slander(primary, backup)
+            self._wait(self.world.rng.random() * measures.SLOW_NS)
+
+    def _shrink_late(self, primary: Life, backup: Life) -> None:
+        """One bucket's shrink is so slow that another bucket has got its copy back meanwhile."""
+        wires = {(backup.node.number, primary.node.number, REPLIES)}
+        self.network.part(wires)
+        self._wait(measures.LEASE_NS)
+        primary.hear_of_death(backup.me)
+        primary.replicas.tick(primary.now)
+        if proposals := primary.replicas.proposals:
+            delay = self.world.rng.uniform(1, 3) * measures.BEACON_NS
+            self.world.after(delay, primary.propose, proposals.pop())
+        self.network.mend(wires)
+        self._wait(measures.SLOW_NS)
+
+    def _lose_answer(self, primary: Life, backup: Life) -> None:
+        """etcd loses a record that all know but its author, who is the first to write back."""
+        etcd = self.etcd
+
+        def cut(bucket: int, old: Versioned | None, new: Versioned) -> None:
+            if bucket == AIM and backup.me in new.record.in_sync:
+                etcd.cut.add(primary.node.number)
+
+        etcd.on_record.append(cut)
+        self._slander(primary, backup)
+        self._wait(measures.SLOW_NS)
+        etcd.on_record.remove(cut)
+        etcd.cut = {backup.node.number}
+        etcd.replace(empty=True)
+        self._wait(measures.SLOW_NS / 2)
+        etcd.cut.clear()
+        self._wait(measures.SLOW_NS / 2)
+
+    def _reboot(self, primary: Life, backup: Life) -> None:
+        """A node starts in an etcd that has forgotten its last life."""
+        self.etcd.back_up()
+        backup.node.crash()
+        backup.node.boot()
+        self._wait(self.world.rng.random() * measures.SLOW_NS)
+        backup.node.crash()
+        self.etcd.replace(empty=False)
+        backup.node.boot()
+        self._wait(measures.SLOW_NS)
+
+    def _slander(self, primary: Life, backup: Life) -> None:
+        primary.hear_of_death(backup.me)
+        primary.tick()
