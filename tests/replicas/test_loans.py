@@ -258,8 +258,8 @@ MUTANTS = {
     ),
     "starving": patch.object(Loans, "is_recalled", lambda *_: False),
 }
-FOUND_BY = {"put": 2, "expire": 2, "hand-over": 8, "learner": 12, "read-leases": 41, "session": 14}
-FOUND_BY |= {"ttl": 2, "under-way": 17, "clock-rate": 2, "from-answer": 2, "starving": 12}
+FOUND_BY = {"put": 5, "expire": 2, "hand-over": 10, "learner": 80, "read-leases": 48, "session": 28}
+FOUND_BY |= {"ttl": 2, "under-way": 24, "clock-rate": 28, "from-answer": 2, "starving": 17}
 """Seeds at which the search begins. They only save time."""
 
 

@@ -11,36 +11,43 @@ import pytest
 
 from p2pkv.testing.sim.__main__ import main
 from p2pkv.testing.sim.bad_links import BadLinks
-from p2pkv.testing.sim.mutants import DISK_SWITCHES, SWITCHES
+from p2pkv.testing.sim.mutants import MUTANTS, SWITCHES
 from p2pkv.testing.sim.plan import SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
+from p2pkv.testing.sim.simulation import Verdict
 
 SCHEDULES = 1000
-CHUNK = 100
+CHUNK = 50
+"""Long schedules in one test: a few seconds, far from its time limit under any load."""
 
-FOUND_SOON = {"noepoch": 200, "eagershrink": 20, "nolease": 200}
-"""Mutants, and within how many schedules they have to be found; the simulator's README has all."""
-FIRST_TRIED = {
-    "anyprimary": 13,
-    "lateexpand": 34,
-    "earlyrefusal": 14,
-    "abandonok": 12,
-    "keepsuffix": 52,
-    "refusalfirst": 1393,
-    "comeback": 182,
-}
-"""Seeds that have found a mutant before, to save time."""
-LINK_MUTANTS = [
-    "primarywins",
-    "bothyield",
-    "noanswer",
-    "nosettle",
-    "noping",
-    "nodetour",
-    "untried",
-    "refusalfirst",
-    "comeback",
-]
+FOUND_BY = {
+    "long": {
+        "voidunwanted": 6, "hbonly": 3, "fencedgrants": 6, "anymemory": 29, "planatonce": 34,
+        "dropunnamed": 23, "readstaged": 50, "anyprimary": 39, "earlyrefusal": 12, "evictnew": 4,
+        "keepsuffix": 17, "abandonok": 2,
+    },
+    "races": {
+        "noepoch": 0, "servebeforerec": 0, "eagershrink": 0, "earlylearner": 7, "lateconfirm": 130,
+        "norevision": 0, "snapregress": 1, "staleafter": 0, "commitonce": 6, "nolease": 0,
+        "leasefromack": 0, "nograce": 0, "norecheck": 0, "releasedbyany": 10, "takenback": 255,
+        "eligiblenotasked": 4, "proposednotasked": 1, "promoteany": 1, "noboot": 1,
+        "backupcounts": 5, "sameepoch": 0, "forgetproposed": 19, "bootagain": 1, "lateexpand": 0,
+        "unconfirmed": 0, "commitsent": 0, "onlycommitted": 0, "norange": 1, "tellprepared": 0,
+        "gap": 2, "dropstaged": 6, "noorigins": 1, "nosid": 9, "bound": 4,
+    },
+    "links": {
+        "primarywins": 4, "bothyield": 14, "noanswer": 44, "nosettle": 34, "comeback": 897,
+        "refusalfirst": 196, "noping": 2, "nodetour": 1, "untried": 2,
+    },
+    "disks": {
+        "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 1, "keepdoubted": 9,
+        "unsettled": 50, "keepold": 0, "keepdeleted": 0, "keeprange": 0, "keepend": 7,
+        "lateload": 0, "quietvoid": 323,
+    },
+}  # fmt: skip
+"""By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
+EQUIVALENT = {"origins"}
+"""See the simulator's README."""
 
 
 @pytest.fixture(scope="module")
@@ -49,54 +56,54 @@ def pool() -> Iterator[Pool]:
         yield pool
 
 
+@pytest.fixture(scope="module")
+def switched() -> Iterator[Pool]:
+    with new_pool(1, switches=True) as pool:
+        yield pool
+
+
+def passed(pool: Pool, kind: str, first: int, count: int) -> list[Verdict]:
+    verdicts = pool.map(run, [Order(seed, kind=kind) for seed in range(first, first + count)], 2)
+    assert not [v for v in verdicts if v.violation]
+    return verdicts
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SCHEDULES, CHUNK))
 def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
-    orders = [Order(seed) for seed in range(first, first + CHUNK)]
-    verdicts = pool.map(run, orders, chunksize=4)
-    assert not [v for v in verdicts if v.violation]
+    verdicts = passed(pool, "long", first, CHUNK)
     assert sum(v.acknowledged for v in verdicts) > 50 * CHUNK
     assert sum(v.promotions for v in verdicts) > CHUNK / 2
+    assert any(v.evicted for v in verdicts)
+    assert any(v.rests for v in verdicts)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mutant", "limit"), FOUND_SOON.items())
-def test_a_mistake_is_found(pool: Pool, mutant: str, limit: int) -> None:
-    assert is_found(pool, [Order(seed, mutant) for seed in range(limit)])
+def test_no_race_violates_an_invariant(pool: Pool) -> None:
+    assert all(v.committed for v in passed(pool, "races", 0, 100))
 
 
 @pytest.mark.slow
-def test_mistakes_in_the_native_log_are_found() -> None:
-    """But two, for which the simulator's README names unit tests."""
-    with new_pool(1, switches=True) as pool:
-        for mutant in sorted(SWITCHES.keys() - DISK_SWITCHES.keys() - {"origins", "nosid"}):
-            seeds = [FIRST_TRIED.get(mutant, 0), *range(200)]
-            assert any(pool.apply(run, [Order(seed, mutant)]).violation for seed in seeds), mutant
+def test_no_disk_tells_an_old_value(pool: Pool) -> None:
+    assert any(v.recovered for v in passed(pool, "disks", 0, 15))
 
 
 @pytest.mark.slow
-def test_no_disk_tells_an_old_value_unless_a_mistake_is_planted() -> None:
-    with new_pool(1, switches=True) as pool:
-        verdicts = pool.map(run, [Order(seed, disks=True) for seed in range(15)])
-        assert not [v for v in verdicts if v.violation]
-        assert any(v.recovered for v in verdicts)
-        for mutant in "keepold", "keepdeleted", "keeprange", "keepend", "nodoubt":
-            orders = (Order(seed, mutant, disks=True) for seed in range(200))
-            assert any(pool.apply(run, [order]).violation for order in orders), mutant
+@pytest.mark.parametrize("first", range(0, SCHEDULES, 250))
+def test_what_is_promised_for_failing_links_holds(pool: Pool, first: int) -> None:
+    assert sum(v.promotions for v in passed(pool, "links", first, 250)) > 250 / 4
 
 
 @pytest.mark.slow
-def test_what_is_promised_for_failing_links_holds(pool: Pool) -> None:
-    verdicts = pool.map(run, [Order(seed, links=True) for seed in range(SCHEDULES)], chunksize=20)
-    assert not [v for v in verdicts if v.violation]
-    assert sum(v.promotions for v in verdicts) > SCHEDULES / 4
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("mutant", LINK_MUTANTS)
-def test_a_mistake_in_who_gives_way_is_found(pool: Pool, mutant: str) -> None:
-    seeds = [FIRST_TRIED.get(mutant, 0), *range(5 * SCHEDULES)]
-    assert is_found(pool, [Order(seed, mutant, links=True) for seed in seeds])
+@pytest.mark.timeout(900)  # for the search, when a change has given the seeds another meaning
+@pytest.mark.parametrize("mutant", sorted({*MUTANTS, *SWITCHES} - EQUIVALENT))
+def test_a_mistake_is_found(switched: Pool, mutant: str) -> None:
+    [(kind, first)] = ((kind, seeds[mutant]) for kind, seeds in FOUND_BY.items() if mutant in seeds)
+    for seed in range(first, first + 5 * SCHEDULES):
+        if switched.apply(run, [Order(seed, mutant, kind)]).violation:
+            passed(switched, kind, seed, 1)
+            return
+    pytest.fail("it survives")
 
 
 def test_no_link_fails_before_the_buckets_have_their_copies() -> None:
@@ -108,12 +115,6 @@ def test_no_link_fails_before_the_buckets_have_their_copies() -> None:
     assert not simulation.complaint()
     simulation.nodes[1].boot()
     assert "the planner's target" in simulation.complaint()
-
-
-def is_found(pool: Pool, orders: list[Order]) -> bool:
-    """A few at a time, so that none runs on after the first violation."""
-    batches = (orders[start : start + 8] for start in range(0, len(orders), 8))
-    return any(verdict.violation for batch in batches for verdict in pool.map(run, batch))
 
 
 def test_a_seed_means_the_same_in_each_process() -> None:

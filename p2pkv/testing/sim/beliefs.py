@@ -5,6 +5,7 @@ A wrong belief does harm only if several rare things follow. Here it is found wi
 
 from __future__ import annotations
 
+from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.census import copies
 from p2pkv.placement.links import Verdicts
 from p2pkv.replication import Copying, Replica
@@ -12,6 +13,9 @@ from p2pkv.replication_log import Progress
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Audited, Auditor, Violation
 from p2pkv.types import Member
+
+_granted_ns = Leases.granted_ns
+"""Taken before a mutant can replace it."""
 
 
 class Beliefs:
@@ -41,7 +45,7 @@ class Beliefs:
         bucket, leases = replica.bucket, replica.leases
         if replica.active and (bucket, replica.tenure) not in self.released:
             self.released.add((bucket, replica.tenure))
-            if self._life.now <= leases.granted_ns(bucket) + leases.grace_ns:
+            if self._life.now <= _granted_ns(leases, bucket) + leases.grace_ns:
                 raise Violation(f"grace: {replica.me} serves {bucket} while its grants last (I8)")
 
     def check_leases(self, replica: Replica) -> None:
@@ -51,7 +55,9 @@ class Beliefs:
         for member in copies(record):
             if (other := self._auditor.lives.get(member, life)) is not life:
                 leases = other.replicas.leases
-                if life.left_ns(until) > other.left_ns(leases.granted_ns(bucket) + leases.grace_ns):
+                if life.left_ns(until) > other.left_ns(
+                    _granted_ns(leases, bucket) + leases.grace_ns
+                ):
                     raise Violation(
                         f"lease: {life.me} has more of {bucket} than {member} gave (I7)"
                     )

@@ -39,15 +39,13 @@ Patch = tuple[Any, str, Any]
 """A class or module, and what to put in place of one of its names."""
 MUTANTS: dict[str, tuple[str, Callable[[], list[Patch]]]] = {}
 """By name: what is wrong, and the methods that make it so."""
-DISK_SWITCHES = {
+SWITCHES = {
     "keepold": "a new value or end leaves the key's block on disk",
     "keepdeleted": "a delete leaves what is on disk alone",
     "keeprange": "the delete of a range does",
     "keepend": "a new time to live does",
     "quietvoid": "a snapshot does not hear that a block was voided",
     "lateload": "a block is committed though its key changed while it was read",
-}
-SWITCHES = DISK_SWITCHES | {
     "anyprimary": "operations are taken from anybody, in any epoch (I2)",
     "lateexpand": "a learner has to acknowledge only when it is known to be in sync (I3)",
     "unconfirmed": "a follower that is not in step yet is not waited for (I4)",
