@@ -94,6 +94,7 @@ class DataConnection(Stream):
             "p2pkv_client_connection *", (sock.fileno(), 1, transfers.address, transfers.size)
         )
         self.native.takes_hints = bool(welcome.limits.get(wire.HINTS))
+        self.native.has_disk = bool(welcome.limits.get(wire.DISK))
         self.ready = self.proven = False
         """The node has answered on it and knows the session; it did so once."""
         self.unreachable = False
@@ -174,6 +175,10 @@ class DataConnection(Stream):
             return False
         protocol.awaited[id], self._calls[id] = call.request.sink, call
         self.native.unanswered = 0
+        if self.transfers.address and isinstance(call.request.body, wire.Get):
+            call.steps = self.transfers.steps(self, call)  # which read what the answer locates
+            assert call.steps is not None
+            next(call.steps)
         return True
 
     def _go_on(self, call: Call, reply: Reply | None) -> None:

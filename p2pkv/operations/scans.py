@@ -104,6 +104,7 @@ def scan_page(ctx: Context, cursor: ScanCursor) -> Operation[list[tuple[bytes, i
             if page.keys:
                 return list(zip(page.keys, page.sizes, strict=True))
             if _made_progress(ctx, page):
+                ctx.count_from(ctx.clock())  # on a large disk, minutes may pass between two keys
                 continue
         yield from _again(ctx, answer, member, cursor)
     return []

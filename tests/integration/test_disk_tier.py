@@ -5,6 +5,7 @@ import random
 import pytest
 from support import client_of, figure
 
+from p2pkv.operations.calls import Operations
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import restore
 
@@ -100,6 +101,7 @@ def test_every_kind_of_read_finds_what_is_on_disk(filled, kind, path):
     cluster, values = filled
     keys = list(values)
     with client_of(kind, cluster, path=path, timeout_s=30) as kv:
+        misses = figure(kv, "misses_total")
         assert wrong(kv, values) == []
         loaded = figure(kv, "disk_loaded_total")
         assert kv.batch_exists([*keys, "none"]) == [True] * len(keys) + [False]
@@ -112,7 +114,19 @@ def test_every_kind_of_read_finds_what_is_on_disk(filled, kind, path):
         assert kv.batch_get_range(keys[2:], [(5, 9)] * 300) == [values[k][5:14] for k in keys[2:]]
         for key in keys[2::30]:
             assert kv.get(key, zero_copy=True) == values[key]
-        assert figure(kv, "misses_total") == 0
+        assert figure(kv, "misses_total") == misses
+
+
+def test_a_miss_on_the_host_needs_no_operation(filled, monkeypatch):
+    operations, get = [], Operations.get
+    monkeypatch.setattr(Operations, "get", lambda *args: operations.append(args) or get(*args))
+    with filled[0].client(timeout=30) as kv:
+
+        def direct():
+            operations.clear()
+            return kv.get("none") is None and not operations
+
+        wait_for(direct, "a direct call is all")
 
 
 @pytest.mark.slow

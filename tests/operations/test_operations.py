@@ -857,6 +857,14 @@ def test_a_bucket_that_moved_within_a_scan_is_asked_for_at_its_new_owner(halves:
     assert script.request.body.buckets == list(range(8))
 
 
+def test_a_scan_that_gets_on_without_keys_has_time_for_each_step(halves: Desk) -> None:
+    script = start_scan(halves, ScanCursor(b"rare", 9))
+    for _ in range(3):
+        halves.now = script.effect.deadline_ns - 1
+        script.answer(page(finished=1))
+        assert script.effect.deadline_ns > halves.now + 1
+
+
 def test_a_scan_of_one_tag_asks_for_one_bucket(desk: Desk) -> None:
     script = start_scan(desk, ScanCursor(b"{tag}x", 9))
     assert script.request.body.buckets == [ring.bucket_of(b"{tag}", BUCKETS)]
