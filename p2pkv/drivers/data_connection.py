@@ -138,6 +138,10 @@ class DataConnection(Stream):
         unread.register(self._fd, select.POLLIN)
         return 0 if unread.poll(0) else now - max(self.heard_ns, self._asked_ns)
 
+    def _start_flow(self, call: Call) -> None:
+        if call.request.kind == Kind.GET and not self.transfers.size:
+            call.start = self._received, monotonic()
+
     def measure(self, call: Call) -> None:
         """Bring its ``flow`` up to date."""
         if call.start is not None:
@@ -152,8 +156,7 @@ class DataConnection(Stream):
         self.native.busy = 1
         call.steps = self.transfers.steps(self, call)
         if call.steps is None:
-            if call.request.kind == Kind.GET:
-                call.start = self._received, monotonic()
+            self._start_flow(call)
             self._ask(call, call.request)
         else:
             self._go_on(call, None)
@@ -175,6 +178,8 @@ class DataConnection(Stream):
             return False
         protocol.awaited[id], self._calls[id] = call.request.sink, call
         self.native.unanswered = 0
+        if not self._blocking:  # else its answer may have piled up while another was read
+            self._start_flow(call)
         if self.transfers.address and isinstance(call.request.body, wire.Get):
             call.steps = self.transfers.steps(self, call)  # which read what the answer locates
             assert call.steps is not None
