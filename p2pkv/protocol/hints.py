@@ -1,4 +1,16 @@
-"""What requests may say beyond what older nodes know, and how they are put to those. Pure."""
+"""Translates requests for nodes of version 0.1, which refuse hints. It goes in version 0.3. Pure.
+
+No other message is translated: those of 0.1 are still today's. With this module go the other
+allowances for such nodes:
+
+- the checks for ``wire.HINTS``, with ``takes_hints`` in ``_native/client``;
+- a refused CANCEL counting as done, in ``operations/abandoned_writes.py``;
+- the guess in ``_taken``, in ``transport/shared_memory.py``;
+- PING in place of INSPECT, in ``monitoring/polling.py``;
+- the check of versions in ``commands/replicas.py``.
+
+Nodes of 0.3 still announce ``wire.HINTS``, as clients of 0.2 look for it.
+"""
 
 from __future__ import annotations
 
