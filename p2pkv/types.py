@@ -48,10 +48,3 @@ class Member(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
         if not node:
             raise ValueError(f"not a member (node@boot): {text!r}")
         return cls(NodeId(node), BootId(int(boot)))
-
-
-class Extent(msgspec.Struct, frozen=True, array_like=True):
-    """A piece of an arena: ``length`` usable bytes at ``offset``."""
-
-    offset: int
-    length: int

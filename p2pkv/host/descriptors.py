@@ -56,17 +56,8 @@ def used() -> str:
     return f"{taken} of {limit}"
 
 
-def for_clients() -> int:
-    """A node's connection to a client has a number below this.
-
-    It tells without counting, as the kernel gives the lowest number that is free.
-    """
-    limit, reserve = _limit_and_reserve()
-    return limit - reserve
-
-
 def place(descriptor: int) -> Place:
-    """Whom a descriptor is for that was opened just now; see ``for_clients``."""
+    """Whom a descriptor is for that was opened just now: the kernel gives the lowest free one."""
     limit, reserve = _limit_and_reserve()
     if descriptor < limit - reserve:
         return Place.FREE
@@ -87,9 +78,7 @@ def way_out() -> str:
 
 def _limit_and_used() -> tuple[int, int]:
     """The limit, and how many descriptors below it are taken."""
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit == resource.RLIM_INFINITY:
-        limit = NUMBERS_MAX
+    limit, _ = _limit_and_reserve()
     try:
         names = os.listdir(_OPEN)
     except OSError as e:

@@ -37,18 +37,6 @@ ROUND_BUCKETS = 1024
 # -- the table as nodes and clients read it --------------------------------------------------------
 
 
-def owners(view: View) -> list[Member | None]:
-    """By bucket: its primary, or None if it has no record. Empty if there is no cluster yet."""
-    count = view.meta.bucket_count if view.meta else 0
-    records = map(view.buckets.get, map(BucketId, range(count)))
-    return [versioned.record.primary if versioned else None for versioned in records]
-
-
-def owned_by(view: View, member: Member) -> list[BucketId]:
-    """The buckets whose primary is ``member``, ascending."""
-    return sorted(b for b, v in view.buckets.items() if v.record.primary == member)
-
-
 def holders(view: View) -> set[Member]:
     """All members that a bucket record names as holding a copy."""
     return {member for v in view.buckets.values() for member in copies(v.record)}

@@ -15,8 +15,6 @@ Parts = memoryview | tuple[memoryview, ...]
 
 Piece = memoryview | bytes | bytearray
 
-NOTHING = memoryview(bytearray())
-
 
 def size_of(parts: Parts) -> int:
     """Bytes of all parts."""

@@ -108,7 +108,6 @@ class Replicas:
         self.reads_until = 0
         """Until then all served buckets may be read; after that, ask ``serve_until`` for each."""
         self.promotions = 0
-        self.shrinks = 0
         self.lost_buckets = 0
         self._settings = settings
         self._pace = pace

@@ -94,7 +94,6 @@ class Outgoing:
     ) -> None:
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
-        self.sent_keys = 0
         self.sent_bytes = 0
         self.dropped = 0
         self._store = store
@@ -304,7 +303,6 @@ class Outgoing:
         self._check(answers[0], entries)
         self._take_changes()
         self._seq += 1
-        self.sent_keys += len(entries)
         self.sent_bytes += len(payload)
         rest = began + len(payload) * SECOND_NS // self._rate - clock()
         if throttled and rest > 0:

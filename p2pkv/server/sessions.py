@@ -396,8 +396,3 @@ class Sessions:
         while self._unborn and now - next(iter(self._unborn.values()))[1] > self._ttl:
             self._unborn.popitem(last=False)
         self.pins.reap(now)
-
-    def end_all(self) -> None:
-        for session in list(self._by_id.values()):
-            self.end(session)
-        self.pins.clear()

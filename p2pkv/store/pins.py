@@ -60,6 +60,3 @@ class Pins:
                     self.unpin(owner, key)
                 else:
                     self._first_end = min(self._first_end, until)
-
-    def clear(self) -> None:
-        self.reap(ALL)

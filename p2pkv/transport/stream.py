@@ -31,8 +31,6 @@ from p2pkv.protocol import wire
 from p2pkv.transport import challenge
 
 MAGIC = b"P2KVDATA"
-TOKEN_BYTES = 16
-SESSION_BYTES = 16
 PREFACE = Struct("<8sB16s16s")
 SIZES = Struct("<IQ")
 IOV_MAX = 1024

@@ -28,6 +28,13 @@ from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 AT_ONCE = PlannerLimits(settle_s=0, rebuild_delay_s=0, moves_in_flight=4, moves_per_node=2)
 
 
+def owners_of(view: View) -> list[Member | None]:
+    """By bucket: its primary, or None if it has no record. Empty if there is no cluster yet."""
+    count = view.meta.bucket_count if view.meta else 0
+    records = map(view.buckets.get, map(BucketId, range(count)))
+    return [versioned.record.primary if versioned else None for versioned in records]
+
+
 class Cluster:
     """A View that changes are applied to, and who is alive."""
 
@@ -115,7 +122,7 @@ class Cluster:
         raise AssertionError("the planner does not come to rest")
 
     def counts(self) -> dict[str, int]:
-        owners = planner.owners(self.view)
+        owners = owners_of(self.view)
         names = {m.node for m in owners if m}
         return {name: sum(m is not None and m.node == name for m in owners) for name in names}
 
@@ -143,18 +150,10 @@ def test_a_limit_that_makes_no_sense_is_refused(field: str, value: int) -> None:
 # -- the table
 
 
-def test_owners_by_bucket_with_none_for_buckets_without_record() -> None:
+def test_who_is_registered() -> None:
     c, _ = cluster("a", bucket_count=4)
-    del c.view.buckets[BucketId(2)]
     a = Member(NodeId("a"), BootId(1))
-    assert planner.owners(c.view) == [a, a, None, a]
-    assert planner.owned_by(c.view, a) == [0, 1, 3]
-    assert planner.owned_by(c.view, Member(NodeId("a"), BootId(2))) == []
     assert planner.registered(c.view) == {a}
-
-
-def test_there_are_no_owners_before_there_is_a_cluster() -> None:
-    assert planner.owners(View()) == []
 
 
 def test_holders_are_all_members_that_may_have_data() -> None:
@@ -478,7 +477,7 @@ def test_a_restarted_primary_gets_its_buckets_back_though_the_plan_is_without_it
         c.start(name)
     for c.now in (0, SECOND_NS):
         c.step(plan)
-    owned = planner.owned_by(c.view, Member(NodeId("a"), BootId(1)))
+    owned = [b for b, owner in enumerate(owners_of(c.view)) if owner and owner.node == "a"]
     c.kill("a")
     for c.now in (2 * SECOND_NS, 3 * SECOND_NS):
         c.step(plan)
@@ -537,7 +536,7 @@ def test_work_that_is_spread_over_steps_comes_to_the_same() -> None:
             c.apply(change)
         pauses += plan.busy
     assert pauses > 4096 / 100
-    assert planner.owners(c.view) == planner.owners(whole.view)
+    assert owners_of(c.view) == owners_of(whole.view)
 
 
 def test_a_node_that_joins_costs_work_for_its_share_alone() -> None:
@@ -667,7 +666,7 @@ class AnyCourse(RuleBasedStateMachine):
         self.c.start("healthy")
         self.declare_lost()
         self.c.settle(self.plan)
-        assert all(owner in self.c.live for owner in planner.owners(self.c.view))
+        assert all(owner in self.c.live for owner in owners_of(self.c.view))
 
 
 TestAnyCourse = AnyCourse.TestCase

@@ -147,7 +147,7 @@ def test_an_empty_bucket_is_copied_with_one_message(peers: Peers) -> None:
     outgoing = peers.drive(note)
     peers.copied()
     assert [body.last for body in sent] == [True]
-    assert (outgoing.sent_keys, outgoing.sent_bytes) == (0, 0)
+    assert outgoing.sent_bytes == 0
 
 
 def test_what_is_written_while_it_is_copied_arrives_too(peers: Peers) -> None:

@@ -147,7 +147,9 @@ def test_ending_all_leaves_nothing(store: Store, sessions: Sessions) -> None:
         sessions.open(session, [item], 1)
         sessions.allocate(session, [allocation(store, b"a" + name)], 1)
         assert sessions.pins.pin(name, item, 99 * S) is Status.OK
-    sessions.end_all()
+    for session in list(sessions):
+        sessions.end(session)
+    sessions.pins.reap(100 * S)
     stats = store.stats()
     assert (len(sessions), len(sessions.pins)) == (0, 0)
     assert (stats.allocated, stats.hard_pinned) == (0, 0)
@@ -237,5 +239,5 @@ def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed
             holders = sum(1 for (_, k), v in live if k == name and v == there.version)
             assert bool(there.flags & CLIENT_PIN) == bool(holders)
         assert len(live) <= len(pins) <= len(expected)
-    pins.clear()
+    pins.reap(1 << 62)
     assert (len(pins), store.stats().hard_pinned) == (0, 0)

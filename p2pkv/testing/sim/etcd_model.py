@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from p2pkv.placement.etcd_view import copy
 from p2pkv.placement.histories import counts, replaces
 from p2pkv.placement.records import (
     BucketChange,
@@ -27,7 +28,6 @@ from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 
 Event = tuple[Revision, str, Any, Any]
 """Revision, field of a View, key in it, value or None."""
-FIRST = History()
 CALENDAR = 1000
 """The first second of the calendar: no node has started as often."""
 
@@ -91,7 +91,7 @@ class EtcdModel:
 
     def back_up(self) -> None:
         """Keep what stands here."""
-        self._backups.append(self._copy())
+        self._backups.append(copy(self.view))
 
     def replace(self, empty: bool) -> None:
         """Go back to a backup, or to nothing."""
@@ -99,7 +99,7 @@ class EtcdModel:
         self.data += 1
         self.events = []
         self._tell_watchers()
-        self.view = self._copy(old) if old is not None else View(revision=Revision(1))
+        self.view = copy(old) if old is not None else View(revision=Revision(1))
         self.backed_up = self.view.revision if old is not None else 0
         registered = {Member(node, r.boot) for node, r in self.view.nodes.items()}
         now = self.world.now
@@ -241,21 +241,9 @@ class EtcdModel:
         while self.watchers:
             self.watchers.pop()()
 
-    def _copy(self, view: View | None = None) -> View:
-        view = view or self.view
-        return View(
-            revision=view.revision,
-            history=view.history,
-            meta=view.meta,
-            nodes=dict(view.nodes),
-            boots=dict(view.boots),
-            buckets=dict(view.buckets),
-            links=dict(view.links),
-        )
-
     def snapshot(self, history: History | None = None) -> View:
         """Everything at this moment, with revisions as the nodes count."""
-        view, history = self._copy(), history or self.view.history
+        view, history = copy(self.view), history or self.view.history
         view.revision = Revision(history.base + view.revision)
         view.buckets = {b: _counted(v, history) for b, v in view.buckets.items()}  # type: ignore[misc]
         view.history = history
