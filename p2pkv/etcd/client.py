@@ -46,10 +46,6 @@ from p2pkv.host import grpc_use
 
 log = logging.getLogger("p2pkv.etcd")
 
-OPERATIONS_MAX = 128
-"""etcd's default limit for the guards, and for the operations, of one transaction."""
-REQUEST_BYTES_MAX = 1536 * 1024
-"""etcd's default limit for one request."""
 PAGE_KEYS = 1000
 _RESTARTED_READS_MAX = 3
 _DENIALS_MAX = 2
