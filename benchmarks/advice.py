@@ -11,7 +11,6 @@ it got, with old requests fading as they do in the curve.
 from __future__ import annotations
 
 import argparse
-import json
 import lzma
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -19,7 +18,10 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
+import msgspec
+
 from p2pkv import clock
+from p2pkv.config_syntax import decode
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.store.arena import Arena
 from p2pkv.store.curve import HALF_LIFE_S, PRESENT, Curve
@@ -38,12 +40,28 @@ class Request(NamedTuple):
     keys: list[bytes]
 
 
+class Row(msgspec.Struct):
+    timestamp: float
+    input_length: int
+    hash_ids: list[int]
+
+
+def read_rows(path: Path) -> Iterator[Row]:
+    """Raises ValueError, which names the line."""
+    content = lzma.decompress(path.read_bytes()) if path.suffix == ".xz" else path.read_bytes()
+    for number, line in enumerate(decode(content).splitlines(), 1):
+        try:
+            if line.strip():
+                yield msgspec.json.decode(line, type=Row, strict=False)
+        except msgspec.DecodeError as e:
+            raise ValueError(f"line {number}: {e}") from None
+
+
 def read_trace(path: Path, block_tokens: int, salt: int) -> Iterator[Request]:
     parts = range(TRACE_BLOCK_TOKENS // block_tokens)
-    text = lzma.decompress(path.read_bytes()) if path.suffix == ".xz" else path.read_bytes()
-    for number, row in enumerate(map(json.loads, text.splitlines())):
-        keys = [b"%d/%d/%d" % (salt, block, part) for block in row["hash_ids"] for part in parts]
-        now, tokens = clock.seconds(1 + row["timestamp"] / 1000), row["input_length"]
+    for number, row in enumerate(read_rows(path)):
+        keys = [b"%d/%d/%d" % (salt, block, part) for block in row.hash_ids for part in parts]
+        now, tokens = clock.seconds(1 + row.timestamp / 1000), row.input_length
         yield Request(now + number, tokens, keys[: tokens // block_tokens])  # no two at once
 
 

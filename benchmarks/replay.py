@@ -160,8 +160,8 @@ def main(arguments: list[str] | None = None) -> int:
     args = parser.parse_args(arguments)
     try:
         trace = [r for r in read_trace(args.trace, TRACE_BLOCK_TOKENS, salt=0) if r.keys]
-    except (OSError, ValueError, LookupError, TypeError, lzma.LZMAError) as e:
-        parser.error(f"{args.trace}: no lines with timestamp, input_length and hash_ids: {e!r}")
+    except (OSError, ValueError, lzma.LZMAError) as e:
+        parser.error(f"{args.trace}: {e}; each line needs timestamp, input_length and hash_ids")
     if not trace:
         parser.error(f"{args.trace}: no request has {TRACE_BLOCK_TOKENS} tokens")
     result = measure(trace, args)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 from collections.abc import Iterator, Sequence
 from multiprocessing import get_context
@@ -50,6 +51,7 @@ def make_replayable() -> None:
 
 def _prepare_process() -> None:
     make_replayable()
+    logging.disable(logging.ERROR)  # of faults that were planted
     gc.freeze()
     gc.set_threshold(50_000)
 
