@@ -188,7 +188,8 @@ class Host:
         """B has a copy of these in sync, and grants their reads for an hour. To be called once."""
         record = owned(A, B, epoch=2, revision=2)
         self.replicas.adopt({BucketId(b): record for b in buckets}, now)
-        acks = [NewEpochAck(b, 2, 0, SyncSession(2)) for b in buckets]
+        applied = self.replicas.logs.applied()
+        acks = [NewEpochAck(b, 2, applied[b], SyncSession(2)) for b in buckets]
         self.replicas.take_talk(Talk(B, A, new_epoch_acks=acks), now)
         self.replicas.tick(now)
         [beacon] = [talk.beacon for talk in self.replicas.talk() if talk.beacon]
