@@ -50,6 +50,7 @@ class EtcdModel:
         self.events: list[Event] = []
         self.watchers: list[Callable[[], None]] = []
         """Told once, of the next change."""
+        self._calendar = CALENDAR
         self.down = False
         self.cut: set[int] = set()
         """Numbers of the nodes that do not reach it."""
@@ -130,8 +131,9 @@ class EtcdModel:
     def register(self, node: NodeId) -> Member:
         """A new life begins."""
         boot = self.view.boots.get(node, 0) + 1
+        self._calendar += 1  # ``Registration`` assumes that no two starts fall into one second
         if self.backed_up:
-            boot = max(boot, CALENDAR + self.world.now // 1_000_000)
+            boot = max(boot, self._calendar)
         member = Member(node, BootId(boot))
         self._put("boots", node, member.boot)
         self._open_session(member, draining=False)
