@@ -52,6 +52,8 @@ class Beliefs:
         life, bucket, until = self._life, replica.bucket, replica.serve_until()
         if until <= life.now or (record := self._auditor.in_force(bucket)).epoch != replica.tenure:
             return
+        if bucket in self._auditor.forgotten and record != replica.record:
+            return  # etcd's last answer was still on its way here when the auditor gave it up
         for member in copies(record):
             if (other := self._auditor.lives.get(member, life)) is not life:
                 leases = other.replicas.leases
