@@ -16,6 +16,7 @@ enum { ARENA = 512 << 10, VALUE_MAX = 8 << 10, KEYS = 3000, KEPT = 8, PUTS = 150
 
 static struct p2pkv_store *store;
 static _Atomic bool done;
+static uint64_t deleted;
 
 /* The first KEPT are pinned, and there whenever their gate is open. Number 0 has its own bucket. */
 static struct p2pkv_key key_of(unsigned number, char bytes[128]) {
@@ -68,7 +69,8 @@ static void *write_on(void *first) {
             p2pkv_lock(store);
             p2pkv_delete_range(store, &(struct p2pkv_range){1, zeros, NULL, 60, 0}, KEYS, &count,
                                NOW);
-            assert(count > 0 && p2pkv_audit(store) == NULL);
+            deleted += count; /* none, if the other writer has just done the same */
+            assert(p2pkv_audit(store) == NULL);
             p2pkv_unlock(store);
         }
     }
@@ -136,6 +138,7 @@ int main(void) {
         pthread_join(threads[i], NULL);
     }
     assert(p2pkv_audit(store) == NULL);
+    assert(deleted > 0);
     p2pkv_store_close(store);
     return 0;
 }
