@@ -23,7 +23,6 @@ import weakref
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, Protocol
-from weakref import WeakSet
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -73,9 +72,11 @@ class Checked(Memory, Protocol):
 class SharedArena:
     """A node's memory, mapped; once in a process for all that use it."""
 
+    closed = False
+    """No forked process needs it: a program is given no address in it."""
+
     def __init__(self, mapping: mmap.mmap, fd: int, path: str) -> None:
         self.path = path
-        self.mapping = mapping
         self.view = memoryview(mapping)
         self.size = len(mapping)
         self._fd = os.dup(fd)
@@ -85,8 +86,6 @@ class SharedArena:
         self.index: Map | None = None
         """The index that the node publishes."""
         self.address = address_of(self.view)
-        self.lessors: WeakSet[Any] = WeakSet()
-        """By which views of it were given to the program."""
         leave_memory(self)
 
     @classmethod
@@ -119,10 +118,9 @@ class SharedArena:
         finally:
             os.close(fd)
 
-    @property
-    def closed(self) -> bool:
-        """Whether a forked process may need it: it has copies of the program's views."""
-        return any(lessor.views for lessor in list(self.lessors))
+    def map_read_only(self) -> memoryview:
+        """Once more, for what a program gets to see. Raises OSError."""
+        return memoryview(mmap.mmap(self._fd, self.size, prot=mmap.PROT_READ))
 
     def _map_index(self, fd: int, offset: int, size: int, clock_of: str) -> Map | None:
         """None: it cannot be read here, so the node is asked for everything."""

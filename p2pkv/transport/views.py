@@ -3,6 +3,9 @@
 The node keeps what is viewed until it is told that the last view is gone, or until the kernel says
 that the connection by which it was asked for is: a client that is stopped keeps its views, one that
 dies does not. So views have a connection of their own, which is closed only when none is left.
+
+They have a mapping of their own, too, which cannot be written: torch and C code ignore that a
+buffer says so, and would change the value for all its readers.
 """
 
 from __future__ import annotations
@@ -17,7 +20,9 @@ from typing import Any, Final
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
+from p2pkv.host.forks import leave_memory
 from p2pkv.protocol import wire
+from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport.client_connection import ClientConnection
@@ -40,6 +45,8 @@ class Lessor:
     ) -> None:
         """Raises OSError."""
         self._arena = arena
+        self._memory = arena.map_read_only()
+        self.path, self.address, self.size = arena.path, address_of(self._memory), arena.size
         self._socket, self._preface, self._prover = open_data(
             welcome, session, local=True, patient=True
         )
@@ -54,12 +61,17 @@ class Lessor:
         self._ended = False
         self.broken = False
         """It cannot be used for more views."""
-        arena.lessors.add(self)
+        leave_memory(self)
 
     @property
     def views(self) -> int:
         """How many there are."""
         return len(self._live) - len(self._gone)
+
+    @property
+    def closed(self) -> bool:
+        """Whether a forked process is to keep the mapping: it has copies of the views."""
+        return self.views > 0
 
     def call(self, keys: list[bytes], deadline_ns: int) -> Answer:
         """Views of the values; ``Reply.values`` has them, with None where a status says why.
@@ -145,7 +157,8 @@ class Lessor:
             self._live[token] = None
             self._gone.append(token)
             return memoryview(b"")
-        memory = (ctypes.c_char * size).from_buffer(self._arena.mapping, offset)
+        memory: Any = (ctypes.c_char * size).from_address(self.address + offset)
+        memory.lessor = self  # mapping and connection must outlive the client
         self._live[token] = weakref.ref(memory, self._returned(token))
         return memoryview(memory).cast("B").toreadonly()
 

@@ -258,6 +258,16 @@ class TestViews:
             child.kill()
             child.wait(10)
 
+    def test_code_that_ignores_read_only_spoils_no_value(
+        self, cluster: Cluster, kv: Client
+    ) -> None:
+        """As an operation in place on ``torch.frombuffer(view)`` does."""
+        publish(kv, {"k": bytes(MIB)})
+        command = [sys.executable, "-c", _WRITER, ",".join(cluster.etcd.endpoints), cluster.name]
+        child = subprocess.run(command, stdout=subprocess.PIPE, timeout=60, check=False)
+        assert kv.get("k") == bytes(MIB)
+        assert (child.stdout, child.returncode) == (b"viewing\n", -signal.SIGSEGV)
+
     def test_views_outlive_their_client(self, cluster: Cluster, kv: Client) -> None:
         value = os.urandom(MIB)
         publish(kv, {"k": value})
@@ -265,6 +275,8 @@ class TestViews:
             other.exists("k")
             other.exists("k")
             view = other.get("k", zero_copy=True)
+        del other
+        gc.collect()
         kv.delete("k")
         for i in range(100):
             kv.put(f"fill{i}", os.urandom(MIB))
@@ -416,13 +428,16 @@ class TestViewsOfAnEventLoop:
                 assert await other.get("none", zero_copy=True) is None
 
 
-_VIEWER = """
-import sys, time
+_VIEWING = """
+import ctypes, resource, sys, time
 from p2pkv import Client
+from p2pkv.protocol.buffers import address_of
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 kv = Client(sys.argv[1].split(","), cluster=sys.argv[2])
 kv.exists("k"), kv.exists("k")
 view = kv.get("k", zero_copy=True)
 assert kv._ops.router.published and len(view) == 1 << 20
 print("viewing", flush=True)
-time.sleep(60)
 """
+_VIEWER = _VIEWING + "time.sleep(60)"
+_WRITER = _VIEWING + "ctypes.memset(address_of(view), 1, 8)"
