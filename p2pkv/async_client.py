@@ -13,7 +13,7 @@ from p2pkv.client import PIN_TTL_S, BaseClient, scan_cursor
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH
 from p2pkv.host.finalizers import watch
-from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of, put_options
+from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key
 from p2pkv.operations.prefixes import Prefix
@@ -46,15 +46,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                   timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put``: the number of copies; 0: not stored, as with ``if_absent`` where the
         key is there, or on a key that was put with ``write_once`` when this put does not say so."""
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         if self._driver.turn_is_over():
             await self._driver.let_others_run()
@@ -87,15 +80,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                        ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
                        cost: float | None = None, timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put_from``."""
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         return await self._driver.run(self._ops.put_from(key, parts, options, timeout))
 
@@ -141,15 +127,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                         batch: bool = False, cost: float | None = None,
                         timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put``."""
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
         if self._driver.turn_is_over():
@@ -195,15 +174,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                              cost: float | None = None,
                              timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put_from``."""
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         if self._driver.turn_is_over():
             await self._driver.let_others_run()

@@ -21,7 +21,7 @@ from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, InvalidArgument, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of, put_options
+from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
 from p2pkv.operations.near_cache import NearCache
@@ -228,15 +228,8 @@ class Client(BaseClient, TensorCalls):
 
         ``kv[key] = value`` is the same, and raises Conflict where nothing was stored.
         """
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         done = self._direct.put([key], [value], options, timeout)
         if isinstance(done, list):
@@ -268,15 +261,8 @@ class Client(BaseClient, TensorCalls):
 
         ``parts``: a sequence of contiguous buffers or ``(address, length)`` pairs, or one of them.
         """
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         return self._driver.run(self._ops.put_from(key, parts, options, timeout))
 
@@ -344,15 +330,8 @@ class Client(BaseClient, TensorCalls):
                   batch: bool = False, cost: float | None = None,
                   timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put`` of many (a mapping, or pairs). Returns what ``put`` does for each, in order."""
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
         done = self._direct.put(keys, values, options, timeout)
@@ -403,15 +382,8 @@ class Client(BaseClient, TensorCalls):
                        cost: float | None = None,
                        timeout: float | None = None) -> list[int]:  # fmt: skip
         """``put_from`` of many: the parts of each value. Returns the copies of each, in order."""
-        options = put_options(
-            if_absent,
-            write_once,
-            soft_pin,
-            hard_pin,
-            ttl,
-            min_replicas,
-            batch or self._config.batch,
-            cost,
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):

@@ -32,6 +32,7 @@ from p2pkv.operations.arguments import (
     milliseconds,
     nanoseconds,
     pairs_of,
+    put_options,
 )
 from p2pkv.operations.batches import (
     FlagBatch,
@@ -323,6 +324,23 @@ class Operations:
         return op.results
 
     # -- put
+
+    def put_options(
+        self,
+        if_absent: bool,
+        write_once: bool,
+        soft_pin: bool,
+        hard_pin: bool,
+        ttl: float | None,
+        min_replicas: int,
+        batch: bool,
+        cost: float | None,
+    ) -> PutOptions:
+        """With what the client says of all its puts. Raises InvalidArgument."""
+        batch = batch or self.config.batch
+        return put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
+        )
 
     def put(
         self,

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import Driver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
-from p2pkv.operations.arguments import Key, encode_keys, pairs_of, put_options
+from p2pkv.operations.arguments import Key, encode_keys, pairs_of
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of, name_of, only
 from p2pkv.protocol.requests import Operation
@@ -231,8 +231,8 @@ class TensorCalls:
         Raises InvalidArgument for a tensor that cannot be stored (one that requires grad: give
         ``tensor.detach()``), DeviceError.
         """
-        options = put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         return int(only(self._put_tensors([key], [tensor], options, timeout)))
 
@@ -246,8 +246,8 @@ class TensorCalls:
         Tensors of GPUs that go through pinned memory go in groups of 32 MiB, and ``timeout`` is
         that of each group.
         """
-        options = put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         keys, tensors = pairs_of(items)
         return all_of(self._put_tensors(keys, tensors, options, timeout))
@@ -350,8 +350,8 @@ class AsyncTensorCalls:
                          ttl: float | None = None, batch: bool = False, cost: float | None = None,
                          timeout: float | None = None) -> int:  # fmt: skip
         """See ``Client.put_tensor``."""
-        options = put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         return int(only(await self._put_tensors([key], [tensor], options, timeout)))
 
@@ -362,8 +362,8 @@ class AsyncTensorCalls:
                                cost: float | None = None,
                                timeout: float | None = None) -> list[int]:  # fmt: skip
         """See ``Client.batch_put_tensor``."""
-        options = put_options(
-            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch or self._ops.config.batch, cost
+        options = self._ops.put_options(
+            if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         keys, tensors = pairs_of(items)
         return all_of(await self._put_tensors(keys, tensors, options, timeout))
