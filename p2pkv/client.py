@@ -366,7 +366,8 @@ class Client(BaseClient, TensorCalls):
         it uses for nothing else until each is released (``memoryview.release``, or with the last
         reference to it and to all that was made of it), whatever becomes of the key; they count
         against the node's ``view_quota_bytes`` (QuotaExceeded). Values of other nodes are copied
-        into memory of this process, and so are all with ``path="tcp"`` or ``"zmq"``.
+        into memory of this process, and so are all with ``path="tcp"`` or ``"zmq"``, and those
+        that are compared with checksums.
         """
         hints = get_hints(within)
         if zero_copy:

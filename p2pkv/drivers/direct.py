@@ -80,6 +80,8 @@ class Direct:
             return None
         if type(keys) is not list or type(values) is not list or len(keys) != len(values):
             return None
+        if len(keys) > 1 and not options.write_once and not _are_distinct(keys):
+            return None
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         return self._ask(PUT, keys, values, _pack(options), wait_ns)
 
@@ -135,6 +137,14 @@ def _ask_beside(
     if kind == PUT and type(outcome) is list:
         near.discard([key.encode() if isinstance(key, str) else key for key in keys])
     return outcome
+
+
+def _are_distinct(keys: list[Any]) -> bool:
+    """Else a retry could undo a later value of its key: see ``PutBatch.superseded``."""
+    try:
+        return len(set(keys)) == len(keys)
+    except TypeError:
+        return False
 
 
 def _wait_ns(timeout: float) -> int:

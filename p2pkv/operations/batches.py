@@ -364,6 +364,24 @@ class PutBatch(Keyed):
         self.corrupt: list[int] = []
         """Items that did not arrive as they were sent, and were not stored."""
 
+    def superseded(self, items: Sequence[int]) -> dict[int, int]:
+        """Items that need not be sent, each with the one of the same key whose value stays.
+
+        Messages, retries and pieces overtake each other, so only that one may leave.
+        """
+        keys, options = self.keys, self.options
+        if len(set(keys)) == len(keys):
+            return {}
+        first_stays = options.if_absent or options.write_once
+        stays = {keys[i]: i for i in (reversed(items) if first_stays else items)}
+        return {i: stays[keys[i]] for i in items if stays[keys[i]] != i}
+
+    def settle_superseded(self, superseded: dict[int, int]) -> None:
+        """As if all had been put in their order."""
+        for item, by in superseded.items():
+            result = self.results[by]
+            self.results[item] = 0 if self.options.if_absent and isinstance(result, int) else result
+
     def request(self, to: Member, items: Sequence[int]) -> Request:
         keys, sizes, values = self.keys, self.sizes, self.values
         if len(items) == len(keys):

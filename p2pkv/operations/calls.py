@@ -225,9 +225,12 @@ class Operations:
         return view
 
     def _views(self, keys: list[bytes], timeout: float | None) -> Operation[list[Any]]:
-        ctx = self.context(timeout)
-        buckets = yield from self._buckets(ctx, keys)
-        values = yield from self._run_get(ctx, ViewBatch(keys, buckets, self.copy))
+        if self._reading == Checksums.ALL or (self._reading and not all(self.memories(keys))):
+            values = yield from self._get(keys, None, timeout, None)  # only copies are compared
+        else:
+            ctx = self.context(timeout)
+            buckets = yield from self._buckets(ctx, keys)
+            values = yield from self._run_get(ctx, ViewBatch(keys, buckets, self.copy))
         return [memoryview(value) if isinstance(value, bytes) else value for value in values]
 
     def _get(
@@ -412,6 +415,8 @@ class Operations:
         buckets = yield from self._buckets(ctx, keys)
         op = PutBatch(keys, buckets, values, options, self._writing)
         left = range(len(keys)) if begun is None else begun.left
+        if superseded := op.superseded(left):
+            left = [i for i in left if i not in superseded]
         bound, sizes = ctx.limits.message_bytes_max, op.sizes
         large = [i for i in left if sizes[i] > bound] if sum(sizes) > bound else ()
         yield from _run_put(ctx, op, sorted({*left} - {*large}) if large else left, begun)
@@ -419,6 +424,7 @@ class Operations:
             op.results[i] = yield from _caught(
                 large_values.put_large(ctx, keys[i], buckets[i], values[i], options, self._writing)
             )
+        op.settle_superseded(superseded)
         return op.results
 
     # -- whether keys are there; deleting, keeping

@@ -66,6 +66,18 @@ def test_put_if_absent_keeps_what_is_there(kv: Any, name: str) -> None:
     assert kv.get(name) == b"first"
 
 
+@pytest.mark.parametrize("options", [{}, {"if_absent": True}, {"write_once": True}])
+def test_a_key_that_comes_twice_in_a_batch_is_put_in_order_whatever_is_sent_first(
+    cluster: Cluster, name: str, options: dict[str, bool]
+) -> None:
+    large, small = bytes(2 << 20), b"small"  # the large one goes in pieces, after all others
+    with cluster.client(limits={"message_bytes_max": 1 << 20}) as kv:
+        kv.put(name + "connected", b"")
+        copies = kv.batch_put([(name, large), (name + "other", b""), (name, small)], **options)
+        assert copies == [1, 1, 0 if "if_absent" in options else 1]
+        assert kv.get(name) == (large if options else small)
+
+
 def test_write_once_keeps_what_is_there(kv: Any, name: str) -> None:
     assert kv.put(name, b"first", write_once=True) == 1
     assert kv.put(name, b"again", write_once=True) == 1

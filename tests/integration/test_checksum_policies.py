@@ -97,6 +97,18 @@ def test_single_gets_and_gets_into_buffers_raise_it(cluster: Cluster, path: str)
             assert kv.get_into("two", targets) is None
 
 
+@pytest.mark.parametrize(("path", "policy"), [("auto", "always"), ("tcp", "remote")])
+def test_views_raise_it(cluster: Cluster, path: str, policy: str) -> None:
+    value = data_of(100 << 10)
+    with cluster.client(path=path, checksums=policy) as kv:
+        kv.put("viewed", value)
+        with kv.get("viewed", zero_copy=True) as view:
+            assert (view, view.readonly) == (value, True)
+        hit(cluster, value)
+        with pytest.raises(CorruptValue):
+            kv.get("viewed", zero_copy=True)
+
+
 def test_tensors_raise_it(cluster: Cluster) -> None:
     with cluster.client(checksums="always") as kv:
         tensor = np.frombuffer(data_of(64 << 10), dtype=np.int32)
