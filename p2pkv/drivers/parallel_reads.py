@@ -9,9 +9,10 @@ connection to each owner.
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from p2pkv.errors import BatchError
@@ -62,6 +63,7 @@ class Lanes:
             return read(keys, targets, timeout)
         wanted = self._ops.config.timeout_s if timeout is None else timeout
         deadline = time.monotonic() + nanoseconds("timeout", wanted) / 1e9
+        writing, ended = {part: threading.Lock() for part in parts}, False
 
         def read_part(part: range) -> list[Any]:
             some, left = slice(part.start, part.stop), deadline - time.monotonic()
@@ -70,12 +72,19 @@ class Lanes:
             except BatchError as e:
                 return list(e.results)
 
-        others = [self._threads.submit(read_part, part) for part in parts[1:]]
+        def read_aside(part: range) -> list[Any]:
+            with writing[part]:
+                return [] if ended else read_part(part)
+
         try:
+            others = [self._threads.submit(read_aside, part) for part in parts[1:]]
             results = read_part(parts[0])
-        finally:
-            wait(others)  # they write to the caller's buffers
-        return all_of(results + [result for other in others for result in other.result()])
+            return all_of(results + [result for other in others for result in other.result()])
+        finally:  # an interrupt may come anywhere above, and the buffers are the caller's again
+            ended = True
+            for lock in writing.values():
+                with lock:
+                    pass
 
     def _parts(self, keys: Any, targets: Any) -> list[range]:
         """Nothing for arguments that are no lists, which an operation takes as they come.

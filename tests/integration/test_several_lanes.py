@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from support import figure
 
 from p2pkv import BatchError, Client, ClosedClient, InvalidArgument, TooLarge
+from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ForkedClient
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
@@ -66,6 +68,32 @@ def test_what_is_wrong_with_arguments_is_told_before_anything_is_read(kv: Client
     with pytest.raises(InvalidArgument):
         kv.batch_get_into(KEYS, [*buffers[:-1], bytes(2 * MIB)])
     assert not any(map(any, buffers))
+
+
+def test_an_interrupt_waits_for_the_lanes_that_still_write(kv: Client) -> None:
+    caller, mine_done, left = threading.get_ident(), threading.Event(), threading.Event()
+    late = []
+
+    def read(keys: list[str], buffers: list[bytearray], timeout: float) -> list[Any]:
+        if threading.get_ident() == caller:
+            mine_done.set()
+        elif keys[-1] == KEYS[-1]:
+            mine_done.wait(10)
+            left.wait(0.1)  # by now the caller waits for this lane
+            signal.pthread_kill(caller, signal.SIGUSR1)
+            late.append(left.wait(0.3))
+        return [len(buffer) for buffer in buffers]
+
+    lanes = Lanes(kv._ops)
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            lanes.read(read, KEYS, [bytearray(len(value)) for value in VALUES], None)
+        left.set()
+    finally:
+        lanes.close()
+        signal.signal(signal.SIGUSR1, before)
+    assert late == [False]
 
 
 def test_a_closed_client_has_no_threads_and_a_forked_one_says_so(cluster: Cluster) -> None:
