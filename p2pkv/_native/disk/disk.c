@@ -81,6 +81,7 @@ static void release(Disk *disk) {
         free(disk->buffers[i].bytes), free(disk->buffers[i].footer.bytes);
     free(disk->buckets);
     free(disk->segments);
+    free(disk->gone);
     free(disk);
 }
 

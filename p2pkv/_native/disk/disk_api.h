@@ -147,6 +147,12 @@ P2PKV_EXPORT void p2pkv_disk_void_range(struct p2pkv_disk *disk, uint32_t bucket
 /* Voids all its blocks and zeroes its note, in constant time. */
 P2PKV_EXPORT void p2pkv_disk_drop(struct p2pkv_disk *disk, uint32_t bucket);
 
+enum { P2PKV_REMOVALS = 65536 };
+/* Adds to a ring of so many key hashes, from position `at` on, those of the blocks that gave way or
+ * were voided one by one since the last call. Returns the next position. That is more than a ring
+ * further on if they were too many, or the disk has turned off. */
+P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, uint64_t *ring, uint64_t at);
+
 /* Whether no power cut can undo a void or a note. Takes no lock. False only after a bucket's first
  * change in some seconds, whose dirty bit must be synced. */
 P2PKV_EXPORT bool p2pkv_disk_is_settled(const struct p2pkv_disk *disk);

@@ -168,6 +168,29 @@ void disk_unlink(Disk *disk, uint64_t position) {
     bucket->bytes -= entry->size;
 }
 
+/* Unlinks the last block of its key. */
+void disk_give_up(Disk *disk, uint64_t position) {
+    if (disk->gone != NULL)
+        disk->gone[disk->gone_count++ % P2PKV_REMOVALS] = disk_live_entry(disk, position)->hash;
+    disk_unlink(disk, position);
+}
+
+uint64_t p2pkv_disk_take_gone(Disk *disk, uint64_t *ring, uint64_t at) {
+    lock(disk);
+    for (uint64_t i = 0; i < min(disk->gone_count, P2PKV_REMOVALS); i++)
+        ring[(at + i) % P2PKV_REMOVALS] = disk->gone[i];
+    at += disk->gone_count;
+    disk->gone_count = 0;
+    if (is_on(disk) && disk->gone == NULL) {
+        disk->gone = malloc(P2PKV_REMOVALS * sizeof *disk->gone);
+    } else if (!is_on(disk) && disk->gone != NULL) {
+        at += P2PKV_REMOVALS + 1;
+        free(disk->gone), disk->gone = NULL;
+    }
+    unlock(disk);
+    return at;
+}
+
 /* Given key and position, fills in the rest; whether it may be served. */
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now) {
     const struct entry *entry = disk_live_entry(disk, block->position);

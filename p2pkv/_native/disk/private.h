@@ -125,6 +125,8 @@ struct p2pkv_disk {
     bool buried;  /* a tombstone is synced */
     bool crowded; /* a bucket's range marks should be swept at once */
 
+    uint64_t *gone, gone_count; /* see `p2pkv_disk_take_gone`; NULL until it is called */
+
     Read *this_pass, *next_pass;
     uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;
     struct p2pkv_disk_figures figures;
@@ -235,6 +237,7 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *describ
 void disk_link(Disk *disk, uint64_t position);
 void disk_link_all(Disk *disk);
 void disk_unlink(Disk *disk, uint64_t position);
+void disk_give_up(Disk *disk, uint64_t position);
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
 
 /* voids.c */

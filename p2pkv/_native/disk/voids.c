@@ -6,7 +6,7 @@ bool disk_void_at(Disk *disk, uint64_t position) {
     const struct entry *entry = disk_live_entry(disk, position);
     if (entry != NULL) {
         disk_soil(disk, entry->bucket);
-        disk_unlink(disk, position);
+        disk_give_up(disk, position);
         disk_save_live(disk, position);
         disk->figures.voided++;
     }

@@ -167,7 +167,7 @@ static void retire_oldest(Disk *disk) {
     struct segment *segment = segment_of(disk, disk->oldest);
     for (uint32_t i = 0; i < segment->count; i++) {
         if (disk_live_entry(disk, first_position(disk->oldest) + i)) {
-            disk_unlink(disk, first_position(disk->oldest) + i);
+            disk_give_up(disk, first_position(disk->oldest) + i);
             disk->figures.evicted++;
         }
         if ((i + 1) % RETIRED_AT_ONCE == 0) {

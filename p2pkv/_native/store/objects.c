@@ -115,10 +115,12 @@ static void note_removal(Store *store, const struct p2pkv_key *key, enum p2pkv_r
 }
 
 void p2pkv_add_removals(Store *store, uint64_t since, uint64_t most, struct p2pkv_packer *out) {
-    bool kept = store->removals != NULL && since <= store->removed &&
-                store->removed - since <= min(most, REMOVALS);
-    if (store->removals == NULL)
+    bool kept = store->removals != NULL;
+    if (!kept)
         store->removals = malloc(REMOVALS * sizeof *store->removals);
+    if (store->tier.disk && store->removals != NULL)
+        store->removed = p2pkv_disk_take_gone(store->tier.disk, store->removals, store->removed);
+    kept = kept && since <= store->removed && store->removed - since <= min(most, REMOVALS);
     p2pkv_add_array(out, 2);
     p2pkv_add_uint(out, store->removed);
     if (!kept) {

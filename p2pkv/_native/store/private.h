@@ -83,7 +83,7 @@ struct counters {
     uint64_t refused_memory, refused_quota, refused_size;
 };
 
-enum { AGES = 22, DEPARTURES = 1 << 16, REMOVALS = 1 << 16 };
+enum { AGES = 22, DEPARTURES = 1 << 16, REMOVALS = P2PKV_REMOVALS };
 
 /* What has left, by reason. `ages[i]` counts those younger than 2^i seconds, and no younger. */
 struct lost {

@@ -1,0 +1,75 @@
+"""What a store with a disk tells routers, and those who ask how much memory is worth it."""
+
+from contextlib import closing
+from random import Random
+
+import pytest
+from storeside import KIB, Keyed, S, named
+
+from p2pkv.operations.removals import key_hash
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.store import ALL
+from p2pkv.store.tier import TierOptions
+from p2pkv.testing.memory_device import MemoryDevice
+
+FIT = 64
+
+
+class Tiered(Keyed):
+    def __init__(self):
+        self.device = MemoryDevice(Random(1), 8, 128 * KIB)
+        self.disk = self.device.open(1, S, 10**18)
+        tier = TierOptions(self.disk, lambda: Lineage("", 0), "all", threaded=False)
+        super().__init__(FIT * 4 * KIB, tier=tier)
+        self.position = self.store.removals(None, 0).position
+
+    def work(self):
+        self.disk.work(self.now)
+        self.store.tier.loads.finish(self.now)
+
+    def save(self, keys):
+        for key in keys:
+            self.now += 1
+            self.put(key)
+            self.store.tier.write(self.now)
+            self.work()
+
+    def gone(self, keys):
+        there = self.store.presence(*self.at(keys), self.now)
+        return {key_hash(key) for key, found in zip(keys, there, strict=True) if not found}
+
+    def removed(self):
+        told = self.store.removals(self.position, ALL)
+        self.position = told.position
+        return told.hashes
+
+
+@pytest.fixture
+def kv():
+    made = Tiered()
+    with closing(made.disk), made:
+        yield made
+
+
+def test_a_key_is_removed_when_it_leaves_the_disk_and_not_before(kv):
+    kv.save(keys := named(range(2 * FIT)))
+    assert kv.missing(keys)
+    assert kv.removed() == []
+    kv.save(named(range(3 * FIT), "more"))
+    assert set() < kv.gone(keys) == set(kv.removed())
+    assert kv.removed() == []
+
+
+def test_a_deleted_range_is_removed_from_the_disk_too(kv):
+    kv.save(keys := named(range(2 * FIT)))
+    kv.store.delete_range(0, b"k1", kv.now)
+    kv.work()
+    assert set() < kv.gone(keys) == set(kv.removed())
+
+
+def test_a_disk_that_turns_off_leaves_one_gap(kv):
+    kv.save(named(range(2 * FIT)))
+    kv.device.fail(0, "enospc")
+    kv.save(named(range(FIT), "more"))
+    assert kv.disk.figures().error
+    assert [kv.removed(), kv.removed()] == [None, []]
