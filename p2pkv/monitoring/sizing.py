@@ -42,9 +42,11 @@ def sizing(seen: Observation) -> Sizing:
         Point(step / PRESENT, int(memory * step / PRESENT), found / curve.asked)
         for step, found in enumerate(curve.found)
     ]
-    sentences = list(
-        _verdict(points, "tokens" if any(n.report.engines for n in nodes) else "bytes")
-    )
+    unit = "tokens" if any(n.report.engines for n in nodes) else "bytes"
+    sentences = list(_verdict(points, unit))
+    if any(node.figure("disk_limit_bytes") for node in nodes):
+        in_all = points[PRESENT].hit_rate + curve.loaded / curve.asked
+        sentences.append(f"That counts memory alone; with the disks {in_all:.0%} were found.")
     if not any(node.figure("objects_evicted_total") for node in nodes):
         sentences.append("Nothing was evicted yet, so longer traffic may need more.")
     if left_out := seen.nodes.keys() - curves.keys():

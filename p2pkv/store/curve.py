@@ -26,6 +26,8 @@ class Curve(msgspec.Struct, frozen=True):
     sampled: float
     squares: float
     """The sums of what each sampled request stands for, and of its square."""
+    loaded: float = 0.0
+    """What was asked, not found in memory, and came from disk."""
 
     @classmethod
     def of(cls, demand: Sequence[float]) -> Self:
@@ -34,12 +36,14 @@ class Curve(msgspec.Struct, frozen=True):
         It starts from the bytes that were really read, and takes only differences from the sample.
         So it does not matter whether a very hot key is in that (SHARDS-adj).
         """
-        read, put, sampled, squares, *by_step = demand
+        read, loaded, put, sampled, squares, *by_step = demand
+        loaded = min(loaded, read)  # a prefetch may be in vain
+        read -= loaded
         reads, puts = by_step[: STEPS + 1], by_step[STEPS + 1 :]
         lru = list(accumulate(map(float.__add__, reads, puts), initial=read - sum(reads)))
         less = [min(max(found, 0.0), read) for found in lru[1:PRESENT]]
         more = [min(max(found, read), read + put) for found in lru[PRESENT + 1 : STEPS + 1]]
-        return cls(read + put, [0.0, *less, read, *more], sampled, squares)
+        return cls(read + put, [0.0, *less, read, *more], sampled, squares, min(loaded, put))
 
     @classmethod
     def together(cls, curves: Sequence[Curve]) -> Self:
@@ -49,6 +53,7 @@ class Curve(msgspec.Struct, frozen=True):
             [sum(curve.found[step] for curve in curves) for step in range(STEPS + 1)],
             sum(curve.sampled for curve in curves),
             sum(curve.squares for curve in curves),
+            sum(curve.loaded for curve in curves),
         )
 
     @property

@@ -10,10 +10,10 @@ from p2pkv.store.curve import PRESENT, STEPS, Curve
 from p2pkv.types import Member
 
 
-def node(rate, asked=5000, name="a", **figures):
+def node(rate, asked=5000, name="a", loaded=0, **figures):
     """``rate`` gives the hit rate for a factor of the memory; None: an older version."""
-    steps = range(STEPS + 1)
-    curve = rate and Curve(asked, [asked * rate(step / PRESENT) for step in steps], asked, asked)
+    found = rate and [asked * rate(step / PRESENT) for step in range(STEPS + 1)]
+    curve = rate and Curve(asked, found, asked, asked, loaded)
     usual = {"memory_limit_bytes": 16 << 30, "objects_evicted_total": 1, "metadata_limit_bytes": 9}
     return Said(NodeStats(Member(name, 1), {}, usual | figures), report=Report(curve=curve))
 
@@ -35,6 +35,7 @@ def rising(factor):
         (node(lambda f: min(0.5, f)), "added little. Down to 8.0 GiB you lose little."),
         (node(lambda f: 0.5, objects_evicted_total=0), "Nothing was evicted yet"),
         (node(rising, memory_missing_bytes=8 << 30), "twice the memory (16.0 GiB)"),
+        (node(rising, loaded=2500, disk_limit_bytes=1), "with the disks 90% were found"),
         (node(rising, asked=0), "too little traffic"),
         (node(rising, asked=999), "999 of 1000"),
         (node(rising, metadata_bytes=9), "raise `metadata_limit_bytes`"),

@@ -4,9 +4,10 @@ from contextlib import closing
 from random import Random
 
 import pytest
-from storeside import KIB, Keyed, S, named
+from storeside import KIB, PAGE, Keyed, S, named
 
 from p2pkv.operations.removals import key_hash
+from p2pkv.store.curve import PRESENT
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import ALL
 from p2pkv.store.tier import TierOptions
@@ -73,3 +74,16 @@ def test_a_disk_that_turns_off_leaves_one_gap(kv):
     kv.save(named(range(FIT), "more"))
     assert kv.disk.figures().error
     assert [kv.removed(), kv.removed()] == [None, []]
+
+
+def test_a_value_from_disk_is_a_hit_only_with_more_memory(kv):
+    kv.save(keys := named(range(int(1.6 * FIT))))
+    for key in keys:
+        kv.now += S
+        kv.store.tier.loads.ask({(0, key): PAGE}, None, kv.now)
+        kv.work()
+        assert kv.get(key)
+    curve = kv.store.curve(kv.now)
+    rates = [curve.found[int(f * PRESENT)] / curve.asked for f in (0.5, 1, 1.5, 1.75, 4)]
+    assert rates == pytest.approx([0, 0, 0, 0.5, 0.5], abs=0.01)
+    assert curve.loaded / curve.asked == pytest.approx(0.5, abs=0.01)

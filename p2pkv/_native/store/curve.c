@@ -4,7 +4,8 @@
  * construction with SHARDS", FAST 2015). store/curve.py reads it.
  *
  * Engines get the prefix that is there and put the rest. So a read is a hit, a put is a miss, and a
- * put of a key in the stack is a hit that more memory would have given.
+ * put of a key in the stack is a hit that more memory would have given. A load from disk counts as
+ * such a put, in place of the read that follows it.
  *
  * The range shrinks when there are too many samples, or too many uses of them in a second. Unlike
  * in the paper it also grows again. A sample keeps the scale of the smallest range since its last
@@ -53,7 +54,8 @@ static void fade(struct demand *demand, uint64_t seconds) {
     double left = 1;
     for (double power = FADING; seconds > 0; seconds /= 2, power *= power)
         left *= seconds % 2 ? power : 1;
-    demand->read *= left, demand->put *= left, demand->sampled *= left, demand->squares *= left;
+    demand->read *= left, demand->loaded *= left, demand->put *= left;
+    demand->sampled *= left, demand->squares *= left;
     for (int step = 0; step <= CURVE_STEPS; step++)
         demand->reads[step] *= left, demand->puts[step] *= left;
 }

@@ -100,7 +100,7 @@ enum { CURVE_PRESENT = 16, CURVE_STEPS = 4 * CURVE_PRESENT }; /* as in curve.py 
 
 /* Bytes of values that were asked for lately. All but `read` are estimated from the sample. */
 struct demand {
-    double read, put, sampled, squares;
+    double read, loaded, put, sampled, squares;
     /* Of keys that were used before. `[i]`: they needed more than i steps of memory. */
     double reads[CURVE_STEPS + 1], puts[CURVE_STEPS + 1];
 };

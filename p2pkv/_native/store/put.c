@@ -213,6 +213,8 @@ enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pk
     record->stamp = stamp ? stamp : stamp_without_log(store, id);
     bool missed = !(record->flags & P2PKV_DECIDED) && (!old || has_expired(store, old, now));
     object_show(store, id, &key, old, id_of(store, parent, COMMITTED, COMMITTED), now);
-    curve_note(store, id, missed ? USE_PUT : USE_MEMORY);
+    bool loaded = record->flags & LOADED;
+    store->curve.demand.loaded += (double)(loaded * store->entries[id].size);
+    curve_note(store, id, missed || loaded ? USE_PUT : USE_MEMORY);
     return P2PKV_OK;
 }
