@@ -1,16 +1,22 @@
 """A node's figures as Prometheus' metrics.
 
 A figure ``x_s`` is the metric ``p2pkv_x_seconds``, unless ``_LABELLED`` makes it one of a family.
+The text is written here: ``prometheus-client`` takes 28 ms to import and 16 ms for a node's
+samples, holding the GIL against the node's event loop. Tests read it with that and ``promtool``.
 """
 
 from __future__ import annotations
 
+import os
 import re
+import resource
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from functools import cache, lru_cache
+from contextlib import suppress
+from functools import cache
 from itertools import accumulate
-from types import SimpleNamespace
+from pathlib import Path
 from typing import NamedTuple
 
 from p2pkv.monitoring.reports import Engine
@@ -87,56 +93,45 @@ class Scrape(NamedTuple):
 
 
 def render(scrape: Scrape) -> bytes:
-    import prometheus_client as library  # slow to import, and many nodes never need it
-
     families = _Families()
-    for add in (_node, _figures, _memory, _requests, _removals, _engines):
+    for add in (_node, _figures, _memory, _requests, _removals, _engines, _process):
         add(families, scrape)
-    return "".join(families.lines()).encode() + library.generate_latest(library.PROCESS_COLLECTOR)
-
-
-_Series = tuple[str, tuple[tuple[str, str], ...]]
-"""What follows the family's name, and the labels."""
+    return "".join(families.lines()).encode()
 
 
 class _Families:
     def __init__(self) -> None:
-        self._values: dict[tuple[str, str], dict[_Series, float]] = defaultdict(dict)
+        self._samples: dict[tuple[str, str], list[str]] = defaultdict(list)
 
-    def add(self, name: str, value: float, **labels: str) -> None:
+    def add(self, name: str, value: float, prefix: str = "p2pkv_", **labels: str) -> None:
         kind = "counter" if name.endswith("_total") else "gauge"
-        self._values[name, kind]["", tuple(labels.items())] = value
+        series = f"{prefix}{name}{{{_pairs(labels)}}}" if labels else prefix + name
+        self._samples[prefix + name, kind].append(f"{series} {float(value)}\n")
 
     def histogram(
         self, name: str, bounds: Sequence[tuple[int, str]], counts: Sequence[int], total: float,
         **labels: str,
     ) -> None:  # fmt: skip
-        values, pairs = self._values[name, "histogram"], tuple(labels.items())
-        below = list(accumulate(counts))
+        name, pairs, below = f"p2pkv_{name}", _pairs(labels), list(accumulate(counts))
+        samples = self._samples[name, "histogram"]
         for index, bound in (*bounds, (-1, "+Inf")):
-            values["_bucket", (*pairs, ("le", bound))] = below[index]
-        values["_count", pairs], values["_sum", pairs] = below[-1], total
+            samples.append(f'{name}_bucket{{{pairs},le="{bound}"}} {below[index]}\n')
+        samples += f"{name}_count{{{pairs}}} {below[-1]}\n", f"{name}_sum{{{pairs}}} {total}\n"
 
     def lines(self) -> Iterator[str]:
-        for (name, kind), values in self._values.items():
-            head, starts = _form(name, kind, tuple(values))
-            yield head
-            for start, value in zip(starts, values.values(), strict=True):
-                yield f"{start} {float(value)}\n"
+        for (name, kind), samples in self._samples.items():
+            short = name.removeprefix("p2pkv_")
+            text = _HELP.get(short) or short.removesuffix("_total").replace("_", " ").capitalize()
+            yield f"# HELP {name} {text}.\n# TYPE {name} {kind}\n"
+            yield from samples
 
 
-@lru_cache(256)
-def _form(name: str, kind: str, series: tuple[_Series, ...]) -> tuple[str, list[str]]:
-    """A family's text without its values. Checking and escaping it is most of a scrape's cost."""
-    import prometheus_client as library
+def _pairs(labels: dict[str, str]) -> str:
+    return ",".join([f'{name}="{_escaped(value)}"' for name, value in labels.items()])
 
-    stem = name.removesuffix("_total")
-    text = _HELP.get(name) or stem.replace("_", " ").capitalize()
-    family = library.Metric(f"p2pkv_{stem}", f"{text}.", kind)
-    for suffix, labels in series:
-        family.add_sample(f"p2pkv_{name}{suffix}", dict(labels), 0)
-    lines = library.generate_latest(SimpleNamespace(collect=lambda: [family])).decode().split("\n")
-    return f"{lines[0]}\n{lines[1]}\n", [line.rpartition(" ")[0] for line in lines[2:-1]]
+
+def _escaped(value: str) -> str:
+    return value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 
 def _node(out: _Families, scrape: Scrape) -> None:
@@ -199,3 +194,13 @@ def _engines(out: _Families, scrape: Scrape) -> None:
         for name, count in engine.counts.items():
             outcome, _, unit = name.partition("_")
             out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)
+
+
+def _process(out: _Families, scrape: Scrape) -> None:
+    """By the names that all of Prometheus' libraries give them."""
+    out.add("cpu_seconds_total", time.process_time(), "process_")
+    out.add("max_fds", resource.getrlimit(resource.RLIMIT_NOFILE)[0], "process_")
+    with suppress(OSError):  # no descriptor is left
+        pages = int(Path("/proc/self/statm").read_bytes().split()[1])
+        out.add("resident_memory_bytes", pages * resource.getpagesize(), "process_")
+        out.add("open_fds", len(os.listdir("/proc/self/fd")), "process_")
