@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from p2pkv.commands.output import FAILED, Failure, print_json, print_table, progress
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, parse_size
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import ClusterMismatch, P2PKVError
 
 if TYPE_CHECKING:
     from p2pkv.commands.checks import Check
@@ -67,6 +67,9 @@ def _check_cluster(config: ClientConfig, checks: list[Check]) -> tuple[str, ...]
 
     try:
         seen = survey.observe(config)
+    except ClusterMismatch as e:
+        checks.append(Check("key", "failed", str(e)))
+        return ()
     except (Failure, P2PKVError) as e:
         remedy = "start nodes (`p2pkv node`, or `p2pkv up` to try)"
         checks.append(Check("nodes", "failed", str(e), remedy))

@@ -13,7 +13,7 @@ from p2pkv import config_sources
 from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, load
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.errors import AuthorityUnavailable, ConfigError
+from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError
 from p2pkv.host import local_state
 from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
@@ -77,12 +77,16 @@ class Observer:
         await self._driver.aclose()
 
     async def observe(self) -> Observation:
-        """Raises as ``read_view`` does, but AuthorityUnavailable only if no node is known."""
+        """Raises as ``read_view`` does, but AuthorityUnavailable only if no node is known; and
+        ClusterMismatch if none admits us."""
         config = self._config
         seen = await self._by_nodes(self._known or config.seeds)
         if config.etcd is not None and seen.view is None:
             seen = await self._by_etcd(config.etcd)
         self._known = list(seen.answers) if seen.answering else ()
+        for place, said in seen.answers.items():
+            if said.wants_key and not seen.answering:
+                raise ClusterMismatch(f"{place}: {said.reason}")
         return seen
 
     async def _by_etcd(self, etcd: EtcdConfig) -> Observation:

@@ -76,7 +76,8 @@ class Poller:
         if isinstance(answer, Lost):
             return Said(None, answer.reason, unconnected=answer.unconnected)
         if answer.kind != Kind.NODE_STATS:
-            return Said(None, getattr(answer.body, "message", "an unexpected answer"), refuses=True)
+            reason = getattr(answer.body, "message", "an unexpected answer")
+            return Said(None, reason, refuses=True, wants_key=wire.is_about_key(answer.body))
         began = clock.monotonic()
         if "http" in answer.body.labels:
             second = await self.ask(endpoint, Kind.INSPECT, wire.Inspect(records))

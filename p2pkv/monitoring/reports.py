@@ -12,6 +12,9 @@ from p2pkv.protocol.wire import NodeStats
 from p2pkv.store.curve import Curve
 from p2pkv.types import Member
 
+HOT_COPY = "hot copy"
+"""Among the options of a trace."""
+
 
 class Event(msgspec.Struct, frozen=True):
     """``node`` is whom it is about; ``time`` is in seconds since 1970."""
@@ -83,6 +86,7 @@ class Said(msgspec.Struct, frozen=True):
     unconnected: bool = False
     refuses: bool = False
     """It is there, and ``reason`` is its own."""
+    wants_key: bool = False
 
     def figure(self, name: str) -> float:
         return self.stats.figures.get(name, 0) if self.stats else 0

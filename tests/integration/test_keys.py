@@ -12,8 +12,10 @@ import pytest
 import zmq
 from keyside import NEW, OLD, OTHER, key_file
 from onduty import get
+from typer.testing import CliRunner
 
 from p2pkv import Node
+from p2pkv.cli import app
 from p2pkv.cluster_key import KeyFile, ids
 from p2pkv.commands.survey import ask_nodes
 from p2pkv.config import Limits
@@ -93,6 +95,15 @@ async def test_a_client_without_the_key_is_told_and_does_not_wait(keyed, tmp_pat
                     await asyncio.to_thread(kv.put, "k", b"v")
                 with pytest.raises(ClusterMismatch, match=said):
                     await akv.get("k")
+
+
+@pytest.mark.parametrize("command", ["status", "top", "advise", "trace k"])
+def test_a_command_without_the_key_says_just_that(keyed, command, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    where = [f"--cluster={keyed.name}", f"--etcd-endpoints={keyed.etcd.endpoints[0]}"]
+    result = CliRunner().invoke(app, [*command.split(), *where])
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert result.stderr.count("the cluster requires its key") == 1
 
 
 async def test_a_node_with_another_key_does_not_join(keyed, tmp_path):
