@@ -313,7 +313,7 @@ class Node:
         self._compose_replication(authority, member)
         self._compose_placement(authority)
         self._compose_hot_copies()
-        self._monitor = Monitor(self._make_metrics(), self._planner, self._driver, self.http_url)
+        self._monitor = Monitor(self._make_metrics(), self._driver, self.http_url)
         self._site = Site(self._monitor, self._listeners.guard)
         self._route_requests()
         self._last_stats = None
@@ -488,6 +488,8 @@ class Node:
             sessions=self._sessions,
             scrub=self._scrub,
             reach=self._reach,
+            planner=self._planner,
+            reporter=self._reporter,
             hot_lender=self._hot_lender,
             hot_holder=self._hot_holder,
             fabric=self._fabric,
@@ -693,11 +695,7 @@ class Node:
 
     def stats(self) -> wire.NodeStats:
         """Labels and figures of this node; units end the names, counters end in ``_total``."""
-        if self._last_stats:
-            return self._last_stats
-        stats = self._monitor.stats()
-        stats.figures["load_ratio"] = self._reporter.ratio(clock.monotonic())
-        return stats
+        return self._last_stats or self._monitor.stats()
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """The client's calls, from within this process: no socket for this node's own share."""

@@ -21,7 +21,7 @@ from p2pkv.monitoring.reports import Engine
 from p2pkv.monitoring.words import size
 
 _STYLES = {"ok": "green", "warning": "yellow", "error": "red"}
-_NODES = ("node", "state", "memory", "", "buckets", "gets/s", "puts/s", "version")
+_NODES = ("node", "state", "memory", "", "buckets", "busy", "gets/s", "puts/s", "version")
 _ENGINES = ("model", "fingerprint", "hits", "tokens loaded", "saved", "dropped")
 BAR = 8
 
@@ -71,6 +71,8 @@ def _totals(shown: Overview) -> Iterator[str]:
         yield f"disk     {disk_in_words(totals)}"
     if shown["buckets"]:
         yield f"buckets  {shown['buckets'].total}; {shown['moves']['message']}"
+    if shown["balance"]:
+        yield f"balance  {shown['balance']}"
 
 
 def _node(node: dict[str, Any]) -> Sequence[str | Text]:
@@ -85,6 +87,7 @@ def _node(node: dict[str, Any]) -> Sequence[str | Text]:
         Text.assemble(("|" * filled, "blue"), ("." * (BAR - filled), "dim")),
         size(used),
         f"{node['buckets_owned']}+{node['buckets_backed_up']}",
+        "-" if node["load_ratio"] is None else f"{node['load_ratio']:.0%}",
         f"{rates['hits'] + rates['misses']:,.0f}",
         f"{rates['puts']:,.0f}",
         node["version"],

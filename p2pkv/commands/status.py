@@ -29,14 +29,15 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
 
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "buckets": {"total",
-    "without_owner", "moving", "lost_owner", "short_of_copies", "reset"}, "moves", "totals",
-    "rates", "engines", "events", "sizing": what advise prints}.
+    "without_owner", "moving", "lost_owner", "short_of_copies", "reset"}, "moves", "balance",
+    "totals", "rates", "engines", "events", "sizing": what advise prints}.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
     "host", "zone", "version", "keys", "rates", "buckets_owned", "buckets_backed_up",
     "buckets_copying", "buckets_lacking_copies", "objects", "memory_used_bytes",
     "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes", "metadata_limit_bytes",
-    "disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total",
+    "disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total", "load_ratio",
+    "hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total",
     "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", and "seen_as": how many others
     take it for "alive", "suspect", "dead", "left". "gone" has the same of members that were not
     asked.
@@ -91,6 +92,8 @@ def _print_status(report: dict[str, Any]) -> None:
         )
     if report["totals"]["disk_limit_bytes"]:
         print(f"disk: {disk_in_words(report['totals'])}")
+    if report["balance"]:
+        print(report["balance"])
     if report["moves"]["left_s"]:
         print(report["moves"]["message"])
     if node := next((node for node in report["nodes"] if node["http"]), None):

@@ -65,6 +65,7 @@ async def _ask(config: ClientConfig, key: bytes) -> tuple[Observation, dict[str,
 
 def _way(key: bytes, seen: Observation, traces: dict[str, Trace]) -> dict[str, Any]:
     from p2pkv import ring
+    from p2pkv.monitoring.reports import HOT_COPY
 
     if seen.view is None or seen.view.meta is None:
         raise Failure("neither etcd nor a node tells the ring: see `p2pkv status`", UNREACHABLE)
@@ -75,7 +76,9 @@ def _way(key: bytes, seen: Observation, traces: dict[str, Trace]) -> dict[str, A
     roles = {str(record.primary): "primary"}
     roles |= {str(member): "backup" for member in record.in_sync if member != record.primary}
     for who, told in traces.items():
-        if told.written_s is not None:
+        if HOT_COPY in told.options:
+            roles.setdefault(who, "holder")
+        elif told.written_s is not None:
             roles.setdefault(who, "formerly" if told.bytes is None else "not in sync")
     nodes = [_node(who, role, seen, traces.get(who)) for who, role in roles.items()]
     return {
@@ -125,7 +128,8 @@ def _facts(node: dict[str, Any]) -> Iterator[str]:
     if node["expires_s"] is not None:
         yield f"expires in {duration(node['expires_s'])}"
     if node["left_s"] is not None:
-        yield f"{_LEFT.get(node['reason'], node['reason'])} {_ago(node['left_s'])}"
+        how = _LEFT.get(node["reason"], node["reason"])
+        yield f"{how if node['bytes'] is None else 'left the memory'} {_ago(node['left_s'])}"
 
 
 def _ago(seconds: float) -> str:

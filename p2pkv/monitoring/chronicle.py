@@ -69,7 +69,7 @@ class Chronicle:
         self._emptied: list[BucketRecord] = []
         self._unsettled = {bucket for bucket, record in self._records.items() if unsettled(record)}
         self._settled_at: deque[int] = deque(maxlen=256)
-        self._settled = 0
+        self._settled = self._settled_in_row = 0
         self._began: dict[str, int] = {}
         self._spent_ns: Counter[str] = Counter()
 
@@ -243,10 +243,19 @@ class Chronicle:
     def _tell_settled(self, now: int) -> None:
         if self._settled_at and not self._unsettled and now - self._settled_at[-1] > QUIET_NS:
             if self._settled:
-                moves = counted(self._settled, "move of a bucket has", "moves of buckets have")
-                self._tell("info", "settled", self._me, f"{moves} ended")
+                self._tell_moves()
             self._settled = 0
             self._settled_at.clear()
+
+    def _tell_moves(self) -> None:
+        """Those in a row are kept as one event, or balancing would soon push out all others."""
+        if self.events and self.events[-1].event == "settled":
+            self.events.pop()
+        else:
+            self._settled_in_row = 0
+        self._settled_in_row += self._settled
+        told = self._tell("info", "settled", self._me, _moves_ended(self._settled))
+        self.events[-1] = replace(told, message=_moves_ended(self._settled_in_row))
 
     def _is_whole(self) -> bool:
         factor = self._view.replication_factor
@@ -268,6 +277,10 @@ def _change(old: BucketRecord, new: BucketRecord, planned: bool) -> tuple[str, s
     if dropped := set(old.in_sync) - set(new.in_sync):
         return "debug", "copy_dropped", f"gave up its copy on {listed(dropped)}"
     return None
+
+
+def _moves_ended(count: int) -> str:
+    return f"{counted(count, 'move of a bucket has', 'moves of buckets have')} ended"
 
 
 def _span(ns: int) -> str:

@@ -113,6 +113,16 @@ def _slow(seen: Observation) -> Findings:
             yield Finding(WARNING, "speed", message, remedy)
 
 
+def _load(seen: Observation) -> Findings:
+    if busy := [node for node, said in _each(seen) if said.figure("load_ratio") >= NEARLY_FULL]:
+        message = f"network or threads are saturated on {listed(busy)}"
+        remedy = "if that lasts, add nodes or `read_threads`, or correct `network_bytes_per_s`"
+        yield Finding(WARNING, "load", message, remedy)
+    if nodes := [node for node, said in _each(seen) if said.figure("load_unreported")]:
+        message = f"buckets do not follow the load of {listed(nodes)}, as etcd took no report"
+        yield Finding(NOTE, "load", message, "the log says why")
+
+
 def _versions(seen: Observation) -> Findings:
     nodes = defaultdict(list)
     for node, said in _each(seen):
@@ -270,6 +280,10 @@ def _disk(seen: Observation) -> Findings:
             message = f"{node} has used up its budget of writes, so not all values reach its disk"
             remedy = "set `disk_admission` to `second_use`, or raise `disk_writes_per_day`"
             yield Finding(NOTE, "disk", message, remedy)
+        elif said.report.rates.get("disk_skipped"):
+            message = f"{node} evicts values before its disk has taken them"
+            remedy = "add drives, raise `disk_write_bytes_per_s`, or set `disk_admission`"
+            yield Finding(NOTE, "disk", message, remedy)
         if said.figure("disk_too_large_total"):
             remedy = "keep values within 64 MiB, and `disk_limit` at 2GiB or more"
             yield Finding(WARNING, "disk", f"{node} gets values too large for its disk", remedy)
@@ -279,6 +293,6 @@ def _disk(seen: Observation) -> Findings:
 
 
 _RULES = (
-    _silent, _dead, _etcd, _fenced, _links, _unserved, _copies, _slow, _memory, _shared_memory,
-    _disk, _values, _versions, _keys,
+    _silent, _dead, _etcd, _fenced, _links, _unserved, _copies, _slow, _load, _memory,
+    _shared_memory, _disk, _values, _versions, _keys,
 )  # fmt: skip

@@ -21,8 +21,7 @@ from p2pkv.monitoring.engines import Engines
 from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
-from p2pkv.monitoring.reports import Report, Trace
-from p2pkv.placement.elected_planner import ElectedPlanner
+from p2pkv.monitoring.reports import HOT_COPY, Report, Trace
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.responses import Response
@@ -45,11 +44,8 @@ _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN
 class Monitor:
     """``parts`` are those of the node; ``url`` is that of its site, if it has one."""
 
-    def __init__(
-        self, parts: Metrics, planner: ElectedPlanner, driver: AsyncDriver, url: str
-    ) -> None:
+    def __init__(self, parts: Metrics, driver: AsyncDriver, url: str) -> None:
         self._parts = parts
-        self._planner = planner
         self._url = url
         self._me, self._view = parts.cluster_view.me, parts.cluster_view.view
         self._chronicle = Chronicle(self._me, self._view)
@@ -125,7 +121,7 @@ class Monitor:
     def _activity(self) -> dict[str, int]:
         """The counters behind the rates."""
         stats, flows = self._parts.store.stats(), self._flows().items()
-        counters, guard = stats.counters, self._parts.listeners.guard
+        counters, guard, tier = stats.counters, self._parts.listeners.guard, self._parts.store.tier
         return {
             "hits": counters.hits + stats.readers.hits,
             "misses": counters.misses + stats.readers.misses,
@@ -133,6 +129,7 @@ class Monitor:
             "get_bytes": sum(flow.bytes for (name, _), flow in flows if name in ("get", "read")),
             "put_bytes": sum(flow.bytes for (name, _), flow in flows if name == "put"),
             "evictions": counters.lost[Reason.EVICTED],
+            "disk_skipped": tier.counts().skipped if tier else 0,
             "refused_puts": counters.refused_memory + counters.refused_quota,
             "refused_peers": guard.refused(Refusal.NO_KEY) + guard.refused(Refusal.WRONG_KEY),
         }
@@ -206,7 +203,7 @@ class Monitor:
             curve=self._parts.store.curve(now),
             dead=chronicle.dead,
             settled_per_s=chronicle.settled_per_s(now),
-            moves_queued=self._planner.queued() if chronicle.is_moving else 0,
+            moves_queued=self._parts.planner.queued() if chronicle.is_moving else 0,
             events=list(chronicle.events),
             own_events=list(chronicle.own_events),
             view=self._view if body.records else None,
@@ -224,6 +221,8 @@ class Monitor:
                 trace.expires_s = (found.expires_at - now) / clock.SECOND_NS
         elif there := store.presence([bucket], [body.key], now)[0]:
             trace.bytes, trace.options = there.size, ["on disk"]
+        elif copy := store.find(store.hot_bucket, body.key, now):
+            trace.bytes, trace.options = copy.size, [HOT_COPY]
         if past := store.history(bucket, body.key, now):
             trace.written_s, trace.read_s, trace.left_s = past.written_s, past.read_s, past.left_s
             trace.reason = "" if past.reason is None else past.reason.name.lower()

@@ -10,18 +10,21 @@ from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, Said
 from p2pkv.monitoring.sizing import sizing
-from p2pkv.monitoring.words import duration, size
+from p2pkv.monitoring.words import counted, duration, size
 from p2pkv.types import NodeId
 
 EVENTS_MAX = 30
 _DISK = ("disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total")
+_LOAD = ("hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total")
 FIGURES = (
     "buckets_owned", "buckets_backed_up", "buckets_copying", "buckets_lacking_copies", "objects",
     "memory_used_bytes", "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes",
     "metadata_limit_bytes", "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", *_DISK,
+    "load_ratio", *_LOAD,
 )  # fmt: skip
 _SUMMED = (
     "objects", "memory_used_bytes", "memory_limit_bytes", "hits_total", "misses_total", *_DISK,
+    *_LOAD,
 )  # fmt: skip
 RATES = ("hits", "misses", "puts", "get_bytes", "put_bytes", "evictions", "refused_puts")
 
@@ -31,6 +34,7 @@ Overview = dict[str, Any]
 def overview(seen: Observation) -> Overview:
     view, found, answers = seen.view, findings(seen), seen.answering.values()
     heard_of = {*seen.opinions, *map(str, seen.witness.dead)}
+    totals = {name: int(sum(said.figure(name) for said in answers)) for name in _SUMMED}
     return {
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
@@ -42,7 +46,8 @@ def overview(seen: Observation) -> Overview:
         "gone": {who: seen.opinions.get(who, {}) for who in sorted(heard_of - seen.nodes.keys())},
         "buckets": seen.buckets if view else None,
         "moves": _moves(seen),
-        "totals": {name: int(sum(said.figure(name) for said in answers)) for name in _SUMMED},
+        "balance": _balance(totals),
+        "totals": totals,
         "rates": {name: sum(said.report.rates.get(name, 0) for said in answers) for name in RATES},
         "engines": merged(engine for said in answers for engine in said.report.engines),
         "sizing": sizing(seen),
@@ -55,6 +60,18 @@ def disk_in_words(totals: dict[str, int]) -> str:
         f"{size(totals['disk_value_bytes'])} of {size(totals['disk_limit_bytes'])}; "
         f"{totals['disk_blocks']:,} values and copies, {totals['disk_loaded_total']:,} loaded"
     )
+
+
+def _balance(totals: dict[str, int]) -> str:
+    """Empty if the load has never called for anything."""
+    moved, copies, parts = totals["buckets_balanced_total"], totals["hot_copies"], []
+    if moved:
+        parts.append(f"{counted(moved, 'bucket', 'buckets')} moved to even out the load")
+    if copies:
+        keys = counted(totals["hot_keys"], "hot key", "hot keys")
+        taken = size(totals["hot_copies_bytes"])
+        parts.append(f"{counted(copies, 'extra copy', 'extra copies')} of {keys}, in {taken}")
+    return "; ".join(parts)
 
 
 def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:
@@ -89,8 +106,8 @@ def _state(said: Said, draining: bool) -> str:
 
 
 def _plain(name: str, value: float | None) -> float | int | None:
-    """Counts are whole numbers; seconds are not."""
-    return value if value is None or name.endswith("_s") else int(value)
+    """Counts are whole numbers; seconds and ratios are not."""
+    return value if value is None or name.endswith(("_s", "_ratio")) else int(value)
 
 
 def _moves(seen: Observation) -> dict[str, Any]:

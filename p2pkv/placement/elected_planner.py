@@ -42,6 +42,8 @@ class ElectedPlanner:
         limits: PlannerLimits,
         balance_every_s: float,
     ) -> None:
+        self.balanced_total = 0
+        """Buckets that this node has sent to nodes with more room."""
         self._authority = authority
         self._cluster_view = cluster_view
         self._fencing = fencing
@@ -101,6 +103,7 @@ class ElectedPlanner:
             return
         if moves := balancer.step(self._planner, view, reports):
             log.info("buckets that move to nodes with more room: %d", moves)
+            self.balanced_total += moves
             self.wake()
         if balancer.factors != self._kept:
             await self._authority.loads.keep_factors(fingerprint, balancer.factors)

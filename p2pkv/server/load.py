@@ -81,6 +81,8 @@ class LoadReporter:
         board: LoadBoard,
         chance: Random,
     ) -> None:
+        self.refused = False
+        """Whether etcd did not take the last report."""
         self._config = config
         self._store = store
         self._data = data
@@ -112,7 +114,6 @@ class LoadReporter:
 
     async def run(self) -> None:
         """Until cancelled."""
-        warned = False
         while True:
             await asyncio.sleep(self._round_s * self._random.uniform(0.8, 1.0))
             if monotonic() - self._at_ns >= min(RENEW_NS, self._round_s * SECOND_NS / 2):
@@ -120,10 +121,11 @@ class LoadReporter:
             try:
                 if self._config.balance_every_s:
                     await self._board.publish(self._cluster_view.me.node, self._report)
-                warned = False
+                self.refused = False
             except (AuthorityUnavailable, Conflict) as e:
-                (log.debug if warned else log.warning)("this node's load is not balanced: %s", e)
-                warned = True
+                tell = log.debug if self.refused else log.warning
+                tell("this node's load is not balanced: %s", e)
+                self.refused = True
                 await asyncio.sleep(REFUSED_ROUNDS * self._round_s)
 
     def _measure(self, now: int) -> None:

@@ -18,6 +18,7 @@ from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import Status
 from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.wire import Kind
@@ -31,6 +32,7 @@ from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
 from p2pkv.server.hot_lender import HotLender
 from p2pkv.server.listeners import Listeners
+from p2pkv.server.load import LoadReporter
 from p2pkv.server.one_sided import Fabric
 from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrub
@@ -62,6 +64,8 @@ class Metrics:
     sessions: Sessions
     scrub: Scrub
     reach: ReachReports
+    planner: ElectedPlanner
+    reporter: LoadReporter
     hot_lender: HotLender
     hot_holder: HotHolder
     fabric: Fabric | None
@@ -77,6 +81,7 @@ class Metrics:
             self._membership(now),
             self._buckets(),
             self._copies(),
+            self._load(now),
             self.hot_lender.figures(),
             self.hot_holder.figures(),
             self._connections(),
@@ -165,6 +170,13 @@ class Metrics:
             "bytes_replicated_total": sent.value_bytes,
             "values_staged": len(self.journal.oversized),
             "bytes_staged_total": self.journal.oversized.staged_bytes,
+        }
+
+    def _load(self, now: int) -> Figures:
+        return {
+            "load_ratio": self.reporter.ratio(now),
+            "load_unreported": int(self.reporter.refused),
+            "buckets_balanced_total": self.planner.balanced_total,
         }
 
     def _connections(self) -> Figures:

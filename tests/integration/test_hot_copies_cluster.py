@@ -7,7 +7,10 @@ import time
 from contextlib import contextmanager, suppress
 
 import pytest
+from keyside import NEW, key_file
+from typer.testing import CliRunner
 
+from p2pkv.cli import app
 from p2pkv.config import KiB, MiB
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol import wire
@@ -58,9 +61,9 @@ def served(kv, endpoint, keys):
 
 
 @contextmanager
-def lending(etcd, owners, count, of_holder=None, **settings):
+def lending(etcd, owners, count, of_holder=None, key="", **settings):
     """``a`` is the primary of the blocks. ``h`` has no bucket, and alone takes copies."""
-    with Cluster(0, etcd=etcd, balance_every_s=0, replication_factor=len(owners)) as cluster:
+    with Cluster(0, etcd=etcd, key_file=key, replication_factor=len(owners)) as cluster:
         for name in owners:
             cluster.add_node(name, wait=False, host=name, hot_copies=name == "a", **SLOW | settings)
         cluster.add_node("h", wait=False, host="h", weight=0, **of_holder or {})
@@ -73,8 +76,9 @@ def lending(etcd, owners, count, of_holder=None, **settings):
 
 
 @pytest.fixture(scope="module")
-def hot(etcd):
-    with lending(etcd, ["a"], 24) as made:
+def hot(etcd, tmp_path_factory):
+    key = key_file(tmp_path_factory.mktemp("keys") / "key", NEW)
+    with lending(etcd, ["a"], 24, key=key) as made:
         yield made
 
 
@@ -100,6 +104,14 @@ def test_clients_find_the_copies(hot, how):
         cluster.wait(read, "the holder is read")
         loop.run(akv.close())
         assert figure(kv, "h", "objects") == 0 < figure(kv, "h", "hot_copies")
+
+
+def test_trace_names_the_holder(hot):
+    cluster, _, _, copies = hot
+    key = cluster.wait(copies, "there are copies")[0]
+    where = [f"--cluster={cluster.name}", f"--seeds={cluster.endpoint('a')}"]
+    command = ["trace", key, *where, f"--key-file={cluster['a'].config.key_file}"]
+    assert "holder      h@1: 16.0 KiB, hot copy" in CliRunner().invoke(app, command).stdout
 
 
 @pytest.mark.parametrize("change", ["delete", "delete_range", "expire"])

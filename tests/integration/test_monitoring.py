@@ -21,6 +21,7 @@ from typer.testing import CliRunner
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.cli import app
+from p2pkv.monitoring import prometheus
 from p2pkv.protocol.wire import Usage
 from p2pkv.testing.cluster import Cluster
 
@@ -86,6 +87,18 @@ def test_keys_and_bytes_are_counted_once_by_their_way(cluster, path, transport, 
     assert rise("request_duration_seconds_count", operation="put") == 2
     assert rise("request_duration_seconds_sum", operation="put") > 0
     assert rise("objects_removed_age_seconds_bucket", reason="overwritten", le="256.0") >= 20
+
+
+def test_each_figure_is_a_metric_and_no_series_comes_twice(cluster):
+    with cluster.client() as kv:
+        stats = next(iter(kv.stats().values()))
+    time.sleep(0.11)
+    families = text_string_to_metric_families(get(stats.labels["http"], "/metrics")[1])
+    series = [(s.name, *s.labels.values()) for family in families for s in family.samples]
+    assert len(series) == len(set(series))
+    assert ("process_resident_memory_bytes",) in series
+    for name, labels in map(prometheus._metric_of, stats.figures):
+        assert (f"p2pkv_{name}", *labels.values()) in series
 
 
 def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):
@@ -252,6 +265,7 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
         shows("#buckets", r"(?s)16 with 2 copies.*nothing to move")
         shows("#headline", "All is well")
         shows("#tiles", "2.5M")
+        shows("#nodes", r"\d% busy")
         shows("#sizing", "too little traffic")
         with cluster.client() as kv:
             kv.batch_put({f"k{i}": b"v" for i in range(1200)})

@@ -84,6 +84,9 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a={"objects_corrupt_total": 1}), ["warning a has dropped 1 corrupt value"]),
         (seen(a={"disk_errno": 28}), ["warning a has turned its disk off (ENOSPC)"]),
         (seen(a={"disk_over_budget": 1}), ["note a has used up its budget of writes"]),
+        (seen(a={"rates": {"disk_skipped": 1}}), ["note a evicts values before its disk"]),
+        (seen(a={"load_ratio": 0.95}, b={"load_ratio": 0.8}), ["warning network or threads are"]),
+        (seen(a={"load_unreported": 1}), ["note buckets do not follow the load of a"]),
         (seen(a={"disk_too_large_total": 1}), ["warning a gets values too large"]),
         (seen(a={"disk_corrupt_total": 2}), ["warning a has found 2 bad blocks"]),
         (seen(a={"hidden_from_clients": 1}), ["warning clients cannot connect to a"]),
@@ -104,6 +107,15 @@ def test_disks_are_summed_where_nodes_have_them():
     shown = overview(seen(a=disk, b=disk))
     assert [node["disk_blocks"] for node in shown["nodes"]] == [2, 2, None]
     assert disk_in_words(shown["totals"]).startswith("60 B of 800 B; 4 values")
+
+
+def test_what_was_done_for_the_load_is_told():
+    holder = {"hot_copies": 2, "hot_copies_bytes": 50}
+    shown = overview(seen(a={"hot_keys": 2, "buckets_balanced_total": 1}, b=holder, c=holder))
+    assert shown["balance"] == (
+        "1 bucket moved to even out the load; 4 extra copies of 2 hot keys, in 100 B"
+    )
+    assert overview(seen())["balance"] == ""
 
 
 def test_a_slow_etcd():
@@ -156,6 +168,15 @@ def test_a_death_is_one_event_and_the_healing_another(chronicle):
     assert chronicle.dead == [B]
     told(chronicle, 4000)
     assert chronicle.dead == []
+
+
+def test_balancing_pushes_no_event_out(chronicle):
+    for turn in range(50):
+        old, new = ("ab", "ba") if turn % 2 == 0 else ("ba", "ab")
+        told(chronicle, 10 * turn, {0: record(old, new)}, {0: record(new)})
+        assert told(chronicle, 10 * turn + 5) == ["1 move of a bucket has ended"]
+    kept = [event.message for event in chronicle.events]
+    assert kept == ["c joined", "50 moves of buckets have ended"]
 
 
 def test_nothing_is_healed_while_copies_lack(chronicle):
