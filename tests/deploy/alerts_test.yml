@@ -203,3 +203,40 @@ tests:
         eval_time: 2m
         exp_samples:
           - {labels: '{alertname="P2pkvDiskOff",instance="a"}', value: 1}
+
+  - name: a disk has bad blocks; one is too slow, one a little, and one is off
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 1x70}
+      - {series: 'p2pkv_disk_corrupt_total{job="p2pkv",instance="b"}', values: 0x60 1x10}
+      - {series: 'p2pkv_disk_skipped_total{job="p2pkv",instance="a"}', values: 0+20x70}
+      - {series: 'p2pkv_disk_written_total{job="p2pkv",instance="a"}', values: 0+100x70}
+      - {series: 'p2pkv_disk_skipped_total{job="p2pkv",instance="b"}', values: 0+1x70}
+      - {series: 'p2pkv_disk_written_total{job="p2pkv",instance="b"}', values: 0+100x70}
+      - {series: 'p2pkv_disk_skipped_total{job="p2pkv",instance="c"}', values: 0+20x70}
+      - {series: 'p2pkv_disk_written_total{job="p2pkv",instance="c"}', values: 0x70}
+      - {series: 'p2pkv_disk_errno{job="p2pkv",instance="c"}', values: 5x70}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - {labels: '{alertname="P2pkvDiskBehind",instance="a"}', value: 1}
+          - {labels: '{alertname="P2pkvDiskCorrupt",instance="b"}', value: 1}
+          - {labels: '{alertname="P2pkvDiskOff",instance="c"}', value: 1}
+
+  - name: load that lasts, a burst, and reports that etcd does not take or get
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 1x40}
+      - {series: 'p2pkv_load_ratio{job="p2pkv",instance="a"}', values: 0.95x40}
+      - {series: 'p2pkv_load_ratio{job="p2pkv",instance="b"}', values: 0.5x25 1x15}
+      - {series: 'p2pkv_load_unreported{job="p2pkv",instance="b"}', values: 1x40}
+      - {series: 'p2pkv_load_unreported{job="p2pkv",instance="c"}', values: 1x40}
+      - {series: 'p2pkv_etcd_contact_age_seconds{job="p2pkv",instance="c"}', values: 9+60x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="P2pkvSaturated",instance="a"}', value: 1}
+          - {labels: '{alertname="P2pkvNotBalanced",instance="b"}', value: 1}
+          - {labels: '{alertname="P2pkvEtcdUnreachable",instance="c"}', value: 1}

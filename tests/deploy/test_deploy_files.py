@@ -27,13 +27,14 @@ from onduty import program
 from p2pkv import __version__
 from p2pkv.config import NodeConfig, load, parse_size
 from p2pkv.config_sources import fields
+from p2pkv.host import local_state
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}
 OTHER_CHOICES = {
     "image": {"tag": "next", "pullSecrets": [{"name": "pull"}]},
     "etcd": {"endpoints": ["https://a:1", "https://b:1"], "tlsSecret": "tls", "userSecret": "user"},
     "memoryGiB": 1024,
-    "disk": {"paths": ["/mnt/a", "/mnt/b"], "limitGiB": 4000},
+    "disk": {"paths": ["/mnt/a", "/mnt/b"], "limitGiB": 4000, "statePath": "/var/kv"},
     "sharedMemory": "pod",
     "user": 1000680000,
     "hostNetwork": True,
@@ -58,7 +59,7 @@ def chart(values):
 
 def node_config(environ, kill_after_s, **flags):
     """Checks what holds wherever a node is deployed."""
-    assert environ.keys() <= KNOWN
+    assert environ.keys() - {"XDG_STATE_HOME"} <= KNOWN
     config = load(NodeConfig, flags, environ=environ)
     assert config.needs_key
     assert config.replication_factor == 2
@@ -131,6 +132,18 @@ def test_the_charts_choices_arrive(other):
 def test_the_chart_refuses(values, named):
     with pytest.raises(AssertionError, match=named):
         chart(OTHER_CHOICES | values)
+
+
+def test_a_failed_disk_can_be_noted_though_the_root_is_read_only(other, monkeypatch):
+    pod, unit = node_pod(other), text("systemd/p2pkv.service")
+    mounts = {m["name"]: m["mountPath"] for m in pod["containers"][0]["volumeMounts"]}
+    managed = "/var/lib/" + re.search(r"StateDirectory=(.*)", unit)[1]
+    for home, writable in (
+        (environment(pod, other)["XDG_STATE_HOME"], mounts["state"]),
+        (re.search(r"Environment=XDG_STATE_HOME=(.*)", unit)[1], managed),
+    ):
+        monkeypatch.setenv("XDG_STATE_HOME", home)
+        assert local_state.directory("disks").is_relative_to(writable)
 
 
 def test_a_clients_pod_shares_user_and_memory_with_the_node():

@@ -46,6 +46,7 @@ def environment(pod, manifests=MANIFESTS, host="gpu-1", address="10.0.0.7"):
     for source in container["envFrom"]:
         found |= maps[source["configMapRef"]["name"]]
     for variable in container.get("env", ()):
-        (source,) = variable["valueFrom"].values()
-        found[variable["name"]] = source.get("key") or fields[source["fieldPath"]]
+        found[variable["name"]] = variable.get("value")
+        for source in variable.get("valueFrom", {}).values():
+            found[variable["name"]] = source.get("key") or fields[source["fieldPath"]]
     return found

@@ -13,7 +13,8 @@ etcd:
 # For values, on each host. The pod's memory, /dev/shm and the time to drain follow from it.
 memoryGiB: 64
 # Folders of the host, one on each drive, that `user` may write to; the limit is for all together.
-disk: {paths: [], limitGiB: 0}
+# statePath: one more, on another drive, where the node notes that these have failed.
+disk: {paths: [], limitGiB: 0, statePath: ""}
 # Requested. There is no limit: a throttled node misses heartbeats and loses its buckets.
 cpu: 2
 # 0: a minute, and twice what a full node needs at the default move_bytes_per_s.
@@ -27,6 +28,7 @@ hostNetwork: false
 ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
 
 # Other fields of docs/configuration.md, by their names there, such as `etcd.session_ttl_s: 8`.
+# Without hostNetwork set `network_bytes_per_s`: a pod's link passes for 10 Gbit/s.
 # With IPv6, `http_address: "[::]:7405"`.
 config:
   replication_factor: 2

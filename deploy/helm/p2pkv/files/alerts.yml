@@ -128,6 +128,44 @@ groups:
           description: >-
             Free or replace the drive that the node's log names, then restart the node.
 
+      - alert: P2pkvDiskCorrupt
+        expr: increase(p2pkv_disk_corrupt_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found bad blocks on its disk"
+          description: >-
+            Stop the node, run `p2pkv disk check`, and test the drive.
+
+      - alert: P2pkvDiskBehind
+        expr: >-
+          rate(p2pkv_disk_skipped_total[10m]) > 0.1 * rate(p2pkv_disk_written_total[10m])
+          unless p2pkv_disk_errno > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} evicts values before its disk has taken them"
+          description: >-
+            Add drives, raise the budget that `p2pkv status` names, or set `disk_admission`.
+
+      - alert: P2pkvSaturated
+        expr: avg_over_time(p2pkv_load_ratio[5m]) >= 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no network or threads to spare"
+          description: >-
+            Add nodes or `read_threads`, or correct `network_bytes_per_s`.
+
+      - alert: P2pkvNotBalanced
+        expr: p2pkv_load_unreported == 1 unless p2pkv_etcd_contact_age_seconds > 5
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot report its load, so no bucket follows it"
+          description: >-
+            Let etcd compact its history, or give its user the prefix `/p2pkv/`, as the node's log
+            says.
+
       - alert: P2pkvCopiesDiffered
         expr: increase(p2pkv_copies_stale_total[1h]) + increase(p2pkv_copies_extra_total[1h]) > 0
         labels: {severity: warning}

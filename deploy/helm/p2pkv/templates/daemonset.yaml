@@ -64,6 +64,9 @@ spec:
             - {name: P2PKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: P2PKV_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: P2PKV_BIND, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            {{- if .Values.disk.statePath }}
+            - {name: XDG_STATE_HOME, value: /var/lib}
+            {{- end }}
             {{- with .Values.etcd.userSecret }}
             - {name: P2PKV_ETCD__USER, valueFrom: {secretKeyRef: {name: {{ . }}, key: username}}}
             - {name: P2PKV_ETCD__PASSWORD, valueFrom: {secretKeyRef: {name: {{ . }}, key: password}}}
@@ -104,6 +107,9 @@ spec:
             {{- if .Values.etcd.tlsSecret }}
             - {name: etcd, mountPath: /etc/p2pkv-etcd, readOnly: true}
             {{- end }}
+            {{- if .Values.disk.statePath }}
+            - {name: state, mountPath: /var/lib/p2pkv}
+            {{- end }}
             {{- range $number, $path := .Values.disk.paths }}
             - {name: disk-{{ $number }}, mountPath: {{ quote $path }}}
             {{- end }}
@@ -120,6 +126,10 @@ spec:
         {{- with .Values.etcd.tlsSecret }}
         - name: etcd
           secret: {secretName: {{ . }}, defaultMode: 288}
+        {{- end }}
+        {{- with .Values.disk.statePath }}
+        - name: state
+          hostPath: {path: {{ quote . }}, type: Directory}
         {{- end }}
         {{- range $number, $path := .Values.disk.paths }}
         - name: disk-{{ $number }}
