@@ -114,9 +114,10 @@ def _slow(seen: Observation) -> Findings:
 
 
 def _load(seen: Observation) -> Findings:
-    if busy := [node for node, said in _each(seen) if said.figure("load_ratio") >= NEARLY_FULL]:
+    loads = {n: min(s.figure("load_ratio"), s.figure("load_mean_ratio")) for n, s in _each(seen)}
+    if busy := [node for node, load in loads.items() if load >= NEARLY_FULL]:
         message = f"network or threads are saturated on {listed(busy)}"
-        remedy = "if that lasts, add nodes or `read_threads`, or correct `network_bytes_per_s`"
+        remedy = "add nodes or `read_threads`, or correct `network_bytes_per_s`"
         yield Finding(WARNING, "load", message, remedy)
     if nodes := [node for node, said in _each(seen) if said.figure("load_unreported")]:
         message = f"buckets do not follow the load of {listed(nodes)}, as etcd took no report"

@@ -66,6 +66,7 @@ _HELP = {
     "disk_too_large_total": "Writes to disk that were refused, as the value exceeds a segment",
     "disk_recovered_total": "Values on disk that were found valid after a restart",
     "load_ratio": "The busy part of network or threads, whichever is larger, in the last seconds",
+    "load_mean_ratio": "Its mean over some rounds of balance_every_s",
     "load_unreported": "Whether etcd does not take this node's load, which is then not balanced",
     "hot_keys": "Keys of this primary that have copies for their many readers",
     "hot_copies": "Such copies that this node holds for others",

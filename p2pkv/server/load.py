@@ -106,6 +106,11 @@ class LoadReporter:
         """As in ``loads``; 0: not known yet."""
         return self._report.speed
 
+    @property
+    def mean_ratio(self) -> float:
+        """Over the last rounds."""
+        return min(1.0, self._report.load)
+
     def ratio(self, now: int) -> float:
         """The part of its network or threads that the node has used since it was last measured."""
         if now - self._at_ns >= RENEW_NS:

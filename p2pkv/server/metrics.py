@@ -175,6 +175,7 @@ class Metrics:
     def _load(self, now: int) -> Figures:
         return {
             "load_ratio": self.reporter.ratio(now),
+            "load_mean_ratio": self.reporter.mean_ratio,
             "load_unreported": int(self.reporter.refused),
             "buckets_balanced_total": self.planner.balanced_total,
         }

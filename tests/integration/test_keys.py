@@ -11,7 +11,7 @@ import psutil
 import pytest
 import zmq
 from keyside import NEW, OLD, OTHER, key_file
-from onduty import get
+from onduty import Browser, get, urls
 from typer.testing import CliRunner
 
 from p2pkv import Node
@@ -140,6 +140,16 @@ def test_http_takes_the_token_from_programs_and_browsers(keyed):
         assert '"state":"serving"' in get(url, "/status", Authorization=good)[1]
     for bad in f"Bearer {OLD.token}", "Basic x", b"Bearer \xff":
         assert get(url, "/status", Authorization=bad)[0] == 401
+
+
+def test_an_open_page_tells_that_its_token_is_retired(etcd, tmp_path):
+    file = key_file(tmp_path / "key", OLD)
+    with closing(Browser(tmp_path)) as tab, Cluster(1, etcd=etcd, key_file=file) as cluster:
+        tab.call("Page.navigate", url=urls(cluster)["n0"].replace("//", f"//any:{OLD.token}@"))
+        cluster.wait(lambda: "n0@1" in tab.text("#nodes"), "the page shows the node")
+        key_file(tmp_path / "key", NEW)
+        cluster.wait(lambda: tab.text("#headline") == "The key has changed", "the page says so")
+        assert (tab.text("#pause"), tab.errors) == ("Resume", [])
 
 
 def test_a_response_opens_only_the_connection_that_it_was_made_for(keyed, session):
