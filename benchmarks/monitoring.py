@@ -85,8 +85,6 @@ def main() -> None:
             kv.batch_put({b"%d" % i: b"v" for i in range(low, low + 10_000)})
         (stats,) = kv.stats().values()
         address, spawn = stats.labels["http"].removeprefix("http://"), get_context("spawn")
-        due = spawn.Event()
-        spawn.Process(target=watch, args=(address, due), daemon=True).start()
         for engine in range(options.engines):
             report(kv, engine)
         scrapes = []
@@ -98,6 +96,10 @@ def main() -> None:
             f"then median {median(scrapes[1:]):.1f} ms, at most {max(scrapes[1:]):.1f} ms"
         )
         if options.turns:
+            due = spawn.Event()
+            spawn.Process(target=watch, args=(address, due), daemon=True).start()
+            due.set()
+            cluster.wait(lambda: not due.is_set(), "the watcher has started")
             for name, call in (("put", lambda: kv.put("k", VALUE)), ("get", lambda: kv.get("k"))):
                 compare(f"{name} 4 KiB", call, lambda: (due.set(), report(kv)), options.turns)
 

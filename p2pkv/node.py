@@ -695,7 +695,10 @@ class Node:
 
     def stats(self) -> wire.NodeStats:
         """Labels and figures of this node; units end the names, counters end in ``_total``."""
-        return self._last_stats or self._monitor.stats()
+        if self._last_stats:
+            return self._last_stats
+        self._reporter.ratio(clock.monotonic())  # routers want it fresher than scrapes do
+        return self._monitor.stats()
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
         """The client's calls, from within this process: no socket for this node's own share."""

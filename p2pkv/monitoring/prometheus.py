@@ -8,7 +8,6 @@ samples, holding the GIL against the node's event loop. Tests read it with that 
 from __future__ import annotations
 
 import os
-import re
 import resource
 import time
 from collections import defaultdict
@@ -30,13 +29,14 @@ _DURATIONS = [(i, f"{2 ** (i + 1) / 1e9:.4g}") for i in (*range(11, 23), *range(
 _AGES = [(i, f"{2**i:.1f}") for i in range(0, 19, 2)]
 
 _LABELLED = (
-    (r"requests_refused_total", "refusals_total", "reason", "request"),
-    (r"garbage_total", "refusals_total", "reason", "undecodable"),
-    (r"refused_(\w+)_total", "refusals_total", "reason", r"\1"),
-    (r"requests_(\w+)_total", "messages_total", "kind", r"\1"),
-    (r"objects_(\w+)_total", "objects_removed_total", "reason", r"\1"),
-    (r"members_(\w+)", "members", "state", r"\1"),
+    ("requests_refused_total", "refusals_total", "reason", "request"),
+    ("garbage_total", "refusals_total", "reason", "undecodable"),
+    ("refused_", "refusals_total", "reason", ""),
+    ("requests_", "messages_total", "kind", ""),
+    ("objects_", "objects_removed_total", "reason", ""),
+    ("members_", "members", "state", ""),
 )
+"""How figures begin, their family, its label, and that one's value unless it is the rest."""
 _HELP = {
     "node_info": "Who this node is",
     "ready": "Whether /ready says so",
@@ -110,10 +110,13 @@ class _Families:
     def __init__(self) -> None:
         self._samples: dict[tuple[str, str], list[str]] = defaultdict(list)
 
-    def add(self, name: str, value: float, prefix: str = "p2pkv_", **labels: str) -> None:
+    def add(self, name: str, value: float, **labels: str) -> None:
+        self.sample(f"p2pkv_{name}", value, _pairs(labels))
+
+    def sample(self, name: str, value: float, pairs: str = "") -> None:
         kind = "counter" if name.endswith("_total") else "gauge"
-        series = f"{prefix}{name}{{{_pairs(labels)}}}" if labels else prefix + name
-        self._samples[prefix + name, kind].append(f"{series} {float(value)}\n")
+        series = f"{name}{{{pairs}}}" if pairs else name
+        self._samples[name, kind].append(f"{series} {float(value)}\n")
 
     def histogram(
         self, name: str, bounds: Sequence[tuple[int, str]], counts: Sequence[int], total: float,
@@ -157,11 +160,14 @@ def _figures(out: _Families, scrape: Scrape) -> None:
 
 @cache
 def _metric_of(figure: str) -> tuple[str, dict[str, str]]:
-    for pattern, name, label, value in _LABELLED:
-        if found := re.fullmatch(pattern, figure):
-            return name, {label: found.expand(value)}
-    name = re.sub(r"^bytes_(\w+)_total", r"\1_bytes_total", figure)
-    return re.sub(r"_s(_total)?$", r"_seconds\1", name), {}
+    stem = figure.removesuffix("_total")
+    total = figure[len(stem) :]
+    for start, name, label, value in _LABELLED:
+        if figure.startswith(start):
+            return name, {label: value or stem.removeprefix(start)}
+    if stem.startswith("bytes_"):
+        stem = f"{stem.removeprefix('bytes_')}_bytes"
+    return (f"{stem[:-2]}_seconds" if stem.endswith("_s") else stem) + total, {}
 
 
 def _memory(out: _Families, scrape: Scrape) -> None:
@@ -197,17 +203,17 @@ def _removals(out: _Families, scrape: Scrape) -> None:
 
 def _engines(out: _Families, scrape: Scrape) -> None:
     for engine in sorted(scrape.engines, key=lambda engine: engine.fingerprint):
-        labels = {"fingerprint": engine.fingerprint, "model": engine.model}
+        pairs = _pairs({"fingerprint": engine.fingerprint, "model": engine.model})
         for name, count in engine.counts.items():
             outcome, _, unit = name.partition("_")
-            out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)
+            out.sample(f"p2pkv_engine_{unit}_total", count, f'{pairs},outcome="{outcome}"')
 
 
 def _process(out: _Families, scrape: Scrape) -> None:
     """By the names that all of Prometheus' libraries give them."""
-    out.add("cpu_seconds_total", time.process_time(), "process_")
-    out.add("max_fds", resource.getrlimit(resource.RLIMIT_NOFILE)[0], "process_")
+    out.sample("process_cpu_seconds_total", time.process_time())
+    out.sample("process_max_fds", resource.getrlimit(resource.RLIMIT_NOFILE)[0])
     with suppress(OSError):  # no descriptor is left
         pages = int(Path("/proc/self/statm").read_bytes().split()[1])
-        out.add("resident_memory_bytes", pages * resource.getpagesize(), "process_")
-        out.add("open_fds", len(os.listdir("/proc/self/fd")), "process_")
+        out.sample("process_resident_memory_bytes", pages * resource.getpagesize())
+        out.sample("process_open_fds", len(os.listdir("/proc/self/fd")))

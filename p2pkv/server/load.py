@@ -81,8 +81,6 @@ class LoadReporter:
         board: LoadBoard,
         chance: Random,
     ) -> None:
-        self.refused = False
-        """Whether etcd did not take the last report."""
         self._config = config
         self._store = store
         self._data = data
@@ -93,6 +91,8 @@ class LoadReporter:
         self._round_s = config.balance_every_s or default(NodeConfig, "balance_every_s")
         self._meter = Meter(self._round_s, config.network_bytes_per_s or link)
         self._report = LoadReport()
+        self._refused = False
+        """Whether etcd did not take the last one."""
         self._counters, self._busy_s, self._at_ns = (
             store.stats().counters,
             self._busy(),
@@ -106,10 +106,13 @@ class LoadReporter:
         """As in ``loads``; 0: not known yet."""
         return self._report.speed
 
-    @property
-    def mean_ratio(self) -> float:
-        """Over the last rounds."""
-        return min(1.0, self._report.load)
+    def figures(self) -> dict[str, float]:
+        """As last measured, a round ago at most."""
+        return {
+            "load_ratio": self._meter.load,
+            "load_mean_ratio": min(1.0, self._report.load),
+            "load_unreported": int(self._refused),
+        }
 
     def ratio(self, now: int) -> float:
         """The part of its network or threads that the node has used since it was last measured."""
@@ -126,11 +129,11 @@ class LoadReporter:
             try:
                 if self._config.balance_every_s:
                     await self._board.publish(self._cluster_view.me.node, self._report)
-                self.refused = False
+                self._refused = False
             except (AuthorityUnavailable, Conflict) as e:
-                tell = log.debug if self.refused else log.warning
+                tell = log.debug if self._refused else log.warning
                 tell("this node's load is not balanced: %s", e)
-                self.refused = True
+                self._refused = True
                 await asyncio.sleep(REFUSED_ROUNDS * self._round_s)
 
     def _measure(self, now: int) -> None:

@@ -81,7 +81,7 @@ class Metrics:
             self._membership(now),
             self._buckets(),
             self._copies(),
-            self._load(now),
+            self.reporter.figures(),
             self.hot_lender.figures(),
             self.hot_holder.figures(),
             self._connections(),
@@ -149,6 +149,7 @@ class Metrics:
             "buckets_copied_total": self.copier.copied_total,
             "buckets_copied_bytes_total": self.copier.copied_bytes_total,
             "buckets_copy_failures_total": self.copier.failed_total,
+            "buckets_balanced_total": self.planner.balanced_total,
             "buckets_promoted_total": replicas.promotions,
         }
 
@@ -170,14 +171,6 @@ class Metrics:
             "bytes_replicated_total": sent.value_bytes,
             "values_staged": len(self.journal.oversized),
             "bytes_staged_total": self.journal.oversized.staged_bytes,
-        }
-
-    def _load(self, now: int) -> Figures:
-        return {
-            "load_ratio": self.reporter.ratio(now),
-            "load_mean_ratio": self.reporter.mean_ratio,
-            "load_unreported": int(self.reporter.refused),
-            "buckets_balanced_total": self.planner.balanced_total,
         }
 
     def _connections(self) -> Figures:
