@@ -69,9 +69,11 @@ def test_a_deleted_range_is_removed_from_the_disk_too(kv):
 
 
 def test_a_disk_that_turns_off_leaves_one_gap(kv):
-    kv.save(named(range(2 * FIT)))
+    kv.save(keys := named(range(2 * FIT)))
+    kv.now += 100 * S  # the bucket is clean, so a void writes
+    kv.work()
     kv.device.fail(0, "enospc")
-    kv.save(named(range(FIT), "more"))
+    kv.delete(keys[0])
     assert kv.disk.figures().error
     assert [kv.removed(), kv.removed()] == [None, []]
 

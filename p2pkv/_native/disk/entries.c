@@ -170,8 +170,9 @@ void disk_unlink(Disk *disk, uint64_t position) {
 
 /* Unlinks the last block of its key. */
 void disk_give_up(Disk *disk, uint64_t position) {
+    const struct entry *entry = entry_of(disk, link_to(disk, position));
     if (disk->gone != NULL)
-        disk->gone[disk->gone_count++ % P2PKV_REMOVALS] = disk_live_entry(disk, position)->hash;
+        disk->gone[disk->gone_count++ % P2PKV_REMOVALS] = entry->hash;
     disk_unlink(disk, position);
 }
 
