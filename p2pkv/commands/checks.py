@@ -31,7 +31,7 @@ ETCD_RECOMMENDED = (3, 6, 14)
 FILES_NEEDED = 8192
 CONNECT_S = 2.0
 LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer", "rich", "h11",
-             "pynacl")  # fmt: skip
+             "prometheus-client", "pynacl")  # fmt: skip
 
 
 class Check(msgspec.Struct, frozen=True):

@@ -1,21 +1,16 @@
 """A node's figures as Prometheus' metrics.
 
 A figure ``x_s`` is the metric ``p2pkv_x_seconds``, unless ``_LABELLED`` makes it one of a family.
-The text is written here: ``prometheus-client`` takes 28 ms to import and 16 ms for a node's
-samples, holding the GIL against the node's event loop. Tests read it with that and ``promtool``.
 """
 
 from __future__ import annotations
 
-import os
-import resource
-import time
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from itertools import accumulate
-from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 from p2pkv.monitoring.reports import Engine
@@ -29,14 +24,13 @@ _DURATIONS = [(i, f"{2 ** (i + 1) / 1e9:.4g}") for i in (*range(11, 23), *range(
 _AGES = [(i, f"{2**i:.1f}") for i in range(0, 19, 2)]
 
 _LABELLED = (
-    ("requests_refused_total", "refusals_total", "reason", "request"),
-    ("garbage_total", "refusals_total", "reason", "undecodable"),
-    ("refused_", "refusals_total", "reason", ""),
-    ("requests_", "messages_total", "kind", ""),
-    ("objects_", "objects_removed_total", "reason", ""),
-    ("members_", "members", "state", ""),
+    (r"requests_refused_total", "refusals_total", "reason", "request"),
+    (r"garbage_total", "refusals_total", "reason", "undecodable"),
+    (r"refused_(\w+)_total", "refusals_total", "reason", r"\1"),
+    (r"requests_(\w+)_total", "messages_total", "kind", r"\1"),
+    (r"objects_(\w+)_total", "objects_removed_total", "reason", r"\1"),
+    (r"members_(\w+)", "members", "state", r"\1"),
 )
-"""How figures begin, their family, its label, and that one's value unless it is the rest."""
 _HELP = {
     "node_info": "Who this node is",
     "ready": "Whether /ready says so",
@@ -100,48 +94,56 @@ class Scrape(NamedTuple):
 
 
 def render(scrape: Scrape) -> bytes:
+    import prometheus_client as library  # slow to import, and many nodes never need it
+
     families = _Families()
-    for add in (_node, _figures, _memory, _requests, _removals, _engines, _process):
+    for add in (_node, _figures, _memory, _requests, _removals, _engines):
         add(families, scrape)
-    return "".join(families.lines()).encode()
+    return "".join(families.lines()).encode() + library.generate_latest(library.PROCESS_COLLECTOR)
+
+
+_Series = tuple[str, tuple[tuple[str, str], ...]]
+"""What follows the family's name, and the labels."""
 
 
 class _Families:
     def __init__(self) -> None:
-        self._samples: dict[tuple[str, str], list[str]] = defaultdict(list)
+        self._values: dict[tuple[str, str], dict[_Series, float]] = defaultdict(dict)
 
     def add(self, name: str, value: float, **labels: str) -> None:
-        self.sample(f"p2pkv_{name}", value, _pairs(labels))
-
-    def sample(self, name: str, value: float, pairs: str = "") -> None:
         kind = "counter" if name.endswith("_total") else "gauge"
-        series = f"{name}{{{pairs}}}" if pairs else name
-        self._samples[name, kind].append(f"{series} {float(value)}\n")
+        self._values[name, kind]["", tuple(labels.items())] = value
 
     def histogram(
         self, name: str, bounds: Sequence[tuple[int, str]], counts: Sequence[int], total: float,
         **labels: str,
     ) -> None:  # fmt: skip
-        name, pairs, below = f"p2pkv_{name}", _pairs(labels), list(accumulate(counts))
-        samples = self._samples[name, "histogram"]
+        values, pairs = self._values[name, "histogram"], tuple(labels.items())
+        below = list(accumulate(counts))
         for index, bound in (*bounds, (-1, "+Inf")):
-            samples.append(f'{name}_bucket{{{pairs},le="{bound}"}} {below[index]}\n')
-        samples += f"{name}_count{{{pairs}}} {below[-1]}\n", f"{name}_sum{{{pairs}}} {total}\n"
+            values["_bucket", (*pairs, ("le", bound))] = below[index]
+        values["_count", pairs], values["_sum", pairs] = below[-1], total
 
     def lines(self) -> Iterator[str]:
-        for (name, kind), samples in self._samples.items():
-            short = name.removeprefix("p2pkv_")
-            text = _HELP.get(short) or short.removesuffix("_total").replace("_", " ").capitalize()
-            yield f"# HELP {name} {text}.\n# TYPE {name} {kind}\n"
-            yield from samples
+        for (name, kind), values in self._values.items():
+            head, starts = _form(name, kind, tuple(values))
+            yield head
+            for start, value in zip(starts, values.values(), strict=True):
+                yield f"{start} {float(value)}\n"
 
 
-def _pairs(labels: dict[str, str]) -> str:
-    return ",".join([f'{name}="{_escaped(value)}"' for name, value in labels.items()])
+@lru_cache(256)
+def _form(name: str, kind: str, series: tuple[_Series, ...]) -> tuple[str, list[str]]:
+    """A family's text without its values. Checking and escaping it is most of a scrape's cost."""
+    import prometheus_client as library
 
-
-def _escaped(value: str) -> str:
-    return value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
+    stem = name.removesuffix("_total")
+    text = _HELP.get(name) or stem.replace("_", " ").capitalize()
+    family = library.Metric(f"p2pkv_{stem}", f"{text}.", kind)
+    for suffix, labels in series:
+        family.add_sample(f"p2pkv_{name}{suffix}", dict(labels), 0)
+    lines = library.generate_latest(SimpleNamespace(collect=lambda: [family])).decode().split("\n")
+    return f"{lines[0]}\n{lines[1]}\n", [line.rpartition(" ")[0] for line in lines[2:-1]]
 
 
 def _node(out: _Families, scrape: Scrape) -> None:
@@ -160,14 +162,11 @@ def _figures(out: _Families, scrape: Scrape) -> None:
 
 @cache
 def _metric_of(figure: str) -> tuple[str, dict[str, str]]:
-    stem = figure.removesuffix("_total")
-    total = figure[len(stem) :]
-    for start, name, label, value in _LABELLED:
-        if figure.startswith(start):
-            return name, {label: value or stem.removeprefix(start)}
-    if stem.startswith("bytes_"):
-        stem = f"{stem.removeprefix('bytes_')}_bytes"
-    return (f"{stem[:-2]}_seconds" if stem.endswith("_s") else stem) + total, {}
+    for pattern, name, label, value in _LABELLED:
+        if found := re.fullmatch(pattern, figure):
+            return name, {label: found.expand(value)}
+    name = re.sub(r"^bytes_(\w+)_total", r"\1_bytes_total", figure)
+    return re.sub(r"_s(_total)?$", r"_seconds\1", name), {}
 
 
 def _memory(out: _Families, scrape: Scrape) -> None:
@@ -203,17 +202,7 @@ def _removals(out: _Families, scrape: Scrape) -> None:
 
 def _engines(out: _Families, scrape: Scrape) -> None:
     for engine in sorted(scrape.engines, key=lambda engine: engine.fingerprint):
-        pairs = _pairs({"fingerprint": engine.fingerprint, "model": engine.model})
+        labels = {"fingerprint": engine.fingerprint, "model": engine.model}
         for name, count in engine.counts.items():
             outcome, _, unit = name.partition("_")
-            out.sample(f"p2pkv_engine_{unit}_total", count, f'{pairs},outcome="{outcome}"')
-
-
-def _process(out: _Families, scrape: Scrape) -> None:
-    """By the names that all of Prometheus' libraries give them."""
-    out.sample("process_cpu_seconds_total", time.process_time())
-    out.sample("process_max_fds", resource.getrlimit(resource.RLIMIT_NOFILE)[0])
-    with suppress(OSError):  # no descriptor is left
-        pages = int(Path("/proc/self/statm").read_bytes().split()[1])
-        out.sample("process_resident_memory_bytes", pages * resource.getpagesize())
-        out.sample("process_open_fds", len(os.listdir("/proc/self/fd")))
+            out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)
