@@ -11,25 +11,36 @@ import ctypes
 import os
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 from p2pkv._native import _build
 
 FLAVOUR: Final = os.environ.get("P2PKV_TEST_NATIVE") or "release"
-PATH: Final = str(_build.HERE / _build.library_name(FLAVOUR))
+_IN_CHECKOUT: Final = (_build.HERE / "native.h").exists()
+
+
+def _find() -> str:
+    """After ``pip install .``, Python run in the checkout imports the sources, which have no
+    library beside them. The installed one serves if it was built from these."""
+    folders = [_build.HERE, *(Path(place, "p2pkv", "_native") for place in sys.path)]
+    files = [folder / _build.library_name(FLAVOUR) for folder in folders]
+    return str(next(filter(os.path.exists, files), files[0]) if _IN_CHECKOUT else files[0])
+
+
+PATH: Final = _find()
 
 
 def _load() -> ctypes.PyDLL:
     if "t" in sys.abiflags:
         raise ImportError("p2pkv needs a Python with the GIL, and this one is free-threaded")
-    in_checkout = (_build.HERE / "native.h").exists()
     rebuild = f"Run: {sys.executable} {_build.__file__} {FLAVOUR}"
     try:
         library = ctypes.PyDLL(PATH)
     except OSError as e:
-        way_out = rebuild if in_checkout else "Install p2pkv again."
+        way_out = rebuild if _IN_CHECKOUT else "Install p2pkv again."
         raise ImportError(f"p2pkv cannot load its native library: {e}. {way_out}") from None
-    if in_checkout and _string(library, "p2pkv_fingerprint") != _build.fingerprint():
+    if _IN_CHECKOUT and _string(library, "p2pkv_fingerprint") != _build.fingerprint():
         raise ImportError(f"p2pkv's native library was built from other sources. {rebuild}")
     return library
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,7 +16,7 @@ from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, NodeConfig, replace
 from p2pkv.config_sources import told
 from p2pkv.host import local_state
 from p2pkv.host.orphans import dying_with_parent
-from p2pkv.host.processes import start_time
+from p2pkv.host.processes import python_command, start_time
 
 if TYPE_CHECKING:
     from p2pkv.etcd_server import EtcdCluster, EtcdServer
@@ -40,7 +39,7 @@ class NodeProcess:
         environ = config_sources.as_environment(config, os.environ)
         with log.open("wb") as file:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "p2pkv.commands.bare_node", self.node_id],  # named for ps
+                [*python_command("p2pkv.commands.bare_node"), self.node_id],  # named for ps
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,

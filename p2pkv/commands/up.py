@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -29,6 +28,7 @@ from p2pkv.config import (
     load,
 )
 from p2pkv.host import SHM_DIRECTORY, local_state
+from p2pkv.host.processes import python_command
 
 CHECK_INTERVAL_S = 0.2
 DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S
@@ -239,7 +239,7 @@ def _detach(local: LocalCluster, file: str | None, as_json: bool) -> None:
     name = local.cluster
     log = local_state.directory(name) / "up.log"
     config = local.config
-    command = [sys.executable, "-m", "p2pkv.cli", "up", f"--cluster={name}"]
+    command = [*python_command("p2pkv.cli"), "up", f"--cluster={name}"]
     command += [f"--nodes={local.count}", f"--memory={config.memory_limit_bytes}"]
     command += [f"--bucket-count={config.bucket_count}", f"--replicas={config.replication_factor}"]
     if local.endpoints:

@@ -1,8 +1,19 @@
-"""Whether the process that made something still runs."""
+"""Starting our own processes, and whether the one that made something still runs."""
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
+
+
+def python_command(module: str) -> list[str]:
+    """Runs one of our modules, of the same installation as this process's.
+
+    ``-m`` alone looks into the working directory first, which may be another checkout, or hold a
+    user's ``random.py``.
+    """
+    found_here = Path(__file__).resolve().parents[2] == Path(".").resolve()
+    return [sys.executable, *([] if found_here else ["-P"]), "-m", module]
 
 
 def start_time(pid: int) -> int | None:

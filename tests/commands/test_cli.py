@@ -85,7 +85,7 @@ class Command:
 
     def __init__(self, *arguments: str, environ: dict[str, str] | None = None) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "p2pkv.cli", *arguments],
+            [sys.executable, "-P", "-m", "p2pkv.cli", *arguments],  # as the installed command
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -464,7 +464,11 @@ def test_up_tells_how_to_connect_and_ctrl_c_ends_everything() -> None:
     assert state.read("default") is None
 
 
-def test_detached_it_stays_until_down_and_a_second_one_is_refused() -> None:
+def test_detached_it_stays_until_down_and_a_second_one_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "random.py").write_text("raise SystemExit('a file of the user was run')")
+    monkeypatch.chdir(tmp_path)
     arguments = ["up", "--nodes", "2", "--memory", "32MiB", "--bucket-count", "16"]
     command = Command(*arguments, "--detach", "--json")
     ready = command.line()

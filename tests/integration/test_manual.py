@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -18,14 +19,18 @@ def blocks(page):
 
 @pytest.fixture
 def shell(tmp_path):
+    """In a fresh checkout, as after ``pip install .``: what was built lies elsewhere."""
+    checkout = tmp_path / "checkout"
+    shutil.copytree(ROOT / "p2pkv", checkout / "p2pkv", ignore=shutil.ignore_patterns("*.so"))
     environ = {k: v for k, v in os.environ.items() if k == "P2PKV_ETCD" or "P2PKV" not in k}
-    environ["XDG_STATE_HOME"] = str(tmp_path)
+    environ |= {"XDG_STATE_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
     environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environ['PATH']}"
 
     def run(command, typed=""):
         done = subprocess.run(
-            command, shell=True, input=typed, env=environ, capture_output=True, text=True
-        )
+            command, shell=True, input=typed, env=environ, cwd=checkout,
+            capture_output=True, text=True,
+        )  # fmt: skip
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()
 
