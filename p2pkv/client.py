@@ -7,6 +7,7 @@ own meanwhile. There is no background thread; the ring is kept current by the no
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from random import Random
@@ -15,7 +16,7 @@ from typing import Any, Self, TypeVar, overload
 from weakref import finalize
 
 from p2pkv import clock
-from p2pkv.config import ClientConfig, EtcdConfig, default, load
+from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
 from p2pkv.drivers.blocking_driver import Driver, SocketDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
 from p2pkv.drivers.parallel_reads import Lanes
@@ -33,6 +34,8 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import Begun, Operation
 from p2pkv.tensors.calls import TensorCalls
+
+log = logging.getLogger("p2pkv.config")
 
 T = TypeVar("T")
 
@@ -56,6 +59,7 @@ CLUSTER: str = _left_out("cluster")
 TIMEOUT_S: float = _left_out("timeout_s")
 PATH: str = _left_out("path")
 CHECKSUMS: str = _left_out("checksums")
+USUAL_ENDPOINTS = default(EtcdConfig, "endpoints")
 PIN_TTL_S = 60.0
 
 
@@ -71,19 +75,23 @@ def client_config(
     given = {name: value for name, value in more.items() if not isinstance(value, left_out)}
     if not isinstance(timeout, left_out) and given.setdefault("timeout_s", timeout) is not timeout:
         raise ConfigError("timeout and timeout_s are the same: give one of them", "timeout_s")
-    if etcd is not None:
-        given["etcd"] = etcd
+    given |= {"etcd": etcd, "seeds": _addresses(seeds)}
+    if getattr(etcd, "endpoints", USUAL_ENDPOINTS) is USUAL_ENDPOINTS:
+        given["etcd.endpoints"] = _addresses(etcd_endpoints)
     elif etcd_endpoints is not None:
-        endpoints = [etcd_endpoints] if isinstance(etcd_endpoints, str) else list(etcd_endpoints)
-        given["etcd.endpoints"] = endpoints
-    if seeds is not None:
-        given["seeds"] = [seeds] if isinstance(seeds, str) else list(seeds)
+        log.warning("etcd_endpoints is not looked at, since etcd= has endpoints of its own")
     config = load(ClientConfig, given)
     require_address(config)
     return config
 
 
+def _addresses(given: Any) -> Any:
+    return list(given) if isinstance(given, Iterable) and not isinstance(given, str) else given
+
+
 def _router(config: ClientConfig, near_cache_bytes: int) -> Router:
+    if isinstance(near_cache_bytes, str):
+        near_cache_bytes = parse_size(near_cache_bytes, "near_cache_bytes")
     age_ns = clock.seconds(config.near_cache_s)
     return Router(NearCache(near_cache_bytes, age_ns) if near_cache_bytes else None)
 

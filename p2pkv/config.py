@@ -30,13 +30,13 @@ from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, BucketCount, Copies
 
 KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 
-Name = Annotated[str, Limit(pattern=f"^{types.NAME}$")]
+Name = Annotated[str, Limit(pattern=rf"^{types.NAME}\Z")]
 Positive = Annotated[float, Limit(gt=0, lt=1e6)]
 """Seconds; under 12 days, so that a deadline is always a number of nanoseconds."""
 Duration = Annotated[float, Limit(ge=0, lt=1e6)]
 Few = Annotated[int, Limit(ge=0, le=64)]
 Bytes = Annotated[int, Limit(ge=0)]
-Policy = Annotated[str, Limit(pattern="^(always|remote|demand|never)$")]
+Policy = Annotated[str, Limit(pattern=r"^(always|remote|demand|never)\Z")]
 Port = Annotated[int, Limit(ge=0, le=65535)]
 
 DEFAULT_CLUSTER = "default"
@@ -73,7 +73,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Limits of the protocol, enforced by both sides before anything is allocated."""
 
     key_bytes_max: Annotated[int, Limit(ge=1, le=KEY_BYTES_MAX)] = KEY_BYTES_MAX
+    """The longest key."""
     value_bytes_max: Annotated[int, Limit(ge=1)] = 1 * GiB
+    """The largest value."""
     batch_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 16384
     """Keys in one message; a larger batch of the caller's goes out as several."""
     head_bytes_max: Annotated[int, Limit(ge=4 * KiB)] = 32 * MiB
@@ -84,6 +86,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     inflight_max: Annotated[int, Limit(ge=1, le=4096)] = 64
     """Requests that one session may have under way (its credit)."""
     scan_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 4096
+    """Keys in one answer of a scan."""
 
     def __post_init__(self) -> None:
         keys = max(self.batch_keys_max, self.scan_keys_max)
@@ -97,7 +100,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class EtcdConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How to reach the authority."""
+    """How to reach etcd."""
 
     endpoints: tuple[str, ...] = ("http://127.0.0.1:2379",)
     """Members of the etcd cluster; if one does not answer, or refuses, the next is asked."""
@@ -107,9 +110,11 @@ class EtcdConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     cert_file: str = ""
     """PEM file of our own certificate, if etcd asks for one; with ``key_file``."""
     key_file: str = ""
+    """PEM file of that certificate's key."""
     user: str = ""
     """With ``password``, if etcd has authentication switched on."""
     password: str = ""
+    """Give it by environment or file: everybody can read a command line."""
     attempt_timeout_s: Positive = 1.0
     """One try at one endpoint; then the next endpoint is asked."""
     total_timeout_s: Positive = 8.0
@@ -130,7 +135,7 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     N is the number of members. ``resolved`` has the values of the preset in place of the zeros.
     """
 
-    preset: Annotated[str, Limit(pattern="^(local|lan|wan)$")] = "lan"
+    preset: Annotated[str, Limit(pattern=r"^(local|lan|wan)\Z")] = "lan"
     """``local``, ``lan`` or ``wan``; the same on all nodes."""
     probe_interval_s: Duration = 0
     """Between two probes of one member each. local 0.1, lan 1, wan 5."""
@@ -255,11 +260,11 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     small."""
     prefault: bool = False
     """Take all memory at the start instead of ahead of use."""
-    ucx: Annotated[str, Limit(pattern="^(auto|on|off)$")] = "auto"
+    ucx: Annotated[str, Limit(pattern=r"^(auto|on|off)\Z")] = "auto"
     """Whether other hosts may reach the memory by UCX, which pins it: ``auto``, ``on``, ``off``.
-    ``auto``: where there
-    is an RDMA device that UCX can use. ``on``: by any transport, so also by TCP, which is for tests
-    only: a client that dies may end the node. The node does not start without."""
+    ``auto``: where there is an RDMA device that UCX can use. ``on``: by any transport, so also by
+    TCP, which is for tests only: a client that dies may end the node. The node does not start
+    without."""
     ucx_quarantine_s: Positive = 30.0
     """How long memory rests that a lost client may still write to by UCX."""
 
@@ -278,7 +283,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Folders for the disk tier, one on each drive; none: memory alone."""
     disk_limit: Bytes = 0
     """What the disk tier may take in all of them together; required with ``disk_path``."""
-    disk_admission: Annotated[str, Limit(pattern="^(all|second_use)$")] = "all"
+    disk_admission: Annotated[str, Limit(pattern=r"^(all|second_use)\Z")] = "all"
     """Which values go to disk: ``all``, or to spare the drive those in their ``second_use``."""
     disk_write_bytes_per_s: Annotated[int, Limit(ge=1)] = 1 * GiB
     """At most so much is written to each drive."""
@@ -343,7 +348,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     has stopped serving by then."""
     heartbeat_s: Positive = 0.5
     """Between two heartbeats to every other node, while this node needs their word on etcd."""
-    etcd_loss: Annotated[str, Limit(pattern="^(serve|fence)$")] = "serve"
+    etcd_loss: Annotated[str, Limit(pattern=r"^(serve|fence)\Z")] = "serve"
     """``fence``: without etcd for fence_after_s, always stop serving."""
 
     def __post_init__(self) -> None:
@@ -366,8 +371,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     def _check_disk(self) -> None:
         if self.disk_path and not self.disk_limit:
             raise _error("disk_limit", 0, "a size such as 500GiB, since disk_path is set")
-        if self.disk_limit and not self.disk_path:
-            raise _error("disk_path", (), "a folder, since disk_limit is set")
+        if self.disk_limit and not (self.disk_path and all(self.disk_path)):
+            raise _error("disk_path", self.disk_path, "a folder, since disk_limit is set")
 
     def _check_listening(self) -> None:
         taken: dict[int, str] = {}
@@ -423,6 +428,7 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     """One client. Give ``etcd`` or ``seeds``."""
 
     cluster: Name = DEFAULT_CLUSTER
+    """The cluster's name."""
     etcd: EtcdConfig | None = None
     """Where the nodes are found."""
     seeds: tuple[str, ...] = ()
@@ -432,16 +438,16 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     timeout_s: Positive = 5.0
     """Deadline of a call that does not give its own."""
     limits: Limits = Limits()
-    path: Annotated[str, Limit(pattern="^(auto|tcp|zmq|ucx)$")] = "auto"
+    path: Annotated[str, Limit(pattern=r"^(auto|tcp|zmq|ucx)\Z")] = "auto"
     """How bytes travel: ``auto``, ``tcp``, ``zmq`` or ``ucx``.
     ``auto``: through shared memory on the node's host, else by UCX where both
     sides have RDMA, else over a data connection, else over ZeroMQ. ``tcp``: neither shared memory
     nor UCX. ``zmq``: no data connection either. ``ucx``: by UCX on whatever transport it finds;
     without RDMA for tests only: a node that dies may end the client."""
-    ucx_reads: Annotated[str, Limit(pattern="^(auto|read|write)$")] = "auto"
+    ucx_reads: Annotated[str, Limit(pattern=r"^(auto|read|write)\Z")] = "auto"
     """Who moves the bytes of a get by UCX. ``read``: the client, by one-sided reads. ``write``: the
     node, into the client's memory. ``auto``: the client, where its hardware can."""
-    read: Annotated[str, Limit(pattern="^(any|primary)$")] = "any"
+    read: Annotated[str, Limit(pattern=r"^(any|primary)\Z")] = "any"
     """Who may answer a get when a bucket's primary is late or silent: ``any`` of its copies, with
     what was put ``write_once``, whose content cannot differ; or nobody but the ``primary``."""
     checksums: Policy = "demand"
@@ -635,10 +641,7 @@ def parse_size(text: str, field: str = "size") -> int:
 
     Raises ConfigError.
     """
-    found = config_syntax.size(text)
-    if found is None:
-        raise _error(field, text, "a number of bytes, such as 4096, 64MiB or 1g")
-    return found
+    return config_sources.bytes_in(field, text)
 
 
 def local(**changes: Any) -> NodeConfig:

@@ -13,6 +13,7 @@ import numbers
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
@@ -20,11 +21,13 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hint
 import msgspec
 
 from p2pkv import config_syntax, types
-from p2pkv.errors import ConfigError
+from p2pkv.errors import ConfigError, P2PKVError
 
 log = logging.getLogger("p2pkv.config")
 
 PREFIX = "P2PKV_"
+_OURS = re.compile(r"^p2p[_-]?kv", re.IGNORECASE)
+"""The prefix, also where it is nearly right."""
 NO_FIELDS = frozenset(
     {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
     | {"UCX_PREFIX", "MUTATED", "SCHEDULES"}
@@ -36,8 +39,20 @@ _OF_A_SERVICE = re.compile(
     r"_SERVICE_HOST$|_SERVICE_PORT(_\w+)?$|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?$"
 )
 _ADDRESS_OF_A_SERVICE = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
+_SYNONYMS = {
+    "replicas": "replicationfactor",
+    "copies": "replicationfactor",
+    "key": "keyfile",
+    "etcd": "etcdendpoints",
+}
 _SECRETS = frozenset({"password"})
 _CREDENTIALS = re.compile(r"""^([(\[]?['"](?:\w+://)?).*@""")
+_WRITTEN = {
+    "bool": "true or false",
+    "int": "a whole number",
+    "float": "a number, such as 0.5",
+    "time": "a time, such as 5, 200ms or 2m",
+}
 _ORIGINS = "origins"
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -66,6 +81,11 @@ def fields(kind: type[msgspec.Struct]) -> Mapping[str, Any]:
     return found
 
 
+@cache
+def _hints(kind: Any) -> dict[str, Any]:
+    return get_type_hints(kind, include_extras=True)
+
+
 def struct_in(hint: Any) -> type[msgspec.Struct] | None:
     """The struct that a field holds, if it holds one."""
     options = get_args(hint) if get_origin(hint) is not None else (hint,)
@@ -75,7 +95,7 @@ def struct_in(hint: Any) -> type[msgspec.Struct] | None:
 def nearest(name: str, known: Collection[str]) -> str:
     """The known name that is probably meant; empty if none is near."""
     bare = {_bare(k): k for k in sorted(known, reverse=True)}
-    wanted = _bare(name)
+    wanted = _SYNONYMS.get(_bare(name), _bare(name))
     longer = [b for b in bare if len(wanted) > 3 and (b.startswith(wanted) or b.endswith(wanted))]
     close = difflib.get_close_matches(wanted, longer or list(bare), 1, 0.0 if longer else 0.7)
     return bare[wanted] if wanted in bare else bare[close[0]] if close else ""
@@ -149,15 +169,22 @@ def from_environment(
     """
     found: Source = {}
     for variable, value in environ.items():
-        if not variable.upper().startswith(PREFIX) or _of_a_service(variable, value):
+        if not _OURS.match(variable) or _of_a_service(variable, value):
             continue
         name = variable[len(PREFIX) :].lower().replace("__", ".")
         if variable.startswith(PREFIX) and name in fields(kind):
-            text = value if _secret(name) else value.strip()
+            text = value if _secret(name) else config_syntax.unquoted(value)
             found[name] = Given(_read(name, fields(kind)[name], text, variable), variable)
-        elif not variable.startswith(PREFIX) or name not in known:
+        elif not variable.startswith(PREFIX) or not (name in known or _of_a_tool(variable, value)):
             _report(variable, frozenset(known))
     return found
+
+
+def _of_a_tool(variable: str, value: str) -> bool:
+    """P2PKV_ETCD names a program, and P2PKV_SEED a number: with an address, a field was meant."""
+    name = variable[len(PREFIX) :]
+    is_address = re.search(r"://|:\d+$", value) is not None
+    return (name in NO_FIELDS and not is_address) or name.startswith(OF_SCRIPTS)
 
 
 def _of_a_service(variable: str, value: str) -> bool:
@@ -169,10 +196,7 @@ def _of_a_service(variable: str, value: str) -> bool:
 @cache
 def _report(variable: str, known: frozenset[str]) -> None:
     """Once in a process."""
-    name = variable[len(PREFIX) :]
-    if variable.startswith(PREFIX) and (name in NO_FIELDS or name.startswith(OF_SCRIPTS)):
-        return
-    near = nearest(name, known | {"config"})
+    near = nearest(_OURS.sub("", variable), known | {"config"})
     hint = f": did you mean {variable_of(near)}?" if near else ""
     log.warning("the variable %s names no field, and is not looked at%s", variable, hint)
 
@@ -198,6 +222,17 @@ def is_size(name: str) -> bool:
     return "bytes" in name or name == "disk_limit"
 
 
+def bytes_in(name: str, text: str, origin: str = "") -> int:
+    """A size, or for a name that ends in ``_s`` a rate. Raises ConfigError."""
+    is_rate = name.endswith("_s")
+    found = config_syntax.rate(text) if is_rate else config_syntax.size(text)
+    if found is None:
+        rate = "must be bytes a second, such as 1.25GB/s for 10 gigabits"
+        allowed = rate if is_rate else "must be a number of bytes, such as 4096, 64MiB or 1g"
+        raise refusal(name, text, allowed, origin)
+    return found
+
+
 def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
     """A text becomes what the field holds, where that is written in a way of its own."""
     if not isinstance(value, str):
@@ -208,10 +243,7 @@ def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
     if get_origin(hint) is tuple:
         read = config_syntax.items(value)
     elif is_size(last):
-        read = config_syntax.size(value.removesuffix("/s") if last.endswith("_s") else value)
-        if read is None:
-            allowed = "must be a number of bytes, such as 4096, 64MiB or 1g"
-            raise refusal(name, value, allowed, origin)
+        read = bytes_in(name, value, origin)
     elif last.endswith("_s"):
         read = config_syntax.duration(value)
     elif base is bool:
@@ -252,14 +284,17 @@ def _explained(error: msgspec.ValidationError, source: Source) -> ConfigError:
     text, _, place = str(error).partition(" - at `$.")
     name = place.rstrip("`").split("[")[0]
     value, origin = source.get(name, Given(None))
-    return refusal(name, value, _in_words(text), origin)
+    return refusal(name, value, _in_words(name, text), origin)
 
 
-def _in_words(complaint: str) -> str:
-    """msgspec's, without regular expressions."""
+def _in_words(name: str, complaint: str) -> str:
+    """msgspec's, without regular expressions, and with how a value is written."""
+    if unread := re.match(r"Expected `(bool|int|float)\b.*`, got `str`", complaint):
+        kind = "time" if name.endswith("_s") else unread[1]
+        return f"must be {_WRITTEN[kind]}"
     if types.NAME in complaint:
         return f"must be {types.NAME_IN_WORDS}"
-    if choices := re.search(r"\^\(([\w|]+)\)\$", complaint):
+    if choices := re.search(r"\^\(([\w|]+)\)", complaint):
         return f"must be one of {choices[1]}"
     return complaint[0].lower() + complaint[1:]
 
@@ -275,12 +310,14 @@ def _from(origin: str) -> str:
 
 def shown(name: str, value: Any) -> str:
     """A value for messages and logs, without what must not be read there."""
-    if _secret(name):
+    if _secret(name) or (isinstance(value, str) and "PRIVATE KEY" in value):
         return "'***'"
     if isinstance(value, Mapping):
         return "{...}"
     if isinstance(value, list | tuple) and any(isinstance(v, Mapping | list) for v in value):
         return "[...]"
+    if isinstance(value, str) and name.endswith("user"):
+        return repr(re.sub(r"(?s):.*", ":***", value))  # etcdctl takes user:password
     return _CREDENTIALS.sub(r"\1***@", repr(value))
 
 
@@ -301,6 +338,19 @@ def told(config: msgspec.Struct, name: str) -> str:
     """``name = value (from where)``, for messages."""
     value = attrgetter(name)(config)
     return f"{name} = {shown(name, value)}{_from(origins(config).get(name, ''))}"
+
+
+@contextmanager
+def located(config: msgspec.Struct) -> Iterator[None]:
+    """A value that is refused only when it is used: the error gets to say where it is from."""
+    try:
+        yield
+    except P2PKVError as e:
+        name = str(e).partition(" = ")[0]
+        origin = origins(config).get(name)
+        if origin and f"from {origin}" not in str(e):
+            e.args = (f"{e} ({name} is from {origin})", *e.args[1:])
+        raise
 
 
 def given(config: msgspec.Struct) -> Source:
@@ -329,12 +379,14 @@ __all__ = [
     "Given",
     "Source",
     "as_environment",
+    "bytes_in",
     "convert",
     "fields",
     "from_environment",
     "from_file",
     "from_tree",
     "given",
+    "located",
     "nearest",
     "origins",
     "refusal",
@@ -343,8 +395,3 @@ __all__ = [
     "variable_of",
     "variables",
 ]
-
-
-@cache
-def _hints(kind: Any) -> dict[str, Any]:
-    return get_type_hints(kind, include_extras=True)

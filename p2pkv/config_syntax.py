@@ -6,15 +6,19 @@ import codecs
 import os
 import re
 import tomllib
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from p2pkv.errors import ConfigError
 
-_SIZE = re.compile(r"(\d{1,18}(?:\.\d{1,9})?)\s*(?:([kmgt])(?:i?b?)|b?)", re.IGNORECASE)
-_DURATION = re.compile(r"(\d{1,18}(?:\.\d{1,9})?)\s*(ms|s|m|min|h)", re.IGNORECASE)
-_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600}
+# Helm writes large numbers as 6.8719476736e+10.
+_NUMBER = r"((?:\d{1,18}(?:_\d{3}){0,5}(?:\.\d{1,18})?|\.\d{1,18})(?:e\+?\d\d?)?)"
+_SIZE = re.compile(_NUMBER + r"\s*(?:([kmgtp])i?)?b?", re.IGNORECASE)
+_BITS = re.compile(r"[KMGT]i?b/s")
+_DURATION = re.compile(_NUMBER + r"\s*(ms|s|sec|m|min|h|d)", re.IGNORECASE)
+_SECONDS = {"ms": 0.001, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 _FLAGS = {"yes": True, "on": True, "no": False, "off": False}
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
@@ -33,8 +37,13 @@ def size(text: str) -> int | None:
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         return None
-    power = " kmgt".index((match[2] or " ").lower())
-    return int(float(match[1]) * 1024**power) if "." in match[1] else int(match[1]) << 10 * power
+    power = " kmgtp".index((match[2] or " ").lower())
+    return int(Fraction(match[1]) * (1 << 10 * power))
+
+
+def rate(text: str) -> int | None:
+    """Bytes a second from a size, or ``1GiB/s``; None also for bits, as in ``10Gb/s``."""
+    return None if _BITS.search(text) else size(text.strip().removesuffix("/s"))
 
 
 def duration(text: str) -> float | None:
@@ -49,8 +58,16 @@ def flag(text: str) -> bool | None:
 
 
 def items(text: str) -> list[str]:
-    """The parts of ``a, b``."""
-    return [part.strip() for part in text.split(",") if part.strip()]
+    """The parts of ``a, b``, or of ``["a", "b"]``."""
+    text = text.strip()
+    inner = text[1:-1] if text.startswith("[") and text.endswith("]") else text
+    return [unquoted(part) for part in inner.split(",") if part.strip()]
+
+
+def unquoted(text: str) -> str:
+    """Without the space around it, and the quotes that ``docker --env-file`` leaves in a value."""
+    quoted = re.fullmatch(r"""(["'])([^"']*)\1""", text.strip())
+    return quoted[2] if quoted else text.strip()
 
 
 def scheme_of_address(text: str) -> str | None:
@@ -68,6 +85,8 @@ def read_toml(path: str | Path) -> dict[str, Any]:
 
     Raises ConfigError, which names the file.
     """
+    if re.search(r"""\n|=\s*["']""", str(path)):  # not shown: it may hold a password
+        raise ConfigError("configuration file: must be its path, not its content")
     place = f"configuration file {str(path)!r}"
     try:
         content = Path(os.path.expanduser(path)).read_bytes()
@@ -100,6 +119,3 @@ def decode(content: bytes) -> str:
 
 def lines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-__all__ = ["decode", "duration", "flag", "items", "lines", "read_toml", "scheme_of_address", "size"]

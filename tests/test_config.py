@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from p2pkv import config_sources
+from p2pkv.client import client_config
 from p2pkv.config import (
     CacheConfig,
     ClientConfig,
@@ -28,6 +29,7 @@ from p2pkv.config import (
     replace,
 )
 from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.etcd.channels import Channels
 from p2pkv.host import local_state
 
 SEEDS = {"seeds": ["tcp://a:1"]}
@@ -223,11 +225,67 @@ def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str, end:
     ("field", "text", "value"),
     [("drain_timeout_s", "2m", 120.0), ("slow_s", "500 ms", 0.5), ("slow_s", "1.5", 1.5),
      ("insecure", "yes", True), ("insecure", "OFF", False), ("move_bytes_per_s", "1MiB/s", MiB),
-     ("zone", "on", "on"), ("bucket_count", " 64 ", 64)],
+     ("zone", "on", "on"), ("bucket_count", " 64 ", 64), ("drain_timeout_s", "1d", 86400.0),
+     ("slow_s", ".5sec", 0.5), ("cluster", '"prod"', "prod"),
+     ("memory_limit_bytes", "'2g'", 2 * GiB), ("host", "'a' or 'b'", "'a' or 'b'")],
 )  # fmt: skip
 def test_texts_as_people_write_them(field: str, text: str, value: Any) -> None:
     config = load(NodeConfig, {}, None, {f"P2PKV_{field.upper()}": text})
     assert getattr(config, field) == value
+
+
+@pytest.mark.parametrize("text", ['["/a", "/b"]', "[/a, /b]", '"/a,/b"', "'/a', '/b'"])
+def test_a_list_is_not_taken_for_folders_with_odd_names(text: str) -> None:
+    environ = {"P2PKV_DISK_PATH": text, "P2PKV_DISK_LIMIT": "1g"}
+    assert load(NodeConfig, {}, None, environ).disk_path == ("/a", "/b")
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "meant"),
+    [("P2PKV_ETCD", "http://a:2379", "ETCD__ENDPOINTS"), ("P2PKV_SEED", "tcp://a:1", "SEEDS"),
+     ("P2P_KV_CLUSTER", "c", "CLUSTER"), ("P2PKVCLUSTER", "c", "CLUSTER"),
+     ("P2PKV_REPLICAS", "2", "REPLICATION_FACTOR"), ("P2PKV_KEY", "k", "KEY_FILE")],
+)  # fmt: skip
+def test_a_variable_that_is_nearly_right_is_told_with_what_was_meant(
+    caplog: Any, variable: str, value: str, meant: str
+) -> None:
+    load(NodeConfig, {}, None, {variable: value})
+    (said,) = caplog.messages
+    assert variable in said
+    assert said.endswith(f"did you mean P2PKV_{meant}?")
+
+
+def test_a_client_s_arguments_name_its_endpoints_in_every_form(caplog: Any) -> None:
+    def etcd_of(endpoints: Any, etcd: EtcdConfig | None = None) -> Any:
+        return client_config(endpoints, None, etcd, 5.0).etcd
+
+    assert etcd_of("http://a:1, http://b:1").endpoints == ("http://a:1", "http://b:1")
+    with_login = etcd_of(["http://a:1"], EtcdConfig(user="me"))
+    assert (with_login.endpoints, with_login.user) == (("http://a:1",), "me")
+    assert not caplog.messages
+    assert etcd_of("http://a:1", EtcdConfig(endpoints=("http://b:1",))).endpoints == ("http://b:1",)
+    assert "etcd_endpoints is not looked at" in caplog.text
+    with pytest.raises(ConfigError, match="endpoints = 2379"):
+        etcd_of(2379)
+
+
+def test_a_secret_in_the_place_of_a_name_is_not_shown() -> None:
+    assert "hunter2" not in repr(EtcdConfig(user="root:hunter2"))
+    pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----"
+    with pytest.raises(ConfigError, match=r"etcd\.key_file = '\*\*\*'") as as_path:
+        Channels(EtcdConfig(endpoints=("https://a:1",), cert_file=__file__, key_file=pem))
+    with pytest.raises(ConfigError, match=r"its path.*P2PKV_CONFIG") as as_file:
+        load(NodeConfig, {}, None, {"P2PKV_CONFIG": 'etcd.password = "hunter2"'})
+    assert "hunter2" not in f"{as_path.value}{as_file.value}"
+
+
+def test_certificates_are_looked_for_in_the_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    file(tmp_path, "no certificate")
+    with pytest.raises(ConfigError, match=r"must hold certificates.*NO_CERTIFICATE"):
+        Channels(EtcdConfig(endpoints=("HTTPS://a:1",), ca_file="~/p2pkv.toml"))
 
 
 # --- texts become values
@@ -257,7 +315,8 @@ def test_lists_of_seeds(text: str) -> None:
     [("4096", 4096), ("0", 0), ("64MiB", 64 * MiB), ("64mb", 64 * MiB), ("1g", GiB),
      ("2 KiB", 2 * KiB), ("1.5g", 3 * GiB // 2),
      ("1t", 1024 * GiB), ("512Mi", 512 * MiB), ("64\u00a0MiB", 64 * MiB),
-     ("2Gi", 2 * GiB), ("7b", 7), (" 7 ", 7), ("0.5k", 512)],
+     ("2Gi", 2 * GiB), ("7b", 7), (" 7 ", 7), ("0.5k", 512), (".5g", GiB // 2),
+     ("6.8719476736e+10", 64 * GiB), ("1e9", 10**9), ("2_000_000", 2 * 10**6), ("1Pi", 1 << 50)],
 )  # fmt: skip
 def test_sizes(text: str, size: int) -> None:
     assert parse_size(text) == size
@@ -267,7 +326,7 @@ def test_sizes(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "MiB", "-1", "1x", "1 MiBs", "1e3", "0x10", "9" * 400, "1." + "1" * 99]
+    "text", ["", "MiB", "-1", "1x", "1 MiBs", "1e", "1,024k", "0x10", "9" * 400, "1." + "1" * 99]
 )
 def test_what_is_not_a_size(text: str) -> None:
     with pytest.raises(ConfigError, match="such as 4096, 64MiB or 1g"):
@@ -296,8 +355,8 @@ def test_switches(text: str, value: bool) -> None:
         ("control_port", 65536, "`int` <= 65535"),
         ("weight", -0.5, "`float` >= 0"),
         ("weight", 1001, "`float` <= 1000"),
-        ("weight", "heavy", "expected `float`, got `str`"),
-        ("insecure", "maybe", "expected `bool`, got `str`"),
+        ("weight", "heavy", "must be a number"),
+        ("insecure", "maybe", "must be true or false"),
         ("bucket_count", 0, "`int` >= 1"),
         ("bucket_count", 65537, "`int` <= 65536"),
         ("bucket_count", 1000, "must be a power of two"),
@@ -313,6 +372,12 @@ def test_switches(text: str, value: bool) -> None:
         ("moves_max", 65, "`int` <= 64"),
         ("move_bytes_per_s", 0, "`int` >= 1"),
         ("etcd_loss", "ignore", "one of serve|fence"),
+        ("checksums", "never\n", "one of always|remote"),
+        ("cluster", "a\n", "1 to 64 of"),
+        ("lease_s", "1m30s", "a time, such as 5, 200ms or 2m"),
+        ("hot_copies", "enabled", "true or false"),
+        ("hard_pin_quota", "25%", "a number, such as 0.5"),
+        ("network_bytes_per_s", "10Gb/s", "bytes a second, such as 1.25GB/s"),
         ("reset_after_s", 10.0, "must be more than 10.0 s"),
         ("etcd.session_ttl_s", 1, "`int` >= 2"),
         ("etcd.session_ttl_s", 3601, "`int` <= 3600"),

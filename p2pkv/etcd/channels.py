@@ -6,6 +6,7 @@ import logging
 import ssl
 from collections.abc import Callable
 from functools import cache
+from os.path import expanduser
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
@@ -15,6 +16,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from p2pkv.config import ETCD_SCHEMES, EtcdConfig, check_addresses
+from p2pkv.config_sources import refusal
 from p2pkv.errors import ConfigError
 
 log = logging.getLogger("p2pkv.etcd")
@@ -122,7 +124,7 @@ def _target(url: str, config: EtcdConfig) -> str:
 
 
 def _tls(config: EtcdConfig) -> bool:
-    return bool(config.ca_file) or config.endpoints[0].startswith("https://")
+    return bool(config.ca_file) or urlsplit(config.endpoints[0]).scheme == "https"
 
 
 def _check_fields(config: EtcdConfig) -> None:
@@ -168,14 +170,14 @@ def _check_files(config: EtcdConfig) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if config.ca_file:
         try:
-            context.load_verify_locations(config.ca_file)
+            context.load_verify_locations(expanduser(config.ca_file))
         except (OSError, ValueError) as e:
             raise ConfigError(
                 f"etcd.ca_file = {config.ca_file!r}: must hold certificates in PEM ({e})"
             ) from None
     if config.cert_file:
         try:
-            context.load_cert_chain(config.cert_file, config.key_file, password="")
+            context.load_cert_chain(expanduser(config.cert_file), expanduser(config.key_file), "")
         except (OSError, ValueError) as e:
             raise ConfigError(
                 f"etcd.cert_file = {config.cert_file!r}, etcd.key_file = {config.key_file!r}: must "
@@ -187,6 +189,6 @@ def _read(field: str, path: str) -> bytes | None:
     if not path:
         return None
     try:
-        return Path(path).read_bytes()
+        return Path(expanduser(path)).read_bytes()
     except OSError as e:
-        raise ConfigError(f"etcd.{field} = {path!r}: must be a readable file ({e})") from None
+        raise refusal(f"etcd.{field}", path, f"must be a readable file ({e.strerror})") from None

@@ -36,6 +36,7 @@ import grpc.aio
 
 from p2pkv.clock import SECOND_NS, Clock, monotonic, seconds
 from p2pkv.config import EtcdConfig
+from p2pkv.config_sources import shown
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument, P2PKVError
 from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.channels import Answer, Channels, Metadata, Rpc
@@ -531,9 +532,9 @@ class EtcdClient:
     def _error(self, trouble: Trouble, endpoint: str) -> P2PKVError:
         match trouble.against:
             case Against.USER:
-                user = self._config.user
+                user = shown("etcd.user", self._config.user)
                 return ConfigError(
-                    f"etcd.user = {user!r}: etcd denies access at {endpoint}: {trouble}"
+                    f"etcd.user = {user}: etcd denies access at {endpoint}: {trouble}"
                 )
             case Against.ENDPOINT:
                 return ConfigError(f"etcd.endpoints = {endpoint!r}: does not serve us: {trouble}")
