@@ -21,6 +21,7 @@ from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S
 from p2pkv.config import ClientConfig, NodeConfig, build, default
+from p2pkv.config_sources import located
 from p2pkv.disk.blocks import Disk
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import Conflict, P2PKVError
@@ -124,7 +125,8 @@ class Node:
         await asyncio.wait({self._main, ready}, return_when=asyncio.FIRST_COMPLETED)
         if self._main.done():
             ready.cancel()
-            await self._main
+            with located(self.config):
+                await self._main
 
     async def stop(self) -> None:
         """Leave at once; what is not on disk is lost. See ``drain``."""

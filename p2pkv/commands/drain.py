@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from typing import Annotated
@@ -10,7 +11,7 @@ import typer
 
 from p2pkv.commands.data import open_client
 from p2pkv.commands.output import FAILED, MISS, Failure, print_json, say
-from p2pkv.commands.parameters import Json, Limit, with_connection
+from p2pkv.commands.parameters import LIMIT, Json, Limit, number, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded, Indeterminate, Unreachable
 from p2pkv.placement.records import View
@@ -28,7 +29,7 @@ def drain(
     follow: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait until the node holds nothing.")
     ] = True,
-    limit_s: Limit = 3600.0,
+    limit: Limit = LIMIT,
     as_json: Json = False,
 ) -> None:
     """Let a node give all its buckets and copies to the others; it goes on running.
@@ -38,6 +39,7 @@ def drain(
     """
     from p2pkv.commands import survey
 
+    limit_s = number("limit", limit, 0, math.inf)
     view = survey.read_view(config)
     if NodeId(node) not in view.nodes:
         up = ", ".join(sorted(view.nodes)) or "none"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from p2pkv import config_sources
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
-from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, NodeConfig, replace
+from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, ClientConfig, NodeConfig, replace
 from p2pkv.config_sources import told
 from p2pkv.host import local_state
 from p2pkv.host.orphans import dying_with_parent
@@ -117,7 +117,7 @@ class LocalCluster:
         folders = tuple(os.path.join(path, name) for path in self.config.disk_path)
         return replace(self.config, node_id=name, disk_path=folders, **ports)
 
-    def unused_settings(self) -> Iterator[str]:
+    def unused_settings(self, clients: ClientConfig) -> Iterator[str]:
         """A sentence for each thing that is set, and that these nodes do not take."""
         origins = config_sources.origins(self.config)
         if origins.get("node_id"):
@@ -128,6 +128,8 @@ class LocalCluster:
                 f"{told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
                 "clients that have this setting will look there, and miss this cluster"
             )
+        if clients.seeds and not self.config.control_port:
+            yield f"{told(clients, 'seeds')} leads clients there, and they will miss this cluster"
 
     def wait_ready(self, stopped: Callable[[], bool]) -> bool:
         """Until every bucket is where it belongs. False if ``stopped`` first. Raises Failure."""

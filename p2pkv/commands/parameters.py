@@ -16,10 +16,12 @@ import typer
 
 from p2pkv.config import DEFAULT_CLUSTER, ClientConfig, EtcdConfig, default
 from p2pkv.config_sources import is_size, variable_of
+from p2pkv.config_syntax import duration
 from p2pkv.errors import ConfigError
 
 Json = Annotated[bool, typer.Option("--json", help="Machine-readable output on stdout.")]
-Limit = Annotated[float, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")]
+Limit = Annotated[str, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")]
+LIMIT = "3600"
 _FILE_HELP = "TOML file with fields of nodes and clients. (environment: P2PKV_CONFIG)"
 File = Annotated[str | None, typer.Option("--config", metavar="FILE", help=_FILE_HELP)]
 LocalName = Annotated[
@@ -67,11 +69,11 @@ def option(name: str, kind: Any, *flags: str, **more: Any) -> inspect.Parameter:
 
 
 def number(field: str, text: str, low: float, high: float) -> float:
-    """A number from ``low`` to ``high``. Raises ConfigError."""
+    """Seconds from ``low`` to ``high``, or a time such as ``200ms``. Raises ConfigError."""
     try:
         value = float(text)
     except ValueError:
-        value = math.nan
+        value = math.nan if (time := duration(text)) is None else time
     if not low <= value <= high:
         raise ConfigError(f"{field} = {text!r}: must be a number from {low:g} to {high:g}")
     return value

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Annotated
 
 import typer
 
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure, print_json, progress
-from p2pkv.commands.parameters import Json, Limit, whole, with_connection
+from p2pkv.commands.parameters import LIMIT, Json, Limit, number, whole, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.placement.records import View
 from p2pkv.types import COPIES_MAX
@@ -26,7 +27,7 @@ def replicas(
     follow: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait until every bucket has them.")
     ] = True,
-    limit_s: Limit = 3600.0,
+    limit: Limit = LIMIT,
     as_json: Json = False,
 ) -> None:
     """Show or change the number of copies (replication_factor) of a running cluster.
@@ -38,6 +39,7 @@ def replicas(
     from p2pkv.commands import survey
 
     wanted = None if count is None else whole("N", count, 1, COPIES_MAX)
+    limit_s = number("limit", limit, 0, math.inf)
     view = survey.read_view(config)
     if wanted is not None and wanted != view.replication_factor:
         _check_number(wanted, view)

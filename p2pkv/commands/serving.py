@@ -66,8 +66,7 @@ async def serve(config: NodeConfig, as_json: bool) -> End:
     starting = asyncio.create_task(node.start())
     await _first(starting, orders.leave)
     if not starting.done():
-        await node.stop()
-        await starting
+        await asyncio.gather(node.stop(), starting)  # both raise what ends the start
         return End.STOPPED
     await starting
     _announce(node, as_json)

@@ -20,7 +20,7 @@ from p2pkv.monitoring.polling import Poller, document
 from p2pkv.monitoring.reports import Said, Trace
 from p2pkv.operations.routing import Router
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
-from p2pkv.placement.discovery import no_such_cluster
+from p2pkv.placement.discovery import no_such_cluster, whence
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
@@ -42,7 +42,7 @@ async def _read_view(config: ClientConfig) -> View:
     try:
         view = await discover(config.etcd, config.cluster)
     except (AuthorityUnavailable, ConfigError) as e:
-        raise type(e)(f"{e}; etcd's address is from {origin}" if origin else str(e)) from None
+        raise type(e)(f"{e}{whence(config.cluster, origin)}") from None
     if view.meta is None:
         names = await clusters(config.etcd)
         raise Failure(no_such_cluster(config.cluster, config.etcd, origin, names).why, MISS)

@@ -108,7 +108,7 @@ def up(
     _check_fit(config, count)
     _refuse_second(config.cluster)
     local = LocalCluster(config, count, own_etcd=etcd is None)
-    for sentence in local.unused_settings():
+    for sentence in local.unused_settings(load(ClientConfig, {}, file)):
         say(sentence)
     if detach:
         _detach(local, file, as_json)

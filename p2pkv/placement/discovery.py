@@ -42,16 +42,15 @@ async def find(config: ClientConfig, deadline_ns: int) -> Found:
     if config.etcd is None:
         return list(config.seeds)
     etcd, origin = _etcd_now(config, config.etcd)
-    whence = f"; etcd's address is from {origin}" if origin else ""
     try:
         return await _ask(etcd, origin, config.cluster, deadline_ns)
     except AuthorityUnavailable as e:
-        why = f"{e}{whence}{_others_here(config.cluster, origin)}"
+        why = f"{e}{whence(config.cluster, origin)}"
         return Nowhere(why, passing=_SLOW.search(str(e)) is not None)
     except TimeoutError:
         return too_late(config)
     except ConfigError as e:
-        raise ConfigError(f"{e}{whence}", e.field) from None
+        raise ConfigError(f"{e}{whence(config.cluster, origin)}", e.field) from None
     except ForkedClient:
         if (etcd.endpoints, config.cluster) not in _known:
             raise
@@ -148,6 +147,11 @@ def require_address(config: ClientConfig) -> None:
 def _name(etcd: EtcdConfig, origin: str) -> str:
     endpoints = config_sources.shown("etcd.endpoints", ", ".join(etcd.endpoints)).strip("'")
     return f"etcd at {endpoints}" + (f" (from {origin})" if origin else "")
+
+
+def whence(cluster: str, origin: str) -> str:
+    """To follow a complaint about the etcd whose address is from ``origin``."""
+    return f"; etcd's address is from {origin}{_others_here(cluster, origin)}" if origin else ""
 
 
 def _others_here(cluster: str, origin: str) -> str:

@@ -161,6 +161,8 @@ def test_help_does_not_import_what_is_slow() -> None:
         (["up", "--cluster", ""], ["cluster", "''", "1 to 64 of"]),
         (["down", "--cluster", ""], ["cluster", "''", "1 to 64 of"]),
         (["up", "--replicas", "4"], ["replication_factor = 4", "at most --nodes"]),
+        (["replicas", "2", "--limit", "nan"], ["limit", "'nan'", "a number from 0"]),
+        (["drain", "n1", "--limit=-1"], ["limit", "'-1'", "a number from 0"]),
         (["replicas", "0"], ["N", "'0'", "from 1 to 8"]),
         (["get", "k", "--seeds", "a:1"], ["seeds", "'a:1'", "tcp://host:port"]),
         (["node", "--data-port=7", "--gossip-port=7"], ["gossip_port = 7", "than data_port"]),
@@ -209,6 +211,46 @@ def test_a_password_in_an_address_is_not_printed(option: str, url: str) -> None:
     assert result.exit_code == 2
     assert "***@a:1" in result.stderr
     assert "hunter2" not in result.output
+
+
+@pytest.mark.parametrize("named", ["/", "http://me:hunter2@a:2379"])
+def test_up_refuses_an_etcd_that_is_no_program_and_warns_of_seeds(named: str) -> None:
+    environ = {"P2PKV_ETCD": named, "P2PKV_SEEDS": "tcp://127.0.0.1:1"}
+    command = Command("up", "--nodes=1", "--memory=8m", environ=environ)
+    assert command.end() == 2
+    assert command.said("must be an executable file; a running etcd is named by `p2pkv up --etcd`")
+    assert command.said("(from P2PKV_SEEDS) leads clients there")
+    assert not command.said("hunter2")
+
+
+def test_a_node_that_is_stopped_while_it_waits_for_etcd_prints_no_traceback() -> None:
+    command = Command("node", f"--etcd-endpoints={NOBODY}", "--etcd-total-timeout-s=2")
+    wait_until(lambda: command.said("trying for 2 s"))
+    command.end(signal.SIGTERM)
+    assert command.said("Connection refused")
+    assert not command.said("Traceback")
+
+
+def test_what_a_node_refuses_as_it_starts_is_told_with_its_source(tmp_path: Path) -> None:
+    file = tmp_path / "p2pkv.toml"
+    file.write_text(f'key_file = "{tmp_path}"')
+    command = Command("node", f"--etcd-endpoints={NOBODY}", f"--config={file}")
+    assert command.end() == 2
+    assert command.said(f"(key_file is from {file})")
+
+
+def test_a_wrong_name_is_told_with_the_clusters_that_run_here(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def nobody(*_: object) -> None:  # the default address may be somebody's
+        raise errors.AuthorityUnavailable("cannot reach etcd")
+
+    monkeypatch.setattr(survey, "discover", nobody)
+    lock = state.Lock.take("mine")
+    assert lock is not None
+    result = invoke("replicas")
+    lock.release()
+    assert "`p2pkv up` runs 'mine' here, not 'default'" in result.stderr
 
 
 def test_a_state_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
@@ -478,7 +520,7 @@ def test_detached_it_stays_until_down_and_a_second_one_is_refused(
         second = invoke(*arguments)
         assert second.exit_code == 1
         assert "runs here already" in second.stderr
-        assert invoke("put", "a", "1").exit_code == 0  # finds the cluster by itself
+        assert invoke("put", "a", "1", "--ttl=5m").exit_code == 0  # finds the cluster by itself
         assert invoke("get", "a").stdout == "1"
     finally:
         stopped = invoke("down", "--json").stdout
