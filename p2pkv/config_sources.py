@@ -264,7 +264,7 @@ def convert(kind: type[S], source: Source) -> S:
     except TypeError as e:
         raise ConfigError(f"not a configuration: {e}") from None
     except msgspec.ValidationError as e:
-        raise _explained(e, source) from None
+        raise _explained(kind, e, source) from None
     if hasattr(made, "__dict__"):
         made.__dict__[_ORIGINS] = {name: origin for name, (_, origin) in source.items()}
     return made
@@ -276,7 +276,7 @@ def _put(tree: dict[str, Any], path: list[str], value: Any) -> None:
     tree[path[-1]] = value
 
 
-def _explained(error: msgspec.ValidationError, source: Source) -> ConfigError:
+def _explained(kind: Any, error: msgspec.ValidationError, source: Source) -> ConfigError:
     cause = error.__cause__
     if isinstance(cause, ConfigError):
         origin = source.get(cause.field, Given(None)).origin
@@ -284,7 +284,13 @@ def _explained(error: msgspec.ValidationError, source: Source) -> ConfigError:
     text, _, place = str(error).partition(" - at `$.")
     name = place.rstrip("`").split("[")[0]
     value, origin = source.get(name, Given(None))
+    if text.startswith("Invalid enum value"):
+        text = f"must be one of {'|'.join(_literals(fields(kind)[name]))}"
     return refusal(name, value, _in_words(name, text), origin)
+
+
+def _literals(hint: Any) -> list[str]:
+    return [hint] if isinstance(hint, str) else [w for h in get_args(hint) for w in _literals(h)]
 
 
 def _in_words(name: str, complaint: str) -> str:
@@ -346,7 +352,7 @@ def located(config: msgspec.Struct) -> Iterator[None]:
     try:
         yield
     except P2PKVError as e:
-        name = str(e).partition(" = ")[0]
+        name = str(e).partition(" = ")[0].rpartition(" ")[2]
         origin = origins(config).get(name)
         if origin and f"from {origin}" not in str(e):
             e.args = (f"{e} ({name} is from {origin})", *e.args[1:])

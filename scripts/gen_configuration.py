@@ -32,10 +32,11 @@ Nodes, clients, commands and engines take each value from the first of these tha
 | the cluster that `p2pkv up` runs | only `etcd.endpoints` |
 | default | below |
 
-Sizes are written `4096`, `512Mi` or `1.5GiB`, always in powers of 1,024; times `5` or `200ms`. A
-wrong value is refused, with its source and what is allowed. An unknown field is refused; an unknown
-variable draws a warning, unless Kubernetes set it for a Service. Clients prefer `seeds` where one
-source also names etcd.
+Sizes are written `4096`, `1e9`, `512Mi` or `1.5GiB`, with units in powers of 1,024; times `5` or
+`200ms`; lists `a,b` or `["a", "b"]`. A wrong value is refused, with its source and what is allowed.
+An unknown field is refused; an unknown variable draws a warning, unless Kubernetes set it for a
+Service. Clients prefer `seeds` where one source also names etcd. The argument `etcd=EtcdConfig(…)`
+sets all of etcd's fields, `etcd={…}` only those that it names.
 """
 
 FIRST = ("cluster", "etcd.endpoints", "node_id", "memory_limit_bytes", "replication_factor",

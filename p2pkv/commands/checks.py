@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from p2pkv.commands.output import size
-from p2pkv.config import ClientConfig, EtcdConfig
+from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, default
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
@@ -127,6 +127,10 @@ def _shared_memory(memory_bytes: int) -> Check:
         f"a node with memory_limit_bytes = {size(memory_bytes)} does not fit: lower it, or "
         f"`mount -o remount,size={memory_bytes * 5 // 4} {SHM_DIRECTORY}` (containers: --shm-size)"
     )
+    # Where nodes run already, nobody has said that one more is to fit.
+    usual = memory_bytes == default(NodeConfig, "memory_limit_bytes")
+    if usual and any(name.startswith("p2pkv-") for name in os.listdir(SHM_DIRECTORY)):
+        return Check(SHM_DIRECTORY, "note", found, f"beside the nodes that run here, {remedy}")
     return Check(SHM_DIRECTORY, "failed", found, remedy)
 
 

@@ -236,8 +236,9 @@ def _noted(name: str, pid: int, log: str) -> local_state.Process:
 
 
 def tail(path: Path) -> str:
-    """The end of a log file."""
+    """The end of a log file, without what it repeats as JSON for programs."""
     try:
-        return path.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace")
+        text = path.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace")
     except OSError:
         return ""
+    return "\n".join(line for line in text.splitlines() if line and not line.startswith('{"'))

@@ -126,6 +126,9 @@ def _check_fit(config: NodeConfig, nodes: int) -> None:
     if config.replication_factor > nodes:
         told = config_sources.told(config, "replication_factor")
         raise Failure(f"{told}: --replicas must be at most --nodes, which is {nodes}", USAGE)
+    if not config.weight:
+        told = config_sources.told(config, "weight")
+        raise Failure(f"{told}: must be above 0, or none of these nodes takes a bucket", USAGE)
     free = shutil.disk_usage(SHM_DIRECTORY).free
     if config.memory_limit_bytes * nodes > free:
         raise Failure(

@@ -13,6 +13,7 @@ import pytest
 from p2pkv.adapters.lmcache.options import Options
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.options import described
+from p2pkv.adapters.vllm import options as vllm_options
 from p2pkv.errors import ConfigError, Stalled
 
 
@@ -51,6 +52,11 @@ def test_options_beside_our_section_are_told(name: str, caplog: pytest.LogCaptur
     Options.read_section({**theirs, "p2pkv": {}, name: "x"})
     (line,) = caplog.messages
     assert line.startswith(f"p2pkv: `{name}` is not looked at")
+
+
+def test_a_wrong_choice_is_told_with_the_right_ones() -> None:
+    with pytest.raises(ConfigError, match=r"events_medium = 'cpu': must be one of CPU\|STORAGE"):
+        vllm_options.read({"events_medium": "cpu"})
 
 
 def test_options_without_effect_are_told(caplog: pytest.LogCaptureFixture) -> None:

@@ -223,6 +223,12 @@ def test_up_refuses_an_etcd_that_is_no_program_and_warns_of_seeds(named: str) ->
     assert not command.said("hunter2")
 
 
+def test_up_refuses_nodes_that_would_never_get_a_bucket() -> None:
+    result = invoke("up", env={"P2PKV_WEIGHT": "0"})
+    assert result.exit_code == 2
+    assert "weight = 0.0 (from P2PKV_WEIGHT): must be above 0" in result.stderr
+
+
 def test_a_node_that_is_stopped_while_it_waits_for_etcd_prints_no_traceback() -> None:
     command = Command("node", f"--etcd-endpoints={NOBODY}", "--etcd-total-timeout-s=2")
     wait_until(lambda: command.said("trying for 2 s"))
@@ -456,6 +462,20 @@ def test_doctor_says_what_this_machine_lacks() -> None:
     assert said["failed"] == sum(check["state"] == "failed" for check in said["checks"])
 
 
+def test_doctor_does_not_count_a_running_node_s_memory_against_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(checks, "SHM_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1,) * 10))
+
+    def state_for(memory: int) -> str:
+        return next(c.state for c in checks.machine(memory) if c.check == str(tmp_path))
+
+    assert state_for(1 << 30) == "failed"
+    (tmp_path / "p2pkv-n1-1").touch()
+    assert (state_for(1 << 30), state_for(2 << 30)) == ("note", "failed")
+
+
 # -- up and down ----------------------------------------------------------------------------------
 
 
@@ -535,6 +555,7 @@ def test_a_node_that_dies_is_reported_with_its_log() -> None:
     os.kill(pids["n2"], signal.SIGKILL)
     wait_until(lambda: command.said("node n2 has ended (signal SIGKILL)"))
     wait_until(lambda: command.said("n2@1 serves at"))
+    assert not command.said('{"event"')
     assert not gone(pids["n1"])
     assert command.end(signal.SIGTERM) == 1
     assert gone(pids["n1"])
