@@ -39,6 +39,7 @@ _START_AGAIN = "set etcd.user and etcd.password and start again, or change the u
 _NO_ETCD = "is it etcd? Correct etcd.endpoints"
 _CODE_AND_ADDRESS = re.compile(r"^[A-Z_]+: ipv[46]:\S+: ")
 _CLOSED_AT_ONCE = re.compile(r"failed to connect.*(socket closed|reset by peer)", re.IGNORECASE)
+_PLAIN = "write http:// in etcd.endpoints"
 _NO_NAME = "correct the host's name in etcd.endpoints"
 _KNOWN = (
     ("user name is empty", Against.USER, f"it wants a user: {_START_AGAIN}"),
@@ -50,7 +51,8 @@ _KNOWN = (
     ("too many requests", Against.LOAD, "etcd is overloaded"),
     ("too many operations", Against.REQUEST, "start etcd with --max-txn-ops=128 or more"),
     ("request is too large", Against.REQUEST, "start etcd with --max-request-bytes=1572864"),
-    ("wrong_version_number", Against.ADDRESS, "it speaks no TLS: write http:// in etcd.endpoints"),
+    ("wrong_version_number", Against.ADDRESS, f"it speaks no TLS: {_PLAIN}"),
+    ("handshake read failed", Against.ADDRESS, f"if it speaks no TLS, {_PLAIN}"),
     ("(tsi_", Against.ADDRESS, _CERTIFICATES),
     ("parsing http/2", Against.ADDRESS, _NO_ETCD),
     ("http1.x server", Against.ADDRESS, _NO_ETCD),

@@ -136,3 +136,8 @@ def test_a_call_that_nobody_wants_any_more_does_not_prolong_an_outage(told: Told
     told.outage.answered("read")
     assert len(told.lines) == 2
     assert told.outage.failed("grant", "no space", True) == 0
+
+
+def test_who_has_tried_tls_is_not_advised_to() -> None:
+    said = "failed to connect to all addresses; last error: Handshake read failed (Socket closed)"
+    assert "write http://" in explain("UNAVAILABLE", said).remedy
