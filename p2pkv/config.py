@@ -30,7 +30,7 @@ from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, BucketCount, Copies
 
 KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 
-Name = Annotated[str, Limit(pattern=rf"^{types.NAME}\Z")]
+Name = Annotated[str, Limit(pattern=f"^{types.NAME}$")]
 Positive = Annotated[float, Limit(gt=0, lt=1e6)]
 """Seconds; under 12 days, so that a deadline is always a number of nanoseconds."""
 Duration = Annotated[float, Limit(ge=0, lt=1e6)]

@@ -214,7 +214,14 @@ def from_file(
         tree = config_syntax.read_toml(path)
     except ConfigError as e:
         raise ConfigError(f"{e}{_from(named_by)}") from None
+    if not tree:
+        _report_empty(str(path))
     return from_tree(kind, tree, str(path), others)
+
+
+@cache
+def _report_empty(path: str) -> None:
+    log.warning("configuration file %r sets nothing", path)
 
 
 def is_size(name: str) -> bool:

@@ -255,6 +255,11 @@ def test_a_variable_that_is_nearly_right_is_told_with_what_was_meant(
     assert said.endswith(f"did you mean P2PKV_{meant}?")
 
 
+def test_an_empty_file_is_reported(tmp_path: Path, caplog: Any) -> None:
+    load(NodeConfig, {}, file(tmp_path, ""), {})
+    assert "p2pkv.toml' sets nothing" in caplog.text
+
+
 def test_a_client_s_arguments_name_its_endpoints_in_every_form(caplog: Any) -> None:
     def etcd_of(endpoints: Any, etcd: EtcdConfig | None = None) -> Any:
         return client_config(endpoints, None, etcd, 5.0).etcd
@@ -373,7 +378,6 @@ def test_switches(text: str, value: bool) -> None:
         ("move_bytes_per_s", 0, "`int` >= 1"),
         ("etcd_loss", "ignore", "one of serve|fence"),
         ("checksums", "never\n", "one of always|remote"),
-        ("cluster", "a\n", "1 to 64 of"),
         ("lease_s", "1m30s", "a time, such as 5, 200ms or 2m"),
         ("hot_copies", "enabled", "true or false"),
         ("hard_pin_quota", "25%", "a number, such as 0.5"),

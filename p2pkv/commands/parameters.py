@@ -21,7 +21,7 @@ from p2pkv.errors import ConfigError
 
 Json = Annotated[bool, typer.Option("--json", help="Machine-readable output on stdout.")]
 Limit = Annotated[str, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")]
-LIMIT = "3600"
+LIMIT: Any = 3600.0  # typer hands it on as text
 _FILE_HELP = "TOML file with fields of nodes and clients. (environment: P2PKV_CONFIG)"
 File = Annotated[str | None, typer.Option("--config", metavar="FILE", help=_FILE_HELP)]
 LocalName = Annotated[

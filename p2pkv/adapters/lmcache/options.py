@@ -9,7 +9,7 @@ from msgspec import Meta as Limit
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.config import Positive
 
-Namespace = Annotated[str, Limit(max_length=128, pattern=r"^[A-Za-z0-9._-]*\Z")]
+Namespace = Annotated[str, Limit(max_length=128, pattern=r"^[A-Za-z0-9._-]*$")]
 
 
 class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
