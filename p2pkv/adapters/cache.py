@@ -263,14 +263,18 @@ class Cache:
         """Put values, each in one buffer or in several: copies, 0 where ``if_absent`` found one.
 
         ``skip_present``: ask first which keys are there, and send only the others; 0 for those
-        that are. ``options``: those of ``Client.put_from``.
+        that are. ``options``: those of ``Client.put_from``; without a ``cost`` the engine's pace
+        gives it.
         """
         _check_pairs("values", values, keys)
+        size = sum(map(size_of, values))
         with self._lock:
             self._pace.stored(keys, clock.monotonic())
+            if keys and options.get("cost") is None:
+                options["cost"] = self._pace.cost_s(size / len(keys))
         if skip_present:
             return self._store_missing(keys, values, ttl, options)
-        timeout = self.patience(sum(map(size_of, values)))
+        timeout = self.patience(size)
         outcomes = self.ask(
             keys,
             lambda i: self.client.batch_put_from(

@@ -38,13 +38,16 @@ class Pace:
             self._block_bytes = size / blocks
             self._loaded.append((blocks, seconds / blocks, now))
 
+    def cost_s(self, size: float) -> float | None:
+        """What a block of so many bytes takes to compute. None: not known."""
+        if self._given:
+            return size / self._given or None
+        return median(self._computed) or None if len(self._computed) >= SAMPLES_MIN else None
+
     def budget_s(self, blocks: int) -> float | None:
         """How long so many may take to come. None: any time."""
-        if self._given and self._block_bytes:
-            return blocks * self._block_bytes / self._given + MARGIN_S
-        if self._given is None and len(self._computed) >= SAMPLES_MIN:
-            return blocks * median(self._computed) + MARGIN_S
-        return None
+        cost = None if self._given == 0 else self.cost_s(self._block_bytes)
+        return cost and blocks * cost + MARGIN_S
 
     def pays(self, blocks: int, now: int) -> bool:
         """Much shorter loads are no evidence: their time is that of a round trip."""

@@ -74,7 +74,7 @@ class Store:
 
     def store(
         self, keys: Sequence[bytes], rows: Sequence[memoryview], *, ttl: float | None,
-        write_once: bool,
+        write_once: bool, cost: float | None,
     ) -> list[Any]:  # fmt: skip
         assert write_once
         self._wait()
@@ -672,6 +672,15 @@ def test_a_request_is_prefetched_when_it_is_queued() -> None:
     bench = Bench(stored=3)
     bench.scheduling.queued(request(3 * BLOCK))
     assert bench.store.prefetched == list(bench.store.values)
+
+
+def test_a_save_tells_what_computing_was_seen_to_take() -> None:
+    bench = Bench()
+    for _ in range(3):
+        bench.scheduling.pace.computed(4, 1.0)
+    r = request(2 * BLOCK)
+    bench.admit(r)
+    assert [save.cost_s for save in bench.compute(r, r.num_tokens)] == [0.25]
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,8 @@ class Transfer(NamedTuple):
     runs: list[Run]
     within_s: float | None = None
     """After so long a load is given up, and the rest computed."""
+    cost_s: float | None = None
+    """What each block of a save has taken to compute."""
 
     @property
     def blocks(self) -> list[int]:

@@ -328,7 +328,7 @@ class Scheduling:
         group = self._options.blocks_per_group
         job = self._job()
         runs = runs_of(request.block_hashes, blocks, start, stop, group)
-        save = Transfer(job, request.request_id, runs)
+        save = Transfer(job, request.request_id, runs, cost_s=self.pace.cost_s(0))
         self._pins.take(job, save.blocks)
         self._saving[job] = request, start, stop
         return save

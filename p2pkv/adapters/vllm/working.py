@@ -170,7 +170,7 @@ class Working:
         def run() -> None:
             failed = len(blocks)
             try:
-                failed = self._save(_names(keys, save), blocks, now)
+                failed = self._save(_names(keys, save), blocks, now, save.cost_s)
             finally:
                 self._save_ended(save.job, failed)
 
@@ -182,7 +182,9 @@ class Working:
         if not self._saves.submit(Job(run, drop), 0):
             drop("too many were waiting")
 
-    def _save(self, names: Sequence[bytes], blocks: Sequence[int], now: Any) -> int:
+    def _save(
+        self, names: Sequence[bytes], blocks: Sequence[int], now: Any, cost_s: float | None
+    ) -> int:
         """How many blocks were not stored."""
         begin, failed = time.perf_counter(), 0
         with self._save_buffers.lent() as buffer:
@@ -190,7 +192,9 @@ class Working:
                 part = names[low : low + buffer.rows]
                 self._pages.gather(blocks[low : low + len(part)], buffer, now)
                 rows = [buffer.row(i) for i in range(len(part))]
-                outcomes = self._cache.store(part, rows, ttl=self._options.ttl_s, write_once=True)
+                outcomes = self._cache.store(
+                    part, rows, ttl=self._options.ttl_s, write_once=True, cost=cost_s
+                )
                 self._notices.tell_outcomes("save", outcomes)
                 failed += sum(isinstance(o, P2PKVError) or not o for o in outcomes)
         saved = len(names) - failed
