@@ -61,6 +61,7 @@ from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
 from p2pkv.replication_log import LogOptions
 from p2pkv.server import keying, replica_requests
+from p2pkv.server.disk_witness import DiskWitness
 from p2pkv.server.draining import Draining
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
@@ -225,7 +226,7 @@ class Node:
         try:
             self._fabric = await Fabric.open(config.ucx, arena)
             try:
-                disk = await asyncio.to_thread(disk_of, config, meta.fingerprint, meta.bucket_count)
+                disk = await self._open_disk(authority, meta)
                 with (
                     closing(disk) if disk else nullcontext(),
                     closing(self._make_store(meta, arena, disk)) as self._store,
@@ -238,6 +239,12 @@ class Node:
                     await self._fabric.close()
         finally:
             arena.close()
+
+    async def _open_disk(self, authority: Authority, meta: Meta) -> Disk | None:
+        config = self.config
+        told = await authority.disks.testimony(config.node_id) if config.disk_path else None
+        self._disk_is_witnessed = told is not None
+        return await asyncio.to_thread(disk_of, config, meta.fingerprint, meta.bucket_count, told)
 
     def _make_store(self, meta: Meta, arena: Arena, disk: Disk | None) -> Store:
         config = self.config
@@ -288,6 +295,8 @@ class Node:
                     self._last_stats = self.stats()
                     await self._driver.aclose()
                     await self._hot_lender.close()
+                    if self._disk_witness:
+                        await _quietly(self._disk_witness.take_receipt())
             finally:
                 await _quietly(authority.resign())
                 await _quietly(authority.deregister())
@@ -445,6 +454,10 @@ class Node:
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
         )
+        tier = self._store.tier if self._disk_is_witnessed else None
+        self._disk_witness = tier and DiskWitness(
+            self.config, authority.disks, self._store, tier, view
+        )
         self._write_back = WriteBack(authority, view, self._renewed, self._random)
         self._draining = Draining(authority, view, self._sessions, self.liveness, self._random)
         self._reach = ReachReports(
@@ -551,6 +564,7 @@ class Node:
                 self._monitor.run(at_rest(CHORES_STRETCH)),
             ]
             jobs += [self._handlers.disk.run()] if self._handlers.disk else []
+            jobs += [self._disk_witness.run(at_rest(4))] if self._disk_witness else []
             tasks = [group.create_task(job) for job in jobs]
             if not self._ready.done():
                 self._ready.set_result(None)

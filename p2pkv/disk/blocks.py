@@ -93,7 +93,7 @@ class Figures(msgspec.Struct, frozen=True):
     error: int
     """The errno that turned it off; 0: it is on."""
     unrecorded: bool
-    """No file would remember that, so a restart may find what was voided since."""
+    """Nothing would remember that, so a restart may find what was voided since."""
     uring: bool
 
 
@@ -101,9 +101,15 @@ class Disk:
     """Made by ``folders.open_disk``. ``options`` are those of C; ``release`` follows ``close``."""
 
     def __init__(
-        self, name: str, shape: Shape, options: Mapping[str, Any], release: Callable[[], None]
+        self,
+        name: str,
+        shape: Shape,
+        options: Mapping[str, Any],
+        release: Callable[[], None],
+        disk_id: str = "",
     ) -> None:
         self.name = name
+        self.id = disk_id
         self.shape = shape
         self._release = release
         self._reported = (0, False)
@@ -189,6 +195,14 @@ class Disk:
     def settle(self) -> None:
         """Waits until no power cut can undo a void or a note."""
         lib.p2pkv_disk_settle(self._disk)
+
+    def await_witness(self, awaited: bool) -> None:
+        """Whether ``settle`` waits for ``witnessed`` after a failure that no file records."""
+        lib.p2pkv_disk_await_witness(self._disk, awaited)
+
+    def witnessed(self) -> None:
+        """Its failure is recorded elsewhere, and it will not be opened again."""
+        lib.p2pkv_disk_witnessed(self._disk)
 
     # -- buckets
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 import xxhash
@@ -28,6 +28,7 @@ log = logging.getLogger("p2pkv.node")
 
 FORMAT: Final = 1
 IDENTITY, MARKS, SEGMENTS = "p2pkv.json", "p2pkv.marks", "p2pkv.segments"
+RECEIPT: Final = "p2pkv.receipt"
 SEGMENT_MIN, SEGMENT_MAX = 64 << 10, 64 << 20
 SEGMENTS_WANTED: Final = 32
 """A small disk has smaller segments, so that not much of it gives way at once."""
@@ -54,6 +55,14 @@ class Identity(_Versioned, frozen=True):
     device: int = 0
 
 
+class Testimony(NamedTuple):
+    """What etcd knows of a node's disk; see ``server/disk_witness.py``."""
+
+    receipt: int = 0
+    failed: bytes = b""
+    """The id of a disk."""
+
+
 def shape_for(limit_bytes: int, devices: int, buckets: int) -> Shape:
     """The segments of a disk of this size. Raises ConfigError."""
     if not 1 <= devices <= DEVICES_MAX:
@@ -78,6 +87,7 @@ def open_disk(
     bytes_per_s: int = 0,
     writes_per_day: float = 0,
     uring: bool = True,
+    testimony: Testimony | None = None,
 ) -> Disk:
     """A node's disk, which begins empty unless cluster, folders and shape are as before.
 
@@ -96,13 +106,22 @@ def open_disk(
                     f"choose another folder, or run `p2pkv disk forget {folder}`",
                 )
         whole = _as_whole(found)
-        if whole is None or (whole[0].cluster, whole[0].shape) != (cluster, shape):
+        why = _why_empty(whole, fresh, testimony or Testimony())
+        if whole is None or why:
             if any(found.values()):
-                log.warning("the disk tier begins empty: cluster, disk_path or disk_limit is new")
+                log.warning("the disk tier begins empty: %s", why)
             _create(fresh, folders)
             whole = fresh, folders
         per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)
         return _open(*whole, held, bytes_per_s=bytes_per_s, bytes_per_day=per_day, uring=uring)
+
+
+def keep_receipt(path: str | Path, receipt: int) -> None:
+    """In any folder of an open disk. Waits. If the drive refuses it, the last one stays."""
+    with suppress(OSError), ExitStack() as held:
+        fd = _open_file(Path(path, RECEIPT).expanduser(), held)
+        os.pwrite(fd, receipt.to_bytes(8, "little"), 0)
+        os.fdatasync(fd)
 
 
 def open_as_it_is(paths: Sequence[str | Path]) -> Disk:
@@ -184,6 +203,26 @@ def _as_whole(found: dict[Path, Identity | None]) -> tuple[Identity, list[Path]]
     return (one, [folders[part] for part in parts]) if folders.keys() == set(parts) else None
 
 
+def _why_empty(
+    whole: tuple[Identity, list[Path]] | None, wanted: Identity, testimony: Testimony
+) -> str:
+    """Nothing, if its blocks may count."""
+    if whole is None or (whole[0].cluster, whole[0].shape) != (wanted.cluster, wanted.shape):
+        return "cluster, disk_path or disk_limit is new"
+    if whole[0].disk_id.encode() == testimony.failed:
+        return "it has failed before"
+    if max(map(_receipt_in, whole[1])) > testimony.receipt:
+        return "etcd has gone back behind what it knows, as after a restore"
+    return ""
+
+
+def _receipt_in(folder: Path) -> int:
+    try:
+        return int.from_bytes((folder / RECEIPT).read_bytes(), "little")
+    except FileNotFoundError:
+        return 0
+
+
 def _witness_name(identity: Identity) -> str:
     return f"{identity.disk_id}.witness"
 
@@ -192,7 +231,7 @@ def _remove(folder: Path) -> None:
     identity = None
     with suppress(ConfigError):
         identity = _identity_of(folder)
-    for name in (MARKS, SEGMENTS, IDENTITY):
+    for name in (MARKS, SEGMENTS, IDENTITY, RECEIPT):
         (folder / name).unlink(missing_ok=True)
     _sync(folder)
     if identity and identity.device == 0:
@@ -270,4 +309,5 @@ def _open(identity: Identity, folders: list[Path], held: ExitStack, **more: int)
         "patience": PATIENCE_NS,
         "threads": True,
     }
-    return Disk(_name(folders), identity.shape, options | more, held.pop_all().close)
+    release = held.pop_all().close
+    return Disk(_name(folders), identity.shape, options | more, release, identity.disk_id)

@@ -31,9 +31,10 @@ from p2pkv.errors import (
 from p2pkv.etcd.client import EtcdClient, LeaseLost, delete, get, if_revision, if_value, put
 from p2pkv.placement import etcd_buckets, etcd_view
 from p2pkv.placement.balancer import BUCKETS_PER_NODE
+from p2pkv.placement.disk_board import DiskBoard
 from p2pkv.placement.etcd_buckets import Outcome, Result
 from p2pkv.placement.etcd_follower import Follower
-from p2pkv.placement.load_board import SUFFIX, LoadBoard
+from p2pkv.placement.load_board import LoadBoard
 from p2pkv.placement.records import BucketChange, Delta, LinkReport, Meta, NodeRecord, View
 from p2pkv.placement.registration import Registration
 from p2pkv.types import BootId, Member, NodeId
@@ -47,6 +48,7 @@ class Authority(Protocol):
     """What a node needs. Each method raises AuthorityUnavailable if there is no definite answer."""
 
     loads: LoadBoard
+    disks: DiskBoard
 
     async def open(self) -> None:
         """Make ready; succeeds even while the authority is down."""
@@ -192,6 +194,7 @@ class EtcdAuthority:
             lambda: self._registration.registered,
         )
         self.loads = LoadBoard(self._client, cluster, lambda: self._registration.lease)
+        self.disks = DiskBoard(self._client, cluster)
         self._history = etcd_view.FIRST
         self._node = NodeId("")
         self._campaigned: bytes = b""
@@ -449,7 +452,7 @@ async def clusters(config: EtcdConfig) -> list[str]:
             names = await client.children(etcd_view.ROOT, CLUSTERS_LISTED_MAX)
         except ConfigError:
             return []
-    return [name.decode(errors="replace") for name in names if not name.endswith(SUFFIX)]
+    return [name.decode(errors="replace") for name in names if b":" not in name]
 
 
 __all__ = ["Authority", "Delta", "EtcdAuthority", "Outcome", "Result", "clusters", "discover"]

@@ -20,7 +20,6 @@ from p2pkv.placement.etcd_view import ROOT
 from p2pkv.placement.loads import LoadReport
 from p2pkv.types import NodeId
 
-SUFFIX = b":load"
 HISTORY_MAX = 500_000
 """Revisions. An etcd that nobody compacts would run full of reports, and then refuse failovers."""
 
@@ -34,7 +33,7 @@ class LoadBoard:
     def __init__(self, client: EtcdClient, cluster: str, lease: Callable[[], int]) -> None:
         self._client = client
         self._lease = lease
-        prefix = ROOT + cluster.encode() + SUFFIX
+        prefix = ROOT + cluster.encode() + b":load"
         self._nodes, self._factors = prefix + b"/nodes/", prefix + b"/factors"
         self._told: dict[int, LoadReport] = {}
         """By the lease that it ends with."""

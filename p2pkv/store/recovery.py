@@ -12,6 +12,7 @@ same node, nobody else has written (I1). A life without the disk takes an epoch 
 What changes after the offer comes with the snapshot or the log. The rest is voided.
 
 Both rest on epochs that never repeat, which holds only within one ``Lineage`` of etcd.
+Where etcd goes back and shows no sign of it, receipts tell (``server/disk_witness.py``).
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv.config import NodeConfig, default
 from p2pkv.disk.blocks import Disk
-from p2pkv.disk.folders import open_disk
+from p2pkv.disk.folders import Testimony, open_disk
 from p2pkv.store import recovery
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts
@@ -17,7 +17,9 @@ GHOSTS_MAX: Final = 1 << 25
 LISTERS: Final = 4
 
 
-def disk_of(config: NodeConfig, fingerprint: str, buckets: int) -> Disk | None:
+def disk_of(
+    config: NodeConfig, fingerprint: str, buckets: int, testimony: Testimony | None
+) -> Disk | None:
     """Waits. Raises ConfigError."""
     if not config.disk_path:
         return None
@@ -29,6 +31,7 @@ def disk_of(config: NodeConfig, fingerprint: str, buckets: int) -> Disk | None:
         buckets=buckets,
         bytes_per_s=config.disk_write_bytes_per_s * len(config.disk_path),
         writes_per_day=config.disk_writes_per_day,
+        testimony=testimony,
     )
 
 

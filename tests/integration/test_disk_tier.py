@@ -1,10 +1,14 @@
 """Nodes with more on their disks than fits into their memory: read, killed, moved."""
 
 import random
+import resource
+import shutil
 
 import pytest
 from support import client_of, figure
 
+from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.disk.folders import RECEIPT
 from p2pkv.operations.calls import Operations
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import restore
@@ -129,6 +133,19 @@ def test_a_miss_on_the_host_needs_no_operation(filled, monkeypatch):
         wait_for(direct, "a direct call is all")
 
 
+def test_the_blocks_of_a_slow_engine_are_costly(etcd, tmp_path):
+    """And so are written without a second use."""
+    with Cluster(0, etcd=etcd, disk_admission="second_use", **SMALL) as cluster:
+        start(cluster, tmp_path, "n0")
+        with cluster.client(timeout=30) as kv:
+            for speed, count in ((1000 * MIB, 20), (MIB, 3)):
+                with Cache(
+                    kv, CacheConfig(compute_bytes_per_s=speed, transfer_timeout_s=30)
+                ) as cache:
+                    cache.store([f"{speed}/{n}" for n in range(count)], [bytes(KIB)] * count)
+            wait_for(lambda: figure(kv, "disk_blocks") == 3, "only those are written", 10)
+
+
 @pytest.mark.slow
 def test_one_copy_comes_back_unless_the_disk_has_missed_a_life(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
@@ -212,6 +229,44 @@ def test_an_etcd_restored_while_no_node_lived_brings_no_old_value_back(tmp_path)
             cluster["n0"].terminate()
             restart(cluster, "n0")
             assert kv.get("k") == b"newer"
+
+
+@pytest.mark.slow
+def test_an_etcd_whose_folder_is_copied_back_brings_no_old_value_back(tmp_path):
+    """The buckets of n0 move away after the copy, and etcd forgets that."""
+    with Cluster(0, **SMALL) as cluster:
+        start(cluster, tmp_path, "n0")
+        (server,) = cluster.etcd.members
+        with cluster.client(timeout=30) as kv:
+            values = fill(kv, b"k", 50)
+            wait_for(lambda: figure(kv, "disk_written_bytes_total") > MIB, "they are on disk")
+            server.pause()
+            shutil.copytree(server.data, tmp_path / "copy")
+            server.resume()
+            copied = cluster.view().revision
+            cluster.add_node("n1")
+            kv.batch_delete(list(values))
+        receipt = tmp_path / "n0" / RECEIPT
+        wait_for(lambda: int.from_bytes(receipt.read_bytes(), "little") > copied, "a new receipt")
+        for process in (*cluster, server):
+            process.kill()
+        shutil.rmtree(server.data)
+        shutil.move(tmp_path / "copy", server.data)
+        server.restart()
+        restart(cluster, "n0")
+        with cluster.client(timeout=30) as kv:
+            assert list(kv.scan_keys()) == []
+
+
+def test_a_failure_that_no_file_records_brings_no_old_value_back(etcd, tmp_path):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0")
+        values = fill(kv, b"k", 50)
+        wait_for(lambda: figure(kv, "disk_written_bytes_total") > MIB, "they are on disk")
+        resource.prlimit(cluster["n0"].pid, resource.RLIMIT_FSIZE, (0, 0))
+        assert all(kv.batch_delete(list(values)))
+        restart(cluster, "n0")
+        assert list(kv.scan_keys()) == []
 
 
 @pytest.mark.slow

@@ -158,6 +158,10 @@ P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, uint64_t *ri
 P2PKV_EXPORT bool p2pkv_disk_is_settled(const struct p2pkv_disk *disk);
 /* Waits until that holds for all changes so far: call it before one is acknowledged. */
 P2PKV_EXPORT void p2pkv_disk_settle(struct p2pkv_disk *disk);
+/* While one is awaited, a failure that no file records is settled by the next call, or after
+ * `patience`. That says that it is recorded elsewhere, and the files will not be opened again. */
+P2PKV_EXPORT void p2pkv_disk_await_witness(struct p2pkv_disk *disk, bool awaited);
+P2PKV_EXPORT void p2pkv_disk_witnessed(struct p2pkv_disk *disk);
 
 /* -- buckets */
 

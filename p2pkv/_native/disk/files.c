@@ -70,7 +70,7 @@ bool disk_check(Disk *disk, int error) {
         if (!taken || error != ETIMEDOUT) /* a drive that hangs may not even take it into its cache */
             taken |= write_tombstone(disk, disk->options.marks);
         disk->figures.error = error;
-        disk->figures.unrecorded = !taken;
+        disk->figures.unrecorded = !taken && !disk->awaits_witness;
         disk->syncs_asked++;
         pthread_cond_broadcast(&disk->progress);
         pthread_cond_signal(&disk->to_watch);
@@ -83,6 +83,13 @@ static void note_synced(Disk *disk, uint64_t asked) {
     pthread_cond_broadcast(&disk->settled);
 }
 
+static void end_burial(Disk *disk) {
+    if (is_on(disk) || (disk->awaits_witness && !disk->buried))
+        return;
+    disk->figures.unrecorded = !disk->buried;
+    note_synced(disk, disk->syncs_asked);
+}
+
 /* Of a disk that is off: syncs its tombstones. */
 void disk_bury(Disk *disk) {
     const int files[] = {disk->options.witness, disk->options.marks};
@@ -92,8 +99,20 @@ void disk_bury(Disk *disk) {
         lock(disk);
         disk->buried |= taken;
     }
-    disk->figures.unrecorded = !disk->buried;
-    note_synced(disk, disk->syncs_asked);
+    end_burial(disk);
+}
+
+void p2pkv_disk_await_witness(Disk *disk, bool awaited) {
+    lock(disk);
+    disk->awaits_witness = awaited;
+    unlock(disk);
+}
+
+void p2pkv_disk_witnessed(Disk *disk) {
+    lock(disk);
+    disk->buried = !is_on(disk);
+    end_burial(disk);
+    unlock(disk);
 }
 
 void *disk_need(Disk *disk, void *memory) {

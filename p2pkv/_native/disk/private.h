@@ -123,6 +123,7 @@ struct p2pkv_disk {
     uint64_t now, paced_until, flush_to, flushed_to;
     bool appending, unsynced, has_ends, closing;
     bool buried;  /* a tombstone is synced */
+    bool awaits_witness;
     bool crowded; /* a bucket's range marks should be swept at once */
 
     uint64_t *gone, gone_count; /* see `p2pkv_disk_take_gone`; NULL until it is called */

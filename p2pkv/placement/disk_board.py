@@ -1,0 +1,40 @@
+"""What etcd knows of disks. Only their own nodes read it, so it lies outside the watched prefix.
+
+Under ``/p2pkv/<cluster>:disk/<id>/``::
+
+    receipt    empty; the disk keeps the revision at which it was written
+    failed     the id of the node's last disk that has failed
+"""
+
+from __future__ import annotations
+
+from p2pkv.disk.folders import Testimony
+from p2pkv.etcd.client import EtcdClient, get
+from p2pkv.placement.etcd_view import ROOT
+
+
+class DiskBoard:
+    """Calls raise what those of ``EtcdClient`` do."""
+
+    def __init__(self, client: EtcdClient, cluster: str) -> None:
+        self._client = client
+        self._prefix = ROOT + cluster.encode() + b":disk"
+
+    def _key(self, node: str, name: bytes) -> bytes:
+        return b"/".join((self._prefix, node.encode(), name))
+
+    async def testimony(self, node: str) -> Testimony | None:
+        """None for a user who was given only the cluster's own prefix."""
+        keys = [self._key(node, name) for name in (b"receipt", b"failed")]
+        if not await self._client.may_read(keys[0]):
+            return None
+        receipts, failed = (await self._client.txn([], list(map(get, keys)))).reads
+        return Testimony(
+            receipts[0].mod_revision if receipts else 0, failed[0].value if failed else b""
+        )
+
+    async def new_receipt(self, node: str) -> int:
+        return await self._client.put(self._key(node, b"receipt"), b"")
+
+    async def tell_failed(self, node: str, disk_id: str) -> None:
+        await self._client.put(self._key(node, b"failed"), disk_id.encode())

@@ -1,0 +1,88 @@
+"""Makes etcd a witness of the node's disk, for what the disk cannot know or note by itself.
+
+*etcd goes back* while no node lives, and epochs repeat. So the node takes a new *receipt* as it
+starts and stops, when the record of one of its buckets changes, and now and then while it writes.
+Nobody else writes that key, so an etcd with an older receipt than the disk's has lost data.
+
+*The disk fails*, and no file takes its tombstone. Then writes wait until etcd has one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from p2pkv import clock
+from p2pkv.config import NodeConfig
+from p2pkv.disk import folders
+from p2pkv.errors import P2PKVError
+from p2pkv.membership.rhythm import Pause
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.disk_board import DiskBoard
+from p2pkv.store.store import Store
+from p2pkv.store.tier import Tier
+from p2pkv.types import BucketId
+
+log = logging.getLogger("p2pkv.node")
+
+LOOK_S = 0.5
+WRITING_NS = 60 * clock.SECOND_NS
+"""Between receipts for nothing but new blocks."""
+
+
+class DiskWitness:
+    def __init__(
+        self, config: NodeConfig, board: DiskBoard, store: Store, tier: Tier, view: ClusterView
+    ) -> None:
+        self._config = config
+        self._board = board
+        self._store = store
+        self._tier = tier
+        self._cluster_view = view
+
+    async def run(self, pause: Pause) -> None:
+        """Until cancelled. Two tasks, since a drive that hangs holds up the receipts."""
+        self._tier.disk.await_witness(True)
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._take_receipts(pause))
+                group.create_task(self._tell_failure(pause))
+        finally:
+            self._tier.disk.await_witness(False)
+
+    async def take_receipt(self) -> None:
+        """Raises P2PKVError."""
+        receipt = await self._board.new_receipt(self._config.node_id)
+        await asyncio.get_running_loop().run_in_executor(
+            self._tier.threads, folders.keep_receipt, self._config.disk_path[0], receipt
+        )
+
+    async def _take_receipts(self, pause: Pause) -> None:
+        covered, queued, taken_ns = None, 0, 0
+        while True:
+            records, now = self._records(), clock.monotonic()
+            writing = now - taken_ns > WRITING_NS and self._tier.counts().queued != queued
+            if records != covered or writing:
+                queued, taken_ns = self._tier.counts().queued, now
+                try:
+                    await self.take_receipt()
+                    covered = records
+                except P2PKVError as e:
+                    log.debug("the disk gets no receipt: %s", e)
+            await pause(LOOK_S)
+
+    def _records(self) -> tuple[int, int]:
+        """Differs when a bucket has come or gone, or the record of one has changed."""
+        known = self._cluster_view.view.buckets
+        ours = [r.mod_revision for b in self._store.buckets if (r := known.get(BucketId(b)))]
+        return len(ours), max(ours, default=0)
+
+    async def _tell_failure(self, pause: Pause) -> None:
+        while True:
+            if self._tier.off:
+                with suppress(P2PKVError):
+                    await self._board.tell_failed(self._config.node_id, self._tier.disk.id)
+                    self._tier.disk.witnessed()
+                    return
+            await pause(LOOK_S)
