@@ -36,7 +36,7 @@ from p2pkv.testing.cluster import Cluster, NodeProcess
 from p2pkv.testing.namespaces import Namespaces
 from p2pkv.testing.observer import lacking
 
-NODES, BLOCKS_EACH, BLOCK_BYTES = 4, 24, 32 << 10
+BLOCKS_EACH, BLOCK_BYTES = 24, 32 << 10
 STOP_S, STOP_EVERY = 0.2, 10
 WARM_UP = 10
 CLIENTS = ("blocking", "asyncio", "unhedged")
@@ -75,8 +75,7 @@ def reader(cluster: Cluster, kind: str) -> Iterator[Read]:
 
 
 def put_blocks(kv: Client) -> dict[str, bytes]:
-    kv.stats()
-    keys = [f"block-{i}" for i in range(10 * NODES * BLOCKS_EACH)]
+    keys = [f"block-{i}" for i in range(10 * len(kv.stats()) * BLOCKS_EACH)]
     by_owner: dict[Any, list[str]] = {}
     for key, place in zip(keys, kv.locate(keys), strict=True):
         by_owner.setdefault(place and place.member, []).append(key)
@@ -109,7 +108,7 @@ def gets(kv: Client) -> float:
 
 def sick_node(options: argparse.Namespace) -> None:
     with (
-        hosts(NODES, options.mbits * 10**6, replication_factor=2) as (cluster, network),
+        hosts(options.nodes, options.mbits * 10**6, replication_factor=2) as (cluster, network),
         cluster.client() as kv,
     ):
         blocks = put_blocks(kv)
@@ -189,6 +188,7 @@ def hot_prompt(options: argparse.Namespace, hot_copies: bool) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--batches", type=int, default=500, help="of each run")
+    parser.add_argument("--nodes", type=int, default=4, help="sick: with the late one")
     parser.add_argument("--mbits", type=int, default=200, help="per second, of each node's link")
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
     parser.add_argument("--parts", nargs="+", choices=("sick", "hot"), default=("sick", "hot"))
@@ -200,8 +200,8 @@ def main() -> None:
     if options.reader:
         read_prompt(*options.reader)
         return
-    if options.batches < 2 or min(options.mbits, options.seconds) < 1:
-        parser.error("--batches must be 2 or more, and --mbits and --seconds 1 or more")
+    if min(options.batches, options.nodes) < 2 or min(options.mbits, options.seconds) < 1:
+        parser.error("--batches and --nodes must be 2 or more, --mbits and --seconds 1 or more")
     if not isolation.inside():
         sys.exit(isolation.why_not() or isolation.run([sys.executable, *sys.argv]))
     if "sick" in options.parts:

@@ -54,6 +54,7 @@ class Payload:
         self._position = 0
         self._small: list[memoryview] = []
         self._small_bytes = 0
+        self._streamed: list[Object] = []
 
     def add_all(self, items: Sequence[Object]) -> None:
         """Append the values of objects, in order. The caller holds them until ``finish``."""
@@ -92,8 +93,15 @@ class Payload:
                 self._small_bytes += end - begin
             return
         self._flush()
+        if self.packed:  # a stream is done with all at once, so its last frame holds them
+            self._streamed += items
+            self.frames.append(self._view[begin:end])
+        else:
+            self.frames.append(self._holding(self._view[begin:end], items))
+
+    def _holding(self, view: memoryview, items: Sequence[Object]) -> Run:
         self._store.hold_batch(items)
-        self.frames.append(Run(self._view[begin:end], partial(self._store.release_batch, items)))
+        return Run(view, partial(self._store.release_batch, items))
 
     def _flush(self) -> None:
         if self._small:
@@ -108,4 +116,6 @@ class Payload:
 
     def finish(self) -> list[Buffer | Run]:
         self._flush()
+        if self._streamed and not isinstance(last := self.frames[-1], Run):
+            self.frames[-1] = self._holding(memoryview(last), self._streamed)
         return self.frames

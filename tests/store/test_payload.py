@@ -99,7 +99,10 @@ def test_a_stream_gets_values_back_to_back_without_positions(store: Store) -> No
     collected = Payload(store, STREAM, MIB)
     assert collected.packed
     collected.add_all(items)
-    assert b"".join(flat(collected.finish())) == b"".join(values)
+    frames = collected.finish()
+    assert [isinstance(frame, Run) for frame in frames] == [False, False, True]
+    assert [holds_of(store, item) for item in items] == [0, 0, 1, 1]
+    assert b"".join(flat(frames)) == b"".join(values)
 
 
 def test_values_without_bytes_need_no_frame(store: Store) -> None:
