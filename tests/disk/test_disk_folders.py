@@ -122,6 +122,15 @@ def test_after_a_change_it_is_empty_also_when_that_is_undone(paths, count, chang
             assert content(disk) == {}
 
 
+@pytest.mark.parametrize(("receipt", "kept"), [(6, {}), (7, VALUES), (8, VALUES)])
+def test_it_counts_only_if_etcd_has_its_receipt_or_a_later_one(paths, receipt, kept):
+    fill(paths)
+    folders.keep_receipt(paths[1], 7)
+    for told in (receipt, 7):
+        with opened(paths, testimony=folders.Testimony(told, b"another disk")) as disk:
+            assert content(disk) == kept
+
+
 def test_refusals_name_the_field_and_harm_nothing(paths):
     fill(paths)
     for why, these, options in [
