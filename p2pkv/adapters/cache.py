@@ -56,6 +56,7 @@ from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
 from p2pkv.operations.registered_memory import is_place
 from p2pkv.protocol.buffers import bytes_of
+from p2pkv.protocol.wire import COST_US_MAX
 
 log = logs.logger(__name__)
 
@@ -270,8 +271,8 @@ class Cache:
         size = sum(map(size_of, values))
         with self._lock:
             self._pace.stored(keys, clock.monotonic())
-            if keys and options.get("cost") is None:
-                options["cost"] = self._pace.cost_s(size / len(keys))
+            if keys and not options.get("cost") and (cost := self._pace.cost_s(size / len(keys))):
+                options["cost"] = min(cost, COST_US_MAX / 1e6)
         if skip_present:
             return self._store_missing(keys, values, ttl, options)
         timeout = self.patience(size)
