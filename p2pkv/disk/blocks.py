@@ -200,6 +200,10 @@ class Disk:
         """Whether ``settle`` waits for ``witnessed`` after a failure that no file records."""
         lib.p2pkv_disk_await_witness(self._disk, awaited)
 
+    def await_failure(self) -> bool:
+        """Waits until it is off (True), or no witness is awaited."""
+        return bool(lib.p2pkv_disk_await_failure(self._disk))
+
     def witnessed(self) -> None:
         """Its failure is recorded elsewhere, and it will not be opened again."""
         lib.p2pkv_disk_witnessed(self._disk)

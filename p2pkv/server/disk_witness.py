@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from contextlib import suppress
+from threading import Thread
 
 from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.disk import folders
 from p2pkv.errors import P2PKVError
+from p2pkv.etcd.client import EtcdClient
 from p2pkv.membership.rhythm import Pause
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.disk_board import DiskBoard
@@ -42,14 +45,15 @@ class DiskWitness:
         self._cluster_view = view
 
     async def run(self, pause: Pause) -> None:
-        """Until cancelled. Two tasks, since a drive that hangs holds up the receipts."""
+        """Until cancelled."""
+        standing_by = Thread(target=self._stand_by, name="p2pkv-witness", daemon=True)
         self._tier.disk.await_witness(True)
+        standing_by.start()
         try:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(self._take_receipts(pause))
-                group.create_task(self._tell_failure(pause))
+            await self._take_receipts(pause)
         finally:
             self._tier.disk.await_witness(False)
+            standing_by.join()
 
     async def take_receipt(self) -> None:
         """Raises P2PKVError."""
@@ -78,11 +82,16 @@ class DiskWitness:
         ours = [r.mod_revision for b in self._store.buckets if (r := known.get(BucketId(b)))]
         return len(ours), max(ours, default=0)
 
-    async def _tell_failure(self, pause: Pause) -> None:
-        while True:
-            if self._tier.off:
-                with suppress(P2PKVError):
-                    await self._board.tell_failed(self._config.node_id, self._tier.disk.id)
-                    self._tier.disk.witnessed()
-                    return
-            await pause(LOOK_S)
+    def _stand_by(self) -> None:
+        """On a thread, with a client of its own: the node's loop may be among those that wait."""
+        while self._tier.disk.await_failure():
+            with suppress(P2PKVError, OSError):
+                asyncio.run(self._tell_failure())
+                return
+            time.sleep(LOOK_S)
+
+    async def _tell_failure(self) -> None:
+        config, disk = self._config, self._tier.disk
+        async with EtcdClient(config.etcd, patient=False) as client:
+            await DiskBoard(client, config.cluster).tell_failed(config.node_id, disk.id)
+            disk.witnessed()

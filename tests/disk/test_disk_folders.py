@@ -79,18 +79,21 @@ KILLED = """
 import os, resource, sys
 from p2pkv.disk import blocks, folders
 disk = folders.open_disk(sys.argv[2:], 4 << 20, cluster="c", node_id="n", buckets=2)
+{before}
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[1]),) * 2)
 disk.write(blocks.Block(b"new", 1, 1, 1), b"x", 0)
 disk.flush()
 disk.void(0, b"7")
+{after}
 disk.figures()
 os.kill(os.getpid(), 9)
 """
 
 
-def killed(paths, writable_bytes):
+def killed(paths, writable_bytes, before="", after=""):
     fill(paths)
-    arguments = [sys.executable, "-c", KILLED, str(writable_bytes), *paths]
+    program = KILLED.format(before=before, after=after)
+    arguments = [sys.executable, "-c", program, str(writable_bytes), *paths]
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=60)
     assert done.returncode == -9, done.stderr
     return done.stderr
@@ -110,6 +113,24 @@ def test_a_void_that_the_system_refused_is_not_undone_by_a_restart(paths):
 
 def test_if_no_file_takes_the_tombstone_the_log_says_what_to_do(paths):
     assert "p2pkv disk forget" in killed(paths, 0)
+
+
+WITNESSED = """
+import threading
+settling = threading.Thread(target=disk.settle)
+settling.start()
+assert disk.await_failure()
+settling.join(0.2)
+assert not disk.settled
+disk.witnessed()
+assert disk.settled
+"""
+
+
+def test_then_writes_wait_for_a_witness_if_there_is_one(paths):
+    log = killed(paths, 0, "disk.await_witness(True)", WITNESSED)
+    assert "is off" in log
+    assert "forget" not in log
 
 
 @pytest.mark.parametrize(

@@ -162,6 +162,8 @@ P2PKV_EXPORT void p2pkv_disk_settle(struct p2pkv_disk *disk);
  * `patience`. That says that it is recorded elsewhere, and the files will not be opened again. */
 P2PKV_EXPORT void p2pkv_disk_await_witness(struct p2pkv_disk *disk, bool awaited);
 P2PKV_EXPORT void p2pkv_disk_witnessed(struct p2pkv_disk *disk);
+/* Waits until it is off (true), or no witness is awaited. */
+P2PKV_EXPORT bool p2pkv_disk_await_failure(struct p2pkv_disk *disk);
 
 /* -- buckets */
 

@@ -73,6 +73,7 @@ bool disk_check(Disk *disk, int error) {
         disk->figures.unrecorded = !taken && !disk->awaits_witness;
         disk->syncs_asked++;
         pthread_cond_broadcast(&disk->progress);
+        pthread_cond_broadcast(&disk->settled);
         pthread_cond_signal(&disk->to_watch);
     }
     return is_on(disk);
@@ -105,7 +106,17 @@ void disk_bury(Disk *disk) {
 void p2pkv_disk_await_witness(Disk *disk, bool awaited) {
     lock(disk);
     disk->awaits_witness = awaited;
+    pthread_cond_broadcast(&disk->settled);
     unlock(disk);
+}
+
+bool p2pkv_disk_await_failure(Disk *disk) {
+    lock(disk);
+    while (disk->awaits_witness && is_on(disk))
+        pthread_cond_wait(&disk->settled, &disk->lock);
+    bool awaited = disk->awaits_witness;
+    unlock(disk);
+    return awaited;
 }
 
 void p2pkv_disk_witnessed(Disk *disk) {

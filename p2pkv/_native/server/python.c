@@ -2,7 +2,7 @@
  * The server for sessions.py, core.py and data_connections.py. No rule stands here.
  *
  * Addresses come as integers, and results with a structure go as MessagePack. The GIL is given up
- * only where sockets are driven.
+ * only where sockets are driven, or the disk is waited for.
  */
 
 #include "native.h"
@@ -310,13 +310,22 @@ METHOD(server_resume) {
     Py_RETURN_NONE;
 }
 
+/* What ends that wait may need the GIL: see disk_witness.py. */
+#define MAY_AWAIT_DISK(call)                                                                 \
+    do {                                                                                     \
+        PyThreadState *away = p2pkv_server_awaits_disk(server) ? PyEval_SaveThread() : NULL; \
+        call;                                                                                \
+        if (away != NULL)                                                                    \
+            PyEval_RestoreThread(away);                                                      \
+    } while (0)
+
 METHOD(server_answer) {
     size_t count;
     uint64_t id = number(args[1]), kind = number(args[2]), request = number(args[3]);
     struct iovec body = bytes(args[4]), *payload = pieces(args[5], PyBUF_SIMPLE, &count);
     if (payload == NULL)
         return NULL;
-    p2pkv_server_answer(server, id, (uint8_t)kind, request, body, payload, count);
+    MAY_AWAIT_DISK(p2pkv_server_answer(server, id, (uint8_t)kind, request, body, payload, count));
     free(payload);
     Py_RETURN_NONE;
 }
@@ -337,7 +346,7 @@ METHOD(server_introduce) {
 }
 
 METHOD(server_flush) {
-    p2pkv_server_flush(server);
+    MAY_AWAIT_DISK(p2pkv_server_flush(server));
     Py_RETURN_NONE;
 }
 
@@ -347,7 +356,9 @@ METHOD(server_feed_state) {
 }
 
 METHOD(server_sweep) {
-    struct p2pkv_survey survey = p2pkv_server_sweep(server, number(args[1]));
+    uint64_t now = number(args[1]);
+    struct p2pkv_survey survey;
+    MAY_AWAIT_DISK(survey = p2pkv_server_sweep(server, now));
     return Py_BuildValue("KKK", survey.busy, survey.reading, survey.remote_client);
 }
 

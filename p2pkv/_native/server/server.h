@@ -21,6 +21,8 @@ struct p2pkv_server;
 /* NULL with errno. A connection that stands still for `stall_ns` while it is busy is dropped. */
 struct p2pkv_server *p2pkv_server_start(struct p2pkv_service *service, size_t threads,
                                         size_t connections_max, uint64_t stall_ns);
+/* Whether calls may have to wait for the disk, or for a thread that does. */
+bool p2pkv_server_awaits_disk(const struct p2pkv_server *server);
 /* Ends all connections, without events. Nothing uses the service any more when this returns. */
 void p2pkv_server_stop(struct p2pkv_server *server);
 

@@ -299,6 +299,7 @@ void p2pkv_void(struct p2pkv_store *store, const struct p2pkv_key *key);
 void p2pkv_void_prefix(struct p2pkv_store *store, const struct p2pkv_range *range);
 /* Without the lock, before a write is acknowledged: waits until no power cut undoes a void. */
 void p2pkv_settle(const struct p2pkv_store *store);
+bool p2pkv_is_settled(const struct p2pkv_store *store);
 
 /* Blocks on their way into memory, in these steps. Once it is started and all are read, its address
  * is written to `pipe`. The values are held until its end. NULL: there is no memory. */

@@ -71,6 +71,10 @@ void p2pkv_settle(const Store *store) {
         p2pkv_disk_settle(store->tier.disk);
 }
 
+bool p2pkv_is_settled(const Store *store) {
+    return !store->tier.disk || p2pkv_disk_is_settled(store->tier.disk);
+}
+
 /* -- admission */
 
 /* Where a key is remembered that left without a second use, and as what. */
