@@ -230,6 +230,7 @@ class Chronicle:
             holders = listed({member for record in self._emptied for member in record.in_sync})
             buckets = counted(len(self._emptied), "bucket starts", "buckets start")
             message = f"{buckets} again empty: their values were lost with {holders}"
+            message += ", unless its disk brings them back"
             self._tell("warning", "values_lost", self._emptied[0].primary, message)
             self._emptied.clear()
 
