@@ -48,7 +48,7 @@ from p2pkv.placement.records import Meta, View
 from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
-from p2pkv.protocol.replica_messages import TALK
+from p2pkv.protocol.replica_messages import TALK, WORD
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
@@ -56,6 +56,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
+from p2pkv.replicas.promises import WORDS_PER_TERM, Promises
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
@@ -90,6 +91,8 @@ CHORES_STRETCH, COMPARING_STRETCH = 20, 80
 """So many times longer these wait on a node that rests."""
 CONTACTS_PER_LIMIT = 4
 """So often a contact with etcd is made within ``peer_contact_s``, for others to know of it."""
+CONTACTS_LATE = 1.6
+"""After so many times the pause between two contacts, etcd seems to be away."""
 
 
 class Node:
@@ -272,7 +275,10 @@ class Node:
                 lambda member: self.liveness.broke(member),
             ),
             talks=(
-                {TALK: lambda frame: self._replicator.take(frame)},
+                {
+                    TALK: lambda frame: self._replicator.take(frame),
+                    WORD: lambda frame: self._replicator.take_word(frame),
+                },
                 lambda member: self._replicator.broke(member),
             ),
         )
@@ -365,6 +371,13 @@ class Node:
             wake=lambda: self._replicator.wake(),
         )
         self._replicas: Replicas = self._journal.replicas
+        self._promises = Promises(
+            self._replicas,
+            self._contact_ns,
+            self._may_serve,
+            after_ns=clock.seconds(CONTACTS_LATE * config.peer_contact_s / CONTACTS_PER_LIMIT),
+            term_ns=clock.seconds(WORDS_PER_TERM * config.heartbeat_s),
+        )
         self._scrub = Scrub(self._store, give=config.checksums != "never")
 
     def _make_replicas(self, member: Member, meta: Meta, objects: Objects) -> Replicas:
@@ -400,6 +413,7 @@ class Node:
             view_quota_bytes=config.view_quota_bytes,
             quarantine_ns=clock.seconds(config.ucx_quarantine_s),
             one_sided=self._fabric is not None,
+            promised=self._promises.covers,
         )
         self._frontend = Frontend(
             config, self._handlers, self._sessions, self._cluster_view, listeners.server,
@@ -438,7 +452,7 @@ class Node:
         self._replicator: Replicator = Replicator(
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
             self._listeners.talks, self._copier, self._link_prober, authority, self._random,
-            self._rhythm, self._open_gates,
+            self._rhythm, self._open_gates, self._promises,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk

@@ -220,6 +220,8 @@ class Replica:
         self.patient_ns = 0
         """Until then nobody is left behind, as the record may have been written back to an etcd
         that lost it, and others may know a newer one."""
+        self.promised = False
+        """To propose nothing, and not to begin to serve (``replicas.promises``)."""
 
     @property
     def role(self) -> Role:
@@ -533,7 +535,7 @@ class Replica:
 
     def activate(self, now: int) -> None:
         """Serve, once everything of before is committed and nobody else can be serving."""
-        if self.active or not self.tenure or self._unconfirmed():
+        if self.active or not self.tenure or self.promised or self._unconfirmed():
             return
         released = self._released and self._released == self.tenure - 1
         if released or self.leases.lapsed(self.bucket, now):
@@ -752,7 +754,9 @@ class Replica:
             if m in record.in_sync
             and goes_on_without(verdicts.get(m), primary=True, overdue=m in failed)
         }
-        if out_of_sync:
+        if self.promised:
+            self._hand_to(None, now)
+        elif out_of_sync:
             self._hand_to(None, now)
             self._propose_shrunk(record, out_of_sync)
         elif self._bound and self.log:
@@ -865,7 +869,7 @@ class Replica:
         record = self.record
         if record is None or self.tenure or self.proposing is not None or not self.synced:
             return False
-        if now < self.patient_ns:
+        if now < self.patient_ns or self.promised:
             return False
         if record.primary == self.me or not self._named(record):
             return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta as Limit
@@ -174,20 +174,47 @@ class Talk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     stepped_down: Annotated[list[SteppedDown], _Items] = []
 
 
-TALK = b"r"
-"""The kind of a Talk among the messages of ``transport.datagrams``."""
+class Word(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """What nodes tell each other while etcd is away; ``replicas.promises`` has the rules."""
+
+    sender: Member
+    to: Member
+    sent_ns: _Count
+    echo_ns: _Count
+    """``sent_ns`` of the last word that came from ``to``. 0: none."""
+    round: _Count
+    asks: bool
+    """Whether an answer is wanted."""
+    circle: Annotated[int, Limit(ge=0)]
+    """A digest of the sender's witnesses and term. 0: it has etcd, or is fenced."""
+    records: dict[_Bucket, _Count]
+    """The promise: by bucket, the revision of the record."""
+
+
+TALK, WORD = b"r", b"w"
+"""Their kinds among the messages of ``transport.datagrams``. Older nodes pass over a Word."""
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Talk)
+_talks, _words = msgspec.msgpack.Decoder(Talk), msgspec.msgpack.Decoder(Word)
+_Message = TypeVar("_Message")
 
 
-def encode(talk: Talk) -> bytes:
-    return _encoder.encode(talk)
+def encode(message: Talk | Word) -> bytes:
+    return _encoder.encode(message)
 
 
 def decode(frame: bytes) -> Talk:
     """Raises ProtocolError."""
+    return _decoded(_talks, frame)
+
+
+def decode_word(frame: bytes) -> Word:
+    """Raises ProtocolError."""
+    return _decoded(_words, frame)
+
+
+def _decoded(decoder: msgspec.msgpack.Decoder[_Message], frame: bytes) -> _Message:
     try:
-        return _decoder.decode(frame)
+        return decoder.decode(frame)
     except (msgspec.MsgspecError, RecursionError) as e:
         raise ProtocolError(f"not a message between replicas: {e}") from None

@@ -20,11 +20,12 @@ from p2pkv.membership.rhythm import Rhythm
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange, View
-from p2pkv.protocol.replica_messages import TALK, decode, encode
+from p2pkv.protocol.replica_messages import TALK, WORD, Word, decode, decode_word, encode
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replicas.promises import Promises
 from p2pkv.replicas.senders import Sender, Threads
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE
 from p2pkv.replicas.ticker import Ticker
@@ -72,6 +73,7 @@ class Replicator:
         random: Random,
         rhythm: Rhythm,
         on_granted: Callable[[], None],
+        promises: Promises,
     ) -> None:
         self._config = config
         self._replicas = replicas
@@ -86,6 +88,7 @@ class Replicator:
         self._random = random
         self._rhythm = rhythm
         self._on_granted = on_granted
+        self._promises = promises
         self._proposing = self._decided_ns = 0
         self._senders: dict[Member, Sender] = {}
         self._knocking: set[Member] = set()
@@ -108,6 +111,7 @@ class Replicator:
 
     def _tick(self, now: int) -> None:
         rhythm, beacon_s = self._rhythm, self._config.beacon_s
+        self._say(self._promises.tick(self._cluster_view.view, now))
         if self._ticker.tick(now, self._etcd_answers(now)):
             self._knock(now, (rhythm.beat_s if rhythm.idle else beacon_s) + LATE_BEACONS * beacon_s)
         self._learning.reap(now)
@@ -153,6 +157,18 @@ class Replicator:
         if self._ticker.take_talk(talk, clock.monotonic()):
             self._on_granted()
         self.wake()
+
+    def take_word(self, frame: bytes) -> None:
+        """The same for a word about promises."""
+        word = decode_word(frame)
+        if self._cluster_view.is_newest(word.sender):
+            self._say(self._promises.take(word, self._cluster_view.view, clock.monotonic()))
+
+    def _say(self, words: list[Word]) -> None:
+        for word in words:
+            self._sockets.send(word.to, WORD, encode(word))
+        if self._promises.bound:
+            self._rhythm.stir()
 
     def broke(self, member: Member) -> None:
         """The connection to a peer broke: see whether it is gone."""

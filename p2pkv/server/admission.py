@@ -15,9 +15,13 @@ from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.server import answers
 from p2pkv.types import KEY_BYTES_MAX
 
+PROMISED = 0x80
+"""Beside a refusal, for ``_native/server/reads.c``: this copy's settled values are current."""
+
 
 class Admission:
-    """Asked at every request. ``may_serve(now)`` is the self-fence rule."""
+    """Asked at every request. ``may_serve(now)`` is the self-fence rule, ``promised(bucket, now)``
+    is ``Promises.covers``."""
 
     def __init__(
         self,
@@ -25,6 +29,7 @@ class Admission:
         limits: Limits,
         bucket_count: int,
         may_serve: Callable[[int], bool],
+        promised: Callable[[int, int], bool],
     ) -> None:
         self.limits = limits
         self.bucket_count = bucket_count
@@ -34,6 +39,7 @@ class Admission:
         """Requests that were refused as a whole."""
         self._replicas = replicas
         self._may_serve = may_serve
+        self._promised = promised
 
     def refuse(self, fault: Fault, message: str) -> Response:
         """The answer to a request that is not run."""
@@ -51,6 +57,18 @@ class Admission:
                 raise self._over(f"a key of {longest} bytes", "key_bytes_max")
         buckets = ring.buckets_of(keys, self.bucket_count)
         return buckets, self.refusals(buckets, now)
+
+    def admit_reads(
+        self, keys: Sequence[bytes], now: int, of_copies: bool = False
+    ) -> tuple[list[int], bytes]:
+        """As ``admit``, for what changes nothing: there promises will do for the grants."""
+        buckets, refused = self.admit(keys, now)
+        instead: dict[int, int] = {}
+        for bucket, status in dict(zip(buckets, refused, strict=False)).items():
+            serving = bucket in self.primary
+            if status and (serving or of_copies) and self._promised(bucket, now):
+                instead[bucket] = Status.OK if serving else status | PROMISED
+        return buckets, bytes(map(instead.get, buckets, refused))
 
     def refusals(self, buckets: Sequence[int], now: int) -> bytes:
         """A status for each bucket that may not be served; empty: all may."""
@@ -80,12 +98,13 @@ class Admission:
         now: int,
         run: Callable[[list[int], Sequence[int], Sequence[bytes]], Sequence[int]],
         refuse: Callable[[Sequence[int]], bytes] = lambda buckets: b"",
+        reads: bool = False,
     ) -> tuple[int, Any, Sequence[Any]]:
         """Statuses of ``run(items, buckets, keys)`` for the keys that may be served.
 
         ``refuse(buckets)``: a status for each, if all may be served, of those that still are not.
         """
-        buckets, refused = self.admit(keys, now)
+        buckets, refused = (self.admit_reads if reads else self.admit)(keys, now)
         refused = refused or refuse(buckets)
         if not refused:
             statuses = run(list(range(len(keys))), buckets, keys)

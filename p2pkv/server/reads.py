@@ -89,7 +89,8 @@ class Reading:
         return Payload(self._store, packing, self._limits.message_bytes_max)
 
     def _ask_core(self, kind: Kind, body: Any, now: int) -> tuple[int, Any, Found]:
-        return self._core.read(kind, body, self._admission.admit(body.keys, now)[1], now)
+        _, refused = self._admission.admit_reads(body.keys, now, of_copies=True)
+        return self._core.read(kind, body, refused, now)
 
     @contextmanager
     def _releasing(self, held: Sequence[Object | None]) -> Iterator[None]:
@@ -127,7 +128,7 @@ class Reading:
                 ids[i], sizes[i], sums[i] = id, item.size, item.checksum
             return [Status.OK if o is not None else Status.MISS for o in found]
 
-        _, statuses, _ = self._admission.each(body.keys, now, run)
+        _, statuses, _ = self._admission.each(body.keys, now, run, reads=True)
         return Kind.OPENED, wire.Opened(statuses.statuses, ids, sizes, sums), ()
 
     def _read(self, session: Session, body: wire.Read, frames: Frames, now: int) -> Response:

@@ -97,7 +97,7 @@ class Sharing:
                 tokens[i], sizes[i], offsets[i] = id, item.size, item.offset
             return statuses
 
-        _, answer, _ = self._admission.each(body.keys, now, run)
+        _, answer, _ = self._admission.each(body.keys, now, run, reads=True)
         return Kind.OPENED, wire.Opened(answer.statuses, tokens, sizes, offsets=offsets), ()
 
     def release_views(self, shared: Shared, ids: Iterable[int]) -> bool:

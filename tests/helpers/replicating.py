@@ -19,6 +19,7 @@ from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replicas.promises import Promises
 from p2pkv.replicas.snapshots import Cut, Failed, Outgoing
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
 from p2pkv.replicas.state_machine import Journal
@@ -34,7 +35,7 @@ from p2pkv.types import BucketId, Epoch, Member, Revision
 BUCKETS = 4
 BEACON_NS = 125 * MS
 LEASE_NS = 500 * MS
-SLOW_NS = 2 * S
+SLOW_NS = AWAY_NS = TERM_NS = 2 * S
 PIECE_BYTES, PIECE_KEYS = 1024, 4
 PIECE_OF_LARGE = LIMITS.message_bytes_max // PIECES_PER_MESSAGE
 LOG = LogOptions(message_bytes_max=LIMITS.message_bytes_max)
@@ -77,9 +78,14 @@ class Node:
         )
         self.replicas = self.journal.replicas
         self.learning = Learning(self.store, self.replicas)
+        self.contact_ns = cluster.now
+        """With etcd, as far as promises go."""
+        self.promises = Promises(
+            self.replicas, lambda: self.contact_ns, lambda now: not self.fenced, AWAY_NS, TERM_NS
+        )
         self.handlers = Handlers(
             self.journal, self.sessions, LIMITS, BUCKETS, lambda now: not self.fenced,
-            {Kind.SNAPSHOT: self._snapshot},
+            {Kind.SNAPSHOT: self._snapshot}, promised=self.promises.covers,
         )  # fmt: skip
         self.client = self.session(b"client")
         self._requests = 0

@@ -12,11 +12,13 @@ from contextlib import contextmanager
 from typing import Any, Self
 
 import pytest
-from support import Traffic, client_of, figure, new_seed
+from support import RawPeer, Traffic, client_of, figure, new_seed
 
-from p2pkv import NotEnoughReplicas, P2PKVError
+from p2pkv import NotEnoughReplicas, P2PKVError, ring
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.placement.records import View
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import survives_kills
 from p2pkv.testing.observer import lacking
@@ -306,6 +308,31 @@ def test_etcd_is_killed_under_load_and_no_operation_fails() -> None:
         cluster.wait_settled()
         traffic.go_on()
         wait_copied(cluster)
+
+
+def test_reads_go_on_when_a_node_dies_without_etcd_and_writes_once_it_is_back() -> None:
+    with settled(None, fence_after_s=10.0, reset_after_s=20.0) as cluster, cluster.client() as kv:
+        keys = [f"k{i}".encode() for i in range(64)]
+        kv.batch_put([(key, key) for key in keys])
+        records = cluster.view().buckets
+        in_sync = {key: records[ring.bucket_of(key, len(records))].record.in_sync for key in keys}
+        endpoints = {name: cluster.endpoint(name) for name in ("n1", "n2")}
+        cluster.etcd.members[0].pause()
+        for name, endpoint in endpoints.items():
+            held = [key for key in keys if name in {member.node for member in in_sync[key]}]
+            get = wire.Get(held, any_copy=True)
+            with RawPeer(endpoint, cluster.name) as peer:
+                cluster.wait(
+                    lambda peer=peer, get=get: not any(peer.ask(Kind.GET, get).body.statuses),
+                    f"{name} has the promises",
+                )
+        cluster["n0"].kill()
+        cluster.wait(lambda: "n0@1 is gone" in cluster["n1"].log(), "n0 is missed")
+        assert kv.batch_get(keys, timeout=30) == keys
+        assert all(kv.batch_exists(keys, timeout=30))
+        cluster.etcd.members[0].resume()
+        kv.batch_put([(key, b"new") for key in keys], timeout=30)
+        assert kv.batch_get(keys, timeout=30) == [b"new"] * len(keys)
 
 
 # -- nodes that are paused

@@ -4,12 +4,13 @@
 #include "request.h"
 
 enum { LOCATE_MIN = 8 << 10 }; /* smaller values are sent even to who can reach the arena */
+enum { PROMISED = 0x80 };      /* beside a refusal: as in server/admission.py */
 
-/* No copy of what is written once can be old, unless its log says so. */
+/* No copy that is promised, or of what is written once, can be old, unless its log says so. */
 static bool copy_will_do(const struct p2pkv_service *service, const struct p2pkv_request *request,
-                         const struct p2pkv_key *key, uint64_t now) {
+                         const struct p2pkv_key *key, bool promised, uint64_t now) {
     p2pkv_ref ref = request->any_copy ? p2pkv_find(service->store, key, now) : 0;
-    return ref && p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE &&
+    return ref && (promised || p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE) &&
            !(service->logs && p2pkv_is_under_way(service->logs, key));
 }
 
@@ -24,7 +25,7 @@ bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_requ
     P2PKV_EACH(item, request) {
         if (!p2pkv_may_serve(service->store, item->key.bucket, now) &&
             !hot_copy(service->store, request, item, now) &&
-            !copy_will_do(service, request, &item->key, now))
+            !copy_will_do(service, request, &item->key, false, now))
             return false;
     }
     return true;
@@ -41,7 +42,9 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
         }
         p2pkv_ref ref = p2pkv_find(store, &item->key, now);
         decided &= ref || !p2pkv_find(store, &item->key, 0);
-        if (item->status && copy_will_do(service, request, &item->key, now))
+        bool promised = item->status & PROMISED;
+        item->status &= (uint8_t)~PROMISED;
+        if (item->status && copy_will_do(service, request, &item->key, promised, now))
             item->status = P2PKV_OK;
         if (item->status)
             continue;

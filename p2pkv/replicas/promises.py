@@ -1,0 +1,250 @@
+"""Reads that go on when a node dies while etcd is away. Pure.
+
+A copy that misses its partner cannot tell a dead one from one that reached etcd, took it off the
+record and wrote on. So the nodes provide for that while they still meet, by a lease that a majority
+renews, as in I. Moraru et al., "Paxos quorum leases" (SoCC 2014):
+
+Promise
+    A node that lacks etcd, and hears the same of all registered members, its *witnesses*, is
+    *bound*: it proposes nothing, and begins to serve no bucket. It tells the copies of each bucket
+    which revision of the record it has, but for the exceptions in ``_promisees``. Older versions
+    tell nothing, so nobody is bound in a cluster that has one.
+Round
+    Every word carries the highest round that its sender has heard of. A promise is of one round. A
+    bound node that has a contact with etcd begins the next.
+Right (``covers``)
+    A bound node that is in sync and not fenced may read its copy if the bucket's *parties*, which
+    have a copy or are to get one, have all promised, in its round, with its witnesses and its
+    revision; and while a majority of the witnesses is still in that round. Their answer counts for
+    a term, from the sending of the word that they answer.
+Release
+    A node is free a term after half of its witnesses are known to be in a later round, or replaced
+    by a later life; at once if all are.
+
+*No promiser is free while a right lasts.* Half and majority share a witness. Its answer of the old
+round came before it left that round, and the holder counts from earlier still: so the term is over.
+
+*No write is acknowledged, or read, without the holder.* Only a copy that a record names proposes
+to change its members. So the record is the holder's, or one unanswered proposal further (I12), and
+names only parties. None of these begins to serve, so the primary is the holder's. That one had
+waited for older leases before it promised (I8), and keeps the holder in its ack set (I3). A reset
+needs all copies fenced: one decided before the promises fails at its guard, and one decided later
+finds the holder fenced until its next contact, which ends the right (``fencing``).
+
+So a primary that serves reads as if it had its leases. Any other holder has prepared all that was
+committed (I5): a value with no operation under way is current. What it lacks proves nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from p2pkv.membership.read_leases import grace_ns
+from p2pkv.placement.census import copies
+from p2pkv.placement.planner import registered
+from p2pkv.placement.records import BucketRecord, View
+from p2pkv.protocol.replica_messages import Word
+from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replication import Replica
+from p2pkv.types import Member
+
+log = logging.getLogger("p2pkv.replicas")
+
+WORDS_PER_TERM = 4
+WITNESSES_MIN = 3
+"""Of fewer, no majority outlives a death."""
+
+
+class Bond(msgspec.Struct):
+    """What a node has promised."""
+
+    round: int
+    witnesses: set[Member]
+    circle: int
+    contact_ns: int
+    records: dict[Member, dict[int, int]]
+    """By promisee and bucket, the revision."""
+    free_ns: int | None = None
+    warn_ns: int | None = None
+
+
+class Promises:
+    """See the module. A node lacks etcd ``after_ns`` after ``contact_ns()``; that and ``may_serve``
+    are as in ``fencing``."""
+
+    def __init__(
+        self,
+        replicas: Replicas,
+        contact_ns: Callable[[], int],
+        may_serve: Callable[[int], bool],
+        after_ns: int,
+        term_ns: int,
+    ) -> None:
+        self._replicas = replicas
+        self._me = replicas.me
+        self._contact_ns = contact_ns
+        self._may_serve = may_serve
+        self._after_ns = after_ns
+        self._term_ns = term_ns
+        self._round = 0
+        self._bond: Bond | None = None
+        self._heard: dict[Member, tuple[Word, int]] = {}
+        """The last word of each, and when it came."""
+        self._said: object = None
+        self._said_ns = 0
+
+    @property
+    def bound(self) -> bool:
+        return self._bond is not None
+
+    # -- talking
+
+    def tick(self, view: View, now: int) -> list[Word]:
+        """What is to be sent. To be called several times between two words."""
+        if self._bond is not None:
+            self._work_off(self._bond, view, now)
+        if self._bond is None:
+            self._heard = {m: h for m, h in self._heard.items() if now - h[1] < self._term_ns}
+            if not self._lacks_etcd(view, now):
+                self._said = None
+                return []
+            witnesses = registered(view)
+            circle = xxh3_64_intdigest(msgspec.msgpack.encode((self._term_ns, sorted(witnesses))))
+            if all(self._word_of(m, circle) for m in witnesses - {self._me}):
+                self._bind(witnesses, circle)
+        if self._bond is not None:
+            witnesses = self._bond.witnesses
+            circle = self._bond.circle if self._bond.round == self._round else 0
+        state = self._round, circle, self._bond is None
+        if state == self._said and now - self._said_ns < self._term_ns // WORDS_PER_TERM:
+            return []
+        self._said, self._said_ns = state, now
+        records = self._bond.records if self._bond and circle else {}
+        return [
+            self._word(to, now, asks=True, circle=circle, records=records.get(to, {}))
+            for to in sorted(witnesses - {self._me})
+        ]
+
+    def take(self, word: Word, view: View, now: int) -> list[Word]:
+        """Another node's word, and what is to be sent upon it."""
+        last = self._heard.get(word.sender)
+        if word.to != self._me or (last and word.sent_ns < last[0].sent_ns):
+            return []
+        self._heard[word.sender] = word, now
+        self._round = max(self._round, word.round)
+        words = self.tick(view, now)
+        if word.asks and self._said is None:
+            return [self._word(word.sender, now, asks=False, circle=0, records={})]
+        return words
+
+    def _word(self, to: Member, now: int, asks: bool, circle: int, records: dict[int, int]) -> Word:
+        echo_ns = self._heard[to][0].sent_ns if to in self._heard else 0
+        return Word(self._me, to, now, echo_ns, self._round, asks, circle, records)
+
+    def _word_of(self, member: Member, circle: int) -> Word | None:
+        """Its last, if it lacks etcd in our round and among our witnesses."""
+        word = self._heard[member][0] if member in self._heard else None
+        return word if word and (word.round, word.circle) == (self._round, circle) else None
+
+    # -- being bound
+
+    def _lacks_etcd(self, view: View, now: int) -> bool:
+        """And a promise could be of use."""
+        return (
+            now - self._contact_ns() > self._after_ns
+            and self._may_serve(now)
+            and view.replication_factor > 1
+            and len(view.nodes) >= WITNESSES_MIN
+            and self._me in registered(view)
+        )
+
+    def _bind(self, witnesses: set[Member], circle: int) -> None:
+        records: dict[Member, dict[int, int]] = {}
+        for bucket, replica in self._replicas.by_bucket.items():
+            for member in _promisees(replica, witnesses):
+                replica.promised = True
+                records.setdefault(member, {})[bucket] = replica.revision
+        self._bond = Bond(self._round, witnesses, circle, self._contact_ns(), records)
+
+    def _unbind(self) -> None:
+        self._bond = None
+        for replica in self._replicas.by_bucket.values():
+            replica.promised = False
+
+    def _work_off(self, bond: Bond, view: View, now: int) -> None:
+        if self._contact_ns() > bond.contact_ns:
+            self._round = max(self._round, bond.round + 1)
+        if self._round == bond.round:
+            return
+        behind = sorted(m.node for m in bond.witnesses if not self._has_left(m, bond, view))
+        if bond.free_ns is None and not _is_majority(len(behind), bond):
+            bond.free_ns = now + grace_ns(self._term_ns)
+        if not behind or (bond.free_ns is not None and now > bond.free_ns):
+            self._unbind()
+        elif bond.warn_ns is None:
+            bond.warn_ns = now + self._term_ns
+        elif bond.free_ns is None and now > bond.warn_ns:
+            bond.warn_ns = now + 30 * self._term_ns
+            log.warning(
+                "no bucket changes hands here: %s may still serve reads, as promised while etcd "
+                "was away; start them again or, if they are dead, run `p2pkv forget` for each",
+                ", ".join(behind),
+            )
+
+    def _has_left(self, member: Member, bond: Bond, view: View) -> bool:
+        """Whether a witness answers no more in the bond's round."""
+        if member == self._me or view.boots.get(member.node, 0) > member.boot:
+            return True
+        return member in self._heard and self._heard[member][0].round > bond.round
+
+    # -- reading
+
+    def covers(self, bucket: int, now: int) -> bool:
+        """Whether this node is in sync, and the bucket takes no write without it."""
+        bond, replica = self._bond, self._replicas.get(bucket)
+        if bond is None or replica is None or (record := replica.record) is None:
+            return False
+        parties = _parties(record, bond.witnesses)
+        return (
+            replica.synced == record.epoch
+            and all(self._promised(m, bucket, bond) == replica.revision for m in parties)
+            and self._is_upheld(bond, now)
+        )
+
+    def _promised(self, member: Member, bucket: int, bond: Bond) -> int | None:
+        """The revision of the record that it leaves as it is."""
+        if member == self._me:
+            return bond.records.get(member, {}).get(bucket)
+        word = self._word_of(member, bond.circle)
+        return word.records.get(bucket) if word else None
+
+    def _is_upheld(self, bond: Bond, now: int) -> bool:
+        if (self._round, self._contact_ns()) != (bond.round, bond.contact_ns):
+            return False
+        words = (self._word_of(member, bond.circle) for member in bond.witnesses)
+        others = sum(1 for w in words if w and w.echo_ns and now - w.echo_ns < self._term_ns)
+        return _is_majority(others + 1, bond) and self._may_serve(now)
+
+
+def _parties(record: BucketRecord, witnesses: set[Member]) -> set[Member]:
+    return copies(record).union(m for m in witnesses if m.node in record.assigned)
+
+
+def _promisees(replica: Replica, witnesses: set[Member]) -> Collection[Member]:
+    """Those in sync; but nobody where an older primary may still serve, or an unanswered proposal
+    names a stranger, and not whom that would let this primary do without."""
+    record, change = replica.record, replica.proposing
+    if record is None or (record.primary == replica.me and not replica.active):
+        return ()
+    parties, proposed = _parties(record, witnesses), change.record if change else record
+    if replica.me not in parties or not parties.issuperset(copies(proposed)):
+        return ()
+    return [m for m in record.in_sync if m in proposed.in_sync or proposed.epoch > record.epoch]
+
+
+def _is_majority(count: int, bond: Bond) -> bool:
+    return 2 * count > len(bond.witnesses)

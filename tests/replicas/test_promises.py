@@ -1,0 +1,165 @@
+"""Reads while etcd is away, with real stores and handlers. The simulator's ``--outages`` has the
+races."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+from nodeside import A, B, C, answered
+from replicating import AWAY_NS, BEACON_NS, BUCKETS, TERM_NS, Cluster, keys_in
+
+from p2pkv.errors import ProtocolError
+from p2pkv.placement.records import Meta, NodeRecord, View
+from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import Talk, decode_word, encode
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.types import BootId, Member
+
+K, L, ABSENT = keys_in(0, 3)
+REFUSED, STALLED = Status.NOT_PRIMARY, Status.STALLED
+
+
+class Outage:
+    """Bucket 0 is A's with a copy on B, and etcd has just gone."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        cluster.start(A, B).put(K, L, value=b"1")
+        cluster.settle()
+        self.view = View(
+            meta=Meta(
+                bucket_count=BUCKETS, hash_scheme="", replication_factor=2, min_in_sync=1,
+                fingerprint="",
+            ),
+            nodes={m.node: NodeRecord(boot=m.boot, control=()) for m in cluster.members},
+        )  # fmt: skip
+        self.with_etcd: set[Member] = set()
+        self.older: set[Member] = set()
+        for node in cluster.nodes.values():
+            node.contact_ns = cluster.now
+
+    def wait(self, duration_ns: int) -> None:
+        """What is proposed stays unanswered."""
+        cluster = self.cluster
+        for _ in range(duration_ns // BEACON_NS):
+            cluster.now += BEACON_NS
+            for member in self.with_etcd:
+                cluster[member].contact_ns = cluster.now
+            speaking = [node for node in cluster.nodes.values() if node.me not in self.older]
+            words = [w for node in speaking for w in node.promises.tick(self.view, cluster.now)]
+            for word in words:
+                if cluster.connected(word.sender, word.to) and word.to not in self.older:
+                    words += cluster[word.to].promises.take(word, self.view, cluster.now)
+            for node in cluster.nodes.values():
+                node.replicas.tick(cluster.now)
+            cluster.talk()
+
+    def lose(self, *members: Member) -> None:
+        """Once the promises are given."""
+        self.wait(AWAY_NS + TERM_NS // 2)
+        self.cluster.cut_off.update(members)
+        self.wait(5 * TERM_NS)
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with ExitStack() as stack, Cluster(stack) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def outage(cluster: Cluster) -> Outage:
+    return Outage(cluster)
+
+
+def test_a_backup_answers_only_with_what_is_settled(cluster: Cluster, outage: Outage) -> None:
+    outage.wait(AWAY_NS + TERM_NS // 2)
+    put = cluster[A].put(L, value=b"2")
+    cluster.replicate()
+    assert put.copies == [2]
+    cluster.cut_off.add(A)
+    outage.wait(5 * TERM_NS)
+    assert cluster[B].get(K, L, ABSENT, any_copy=True) == [b"1", REFUSED, REFUSED]
+    assert cluster[B].get(K) == [REFUSED]
+
+
+def test_a_primary_answers_all_reads_and_takes_no_write(cluster: Cluster, outage: Outage) -> None:
+    outage.lose(B)
+    assert cluster[A].get(K, ABSENT) == [b"1", Status.MISS]
+    opened = answered(cluster[A].ask(Kind.OPEN, wire.Open([K])), Kind.OPENED)
+    assert opened.sizes == [1]
+    assert cluster[A].put(K).statuses == [STALLED]
+
+
+def test_a_bucket_is_read_whose_hand_over_is_unanswered(cluster: Cluster, outage: Outage) -> None:
+    cluster.write(0, assigned=(C.node, B.node))
+    cluster.run_until(lambda: cluster[A].replicas.by_bucket[0].followers.get(C))
+    outage.lose(B)
+    proposed = cluster[A].replicas.proposed(0)
+    assert proposed is not None
+    assert proposed.in_sync == (C, B)
+    assert cluster[A].get(K, ABSENT, any_copy=True) == [b"1", Status.MOVING]
+
+
+def test_reads_end_without_a_majority(cluster: Cluster, outage: Outage) -> None:
+    outage.lose(A, C)
+    assert cluster[B].get(K, any_copy=True) == [REFUSED]
+    cluster.cut_off.remove(C)
+    outage.wait(TERM_NS)
+    assert cluster[B].get(K, any_copy=True) == [b"1"]
+
+
+def test_reads_end_with_the_fence(cluster: Cluster, outage: Outage) -> None:
+    outage.lose(A)
+    cluster[B].fenced = True
+    assert cluster[B].get(K, any_copy=True) == [REFUSED]
+
+
+def test_nobody_is_bound_beside_an_older_node(cluster: Cluster, outage: Outage) -> None:
+    outage.older.add(C)
+    outage.lose(A)
+    assert cluster[B].get(K, any_copy=True) == [REFUSED]
+    assert cluster[B].replicas.proposals
+
+
+def test_nobody_is_bound_while_one_node_has_etcd(cluster: Cluster, outage: Outage) -> None:
+    outage.with_etcd.add(C)
+    outage.lose(A)
+    assert cluster[B].replicas.proposals
+
+
+def test_all_are_free_at_once_if_none_is_missing(cluster: Cluster, outage: Outage) -> None:
+    outage.lose()
+    assert all(node.promises.bound for node in cluster.nodes.values())
+    outage.with_etcd.update(cluster.members)
+    outage.wait(BEACON_NS)
+    assert not any(node.promises.bound for node in cluster.nodes.values())
+
+
+def test_a_backup_takes_over_a_term_after_etcd_is_back(cluster: Cluster, outage: Outage) -> None:
+    outage.lose(A)
+    outage.with_etcd.add(B)
+    outage.wait(TERM_NS)
+    assert not cluster[B].replicas.proposals
+    outage.wait(TERM_NS // 4)
+    assert cluster[B].replicas.proposals
+
+
+def test_a_lone_survivor_waits_until_one_is_forgotten(
+    cluster: Cluster, outage: Outage, caplog: pytest.LogCaptureFixture
+) -> None:
+    outage.lose(A, C)
+    outage.with_etcd.add(B)
+    outage.wait(5 * TERM_NS)
+    assert not cluster[B].replicas.proposals
+    assert caplog.text.count("p2pkv forget") == 1
+    outage.view.boots[C.node] = BootId(C.boot + 1)
+    outage.wait(2 * TERM_NS)
+    assert cluster[B].replicas.proposals
+
+
+def test_what_is_no_word_is_refused() -> None:
+    with pytest.raises(ProtocolError):
+        decode_word(encode(Talk(A, B)))
