@@ -23,8 +23,8 @@ CHUNK = 50
 FOUND_BY = {
     "long": {
         "voidunwanted": 6, "hbonly": 3, "fencedgrants": 6, "anymemory": 29, "planatonce": 34,
-        "dropunnamed": 23, "readstaged": 50, "anyprimary": 39, "earlyrefusal": 12, "evictnew": 4,
-        "keepsuffix": 17, "abandonok": 2,
+        "dropunnamed": 23, "readstaged": 54, "anyprimary": 39, "earlyrefusal": 65, "evictnew": 70,
+        "keepsuffix": 45, "abandonok": 55,
     },
     "races": {
         "noepoch": 0, "servebeforerec": 0, "eagershrink": 0, "earlylearner": 7, "lateconfirm": 130,
@@ -38,6 +38,10 @@ FOUND_BY = {
     "links": {
         "primarywins": 4, "bothyield": 14, "noanswer": 44, "nosettle": 34, "comeback": 897,
         "refusalfirst": 196, "noping": 2, "nodetour": 1, "untried": 2,
+    },
+    "outages": {
+        "boundshrinks": 1, "boundserves": 18, "rashpromise": 1, "anyrecord": 1, "nomajority": 2,
+        "nohalf": 1, "noterm": 6, "promisedstale": 3,
     },
     "disks": {
         "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 1, "keepdoubted": 9,
@@ -81,6 +85,11 @@ def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
 @pytest.mark.slow
 def test_no_race_violates_an_invariant(pool: Pool) -> None:
     assert all(v.committed for v in passed(pool, "races", 0, 100))
+
+
+@pytest.mark.slow
+def test_no_promise_is_broken(pool: Pool) -> None:
+    assert sum(v.promised for v in passed(pool, "outages", 0, 30)) > 30
 
 
 @pytest.mark.slow

@@ -14,12 +14,18 @@ from p2pkv.testing.sim.mutants import MUTANTS, SWITCHES, planted
 from p2pkv.testing.sim.running import Order, make_replayable, run_many
 from p2pkv.testing.sim.simulation import Verdict
 
+WITH = {
+    "links": "failing links", "disks": "disks", "races": "aimed faults",
+    "outages": "faults while etcd is away",
+}  # fmt: skip
+MEANS = "acknowledged committed records generations evicted rests promised recovered"
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m p2pkv.testing.sim", description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="how many schedules")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
-    for kind, what in ("links", "failing links"), ("disks", "disks"), ("races", "aimed faults"):
+    for kind, what in WITH.items():
         parser.add_argument(
             f"--{kind}", dest="kind", action="store_const", const=kind, help=f"with {what}"
         )
@@ -56,8 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _report(verdicts: list[Verdict], bad: list[Verdict], seconds: float) -> dict[str, object]:
     count = max(1, len(verdicts))
-    names = ("acknowledged", "committed", "records", "generations", "evicted", "rests", "recovered")
-    means = {name: round(sum(getattr(v, name) for v in verdicts) / count, 2) for name in names}
+    means = {n: round(sum(getattr(v, n) for v in verdicts) / count, 2) for n in MEANS.split()}
     healed = sorted(v.healed_ns for v in verdicts if v.healed_ns)
     return {
         "schedules": len(verdicts),

@@ -35,6 +35,8 @@ class Audited(Protocol):
 
     def may_read(self, bucket: int) -> bool: ...
 
+    def is_promised(self, bucket: int) -> bool: ...
+
 
 class Violation(Exception):
     """Something that must never happen has happened. The first word names what."""
@@ -206,6 +208,7 @@ class Auditor:
         """After anything that may have changed who serves."""
         life.replicas.validate()
         for bucket, replica in life.replicas.by_bucket.items():
+            self._check_promises(replica)
             if replica.tenure:
                 owner = self._tenures.setdefault((bucket, replica.tenure), life.me)
                 if owner != life.me:
@@ -214,6 +217,20 @@ class Auditor:
                     )
                 if life.may_read(bucket):
                     self.may_read(life, bucket)
+
+    def _check_promises(self, replica: Replica) -> None:
+        """It keeps what others read by, and as primary can write nothing without them."""
+        bucket, me = replica.bucket, replica.me
+        for life in self.lives.values():
+            if life.me == me or not life.is_promised(bucket) or bucket in self.forgotten:
+                continue
+            record = life.replicas.by_bucket[bucket].record
+            assert record is not None
+            if me in copies(record) and not replica.promised:
+                raise Violation(f"promise: {me} is free while {life.me} reads {bucket}")
+            waits = replica.tenure == record.epoch and life.me in replica.followers
+            if replica.active and replica.tenure >= record.epoch and not waits:
+                raise Violation(f"promise: {me} serves {bucket} without {life.me}")
 
     def check_memory(self, life: Audited) -> None:
         """At the end of a life: nothing is allocated or held but for the logs."""

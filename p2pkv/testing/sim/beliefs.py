@@ -80,4 +80,5 @@ class Beliefs:
 
     def _is_stuck(self, replica: Replica, progress: Progress) -> bool:
         overdue = self._life.now > max(progress.at_ns + 2 * measures.SLOW_NS, replica.patient_ns)
-        return overdue and progress.acked < progress.tried and not replica.proposing
+        held_up = replica.proposing or replica.promised
+        return overdue and progress.acked < progress.tried and not held_up

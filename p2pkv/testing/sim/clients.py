@@ -26,6 +26,7 @@ WEIGHTS = {
 }  # fmt: skip
 KINDS = [kind for kind, weight in WEIGHTS.items() for _ in range(weight)]
 CALLS = list(itertools.product(KINDS, range(measures.BUCKETS), range(measures.KEYS)))
+GETS = [call for call in CALLS if call[0] == "get"]
 
 
 def key_of(bucket: int, number: int) -> bytes:
@@ -38,6 +39,8 @@ class Records:
     def __init__(self) -> None:
         self.histories: dict[tuple[int, int, bytes], list[list[Any]]] = {}
         self.acknowledged = 0
+        self.promised = 0
+        """Reads that only a promise allowed."""
         self.values = itertools.count(1)
 
     def begin(
@@ -75,6 +78,7 @@ class Client:
         self.records = records
         self.name = f"c{number}"
         self.stopped = False
+        self._calls = GETS if number < around.plan.readers else CALLS
         self._guess: dict[int, int] = {}
         self._pace_ns = (
             around.world.rng.choice([60] if around.plan.short else [4, 10, 25]) * 1_000_000
@@ -88,7 +92,7 @@ class Client:
         if world.now in lull:
             world.after(lull.stop - world.now, self._call)
         else:
-            self.call(*world.rng.choice(CALLS))
+            self.call(*world.rng.choice(self._calls))
 
     def call(self, kind: str, bucket: int, number: int) -> None:
         rng, world = self.world.rng, self.world
@@ -170,15 +174,21 @@ class Served:
         return row
 
     def _get(self) -> None:
-        if not self.life.may_read(self.bucket):
+        if self.life.may_read(self.bucket):
+            self.life.auditor.may_read(self.life, self.bucket)
+        elif self.life.is_promised(self.bucket) and (self.replica.serving or self._is_settled()):
+            self.records.promised += 1
+        else:
             self.reply(NOT_HERE)
             return
-        self.life.auditor.may_read(self.life, self.bucket)
         found = self.life.objects.content(self.bucket).get(self.key)
         if found or not self.life.plan.evictions:
             self._read(Kind.GET, found[0] if found else None)
         else:  # another copy may have it still; the auditor knows which values may be missed
             self.reply([])
+
+    def _is_settled(self) -> bool:
+        return any(self.life.replicas.logs.settled([self.bucket], [self.key], self.life.now))
 
     def _read(self, kind: Kind, result: Any, value: Any = None) -> None:
         """Answer at once: nothing is changed."""

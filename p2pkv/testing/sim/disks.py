@@ -243,7 +243,7 @@ class Disks(Simulation):
             if self.plan.ambushes:
                 self.etcd.on_record.append(self._ambush)
             for _ in range(6):
-                self.world.after(self.world.rng.random() * measures.FAULTS_NS, self._strike)
+                self.world.after(self.world.rng.random() * measures.FAULTS_NS, self.strike)
             for node in self._disks:
                 node.frail_until = measures.FAULTS_NS
                 self.world.after(measures.FAULTS_NS, node.device.fail, 0, "short")  # disarms it
@@ -256,7 +256,7 @@ class Disks(Simulation):
             for node in self._disks:
                 self.world.after(measures.SLOW_NS / 2, node.restart)
 
-    def _strike(self) -> None:
+    def strike(self) -> None:
         rng = self.world.rng
         if rng.random() < 0.3:
             for node in self._disks:

@@ -36,7 +36,7 @@ class Faults:
 
     def _go_on(self) -> None:
         if not self.healed:
-            self._strike(*self.world.rng.choices(list(self.weights), list(self.weights.values())))
+            self.strike(*self.world.rng.choices(list(self.weights), list(self.weights.values())))
             self.begin()
 
     def _ambush(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
@@ -44,11 +44,9 @@ class Faults:
         rng = self.world.rng
         kind = rng.choice(["restore", "empty", "etcd_cut", "pause", "rumour"])
         if old and old.record.in_sync != new.record.in_sync and rng.random() < 0.2:
-            self.world.after(
-                self.around.network.delay_ns() + 5 * MILLISECOND_NS, self._strike, kind
-            )
+            self.world.after(self.around.network.delay_ns() + 5 * MILLISECOND_NS, self.strike, kind)
 
-    def _strike(self, kind: str) -> None:
+    def strike(self, kind: str) -> None:
         if self.healed or not self.weights[kind]:
             return
         rng = self.world.rng
@@ -108,7 +106,7 @@ class Faults:
         network.part(wires)
         self.world.after(duration, network.mend, wires)
         for _ in range(3):
-            self.world.after(rng.random() * duration / 2, self._strike, "rumour")
+            self.world.after(rng.random() * duration / 2, self.strike, "rumour")
 
     def _pairs(self, left: set[int], right: set[int]) -> set[tuple[int, int]]:
         return {(a, b) for a in left for b in right if a != b}

@@ -23,7 +23,9 @@ from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.links import Links, Verdict
 from p2pkv.placement.planner import Planner
 from p2pkv.protocol.replica_messages import SyncSession
+from p2pkv.replicas import promises
 from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replicas.promises import Promises
 from p2pkv.replication import (
     Copying,
     Follower,
@@ -441,6 +443,79 @@ def readstaged() -> list[Patch]:
             self.reply(NOT_HERE)
 
     return [(Served, "_get", get)]
+
+
+# -- promises
+
+
+def _unbound(name: str) -> list[Patch]:
+    """A method of Replica that knows of no promise."""
+    method = getattr(Replica, name)
+
+    def heedless(self: Any, *arguments: Any) -> Any:
+        promised, self.promised = self.promised, False
+        try:
+            return method(self, *arguments)
+        finally:
+            self.promised = promised
+
+    return [(Replica, name, heedless)]
+
+
+@mutant("a primary leaves a copy behind though it has promised not to")
+def boundshrinks() -> list[Patch]:
+    return _unbound("_reconfigure")
+
+
+@mutant("a new primary begins to serve though it has promised not to")
+def boundserves() -> list[Patch]:
+    return _unbound("activate")
+
+
+@mutant("a promise is given whatever has been proposed")
+def rashpromise() -> list[Patch]:
+    def everybody(replica: Any, witnesses: Any) -> Any:
+        return replica.record.in_sync if replica.record else ()
+
+    return [(promises, "_promisees", everybody)]
+
+
+@mutant("a promise counts whatever record it is of")
+def anyrecord() -> list[Patch]:
+    promised = Promises._promised
+
+    def of_ours(self: Any, member: Any, bucket: int, bond: Any) -> Any:
+        heard = self._word_of(member, bond.circle)
+        return promised(self, self._me if heard else member, bucket, bond)
+
+    return [(Promises, "_promised", of_ours)]
+
+
+@mutant("a promise is used without a majority")
+def nomajority() -> list[Patch]:
+    return [(Promises, "_is_upheld", lambda self, bond, now: self._round == bond.round)]
+
+
+@mutant("a promiser is free without half of its witnesses")
+def nohalf() -> list[Patch]:
+    work_off = Promises._work_off
+
+    def hasty(self: Any, bond: Any, view: Any, now: int) -> None:
+        if self._round > bond.round and bond.free_ns is None:
+            bond.free_ns = now + self._term_ns
+        work_off(self, bond, view, now)
+
+    return [(Promises, "_work_off", hasty)]
+
+
+@mutant("a promiser does not wait for the term to end")
+def noterm() -> list[Patch]:
+    return [(promises, "grace_ns", lambda term_ns: 0)]
+
+
+@mutant("a backup reads by promise what is being changed")
+def promisedstale() -> list[Patch]:
+    return [(Served, "_is_settled", lambda self: True)]
 
 
 # -- disks

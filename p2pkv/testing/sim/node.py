@@ -23,9 +23,10 @@ from p2pkv.placement.records import (
     View,
     difference,
 )
-from p2pkv.protocol.replica_messages import PrepareAck, Talk, decode, encode
+from p2pkv.protocol.replica_messages import PrepareAck, Talk, Word, decode, decode_word, encode
 from p2pkv.protocol.wire import Replicate, Status
 from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replicas.promises import Promises
 from p2pkv.replicas.ticker import Ticker
 from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.replication_log import Arrival, Batch, LogOptions
@@ -41,7 +42,7 @@ from p2pkv.types import BucketId, Member, NodeId, Revision
 LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 
 WAY_OF = {
-    "take_talk": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS,
+    "take_talk": TALKS, "take_word": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS,
     "take_acks": REPLIES, "take_piece_ack": REPLIES,
     "take_request": REQUESTS, "take_reply": REPLIES,
 }  # fmt: skip
@@ -227,6 +228,10 @@ class Life:
         )
         self._rhythm = Rhythm(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
         self._ticker = Ticker(self.replicas, Prober(self), self._rhythm, measures.BEACON_NS / 1e9)
+        self.promises = Promises(
+            self.replicas, lambda: self.contact_ns, lambda now: not self.fenced(now),
+            measures.AWAY_NS, measures.TERM_NS,
+        )  # fmt: skip
         self._beliefs = Beliefs(self, self.auditor)
         self._echoes: dict[int, dict[object, tuple[Any, ...]]] = {}
         """By bucket the last message of each kind, sender and session."""
@@ -310,7 +315,9 @@ class Life:
         self._write_back()
         if plan.evictions and self.world.now < measures.FAULTS_NS and random() < 0.03:
             self._evict()
-        self._ticker.tick(now, now - self.contact_ns < measures.SESSION_NS // 2)
+        if not self.is_older:
+            self._say(self.promises.tick(self.view, now))
+        self._ticker.tick(now, now - self.contact_ns < measures.AWAY_NS)
         for copier in list(self.copiers.values()):
             copier.tick(now)
         for student in list(self.students.values()):
@@ -424,6 +431,16 @@ class Life:
                 said.bucket, (type(said), said.epoch, talk.sender), self.take_talk, talk
             )
         self._ticker.take_talk(talk, self.now)
+
+    def take_word(self, word: Word) -> None:
+        if not self.is_older and self.cluster_view.is_newest(word.sender):
+            self._say(self.promises.take(word, self.view, self.now))
+
+    def _say(self, words: list[Word]) -> None:
+        for word in words:
+            self.send(word.to, "take_word", decode_word(encode(word)))
+        if self.promises.bound:
+            self._rhythm.stir()
 
     def _send_batch(self, batch: Batch) -> None:
         logs = self.replicas.logs
@@ -636,6 +653,9 @@ class Life:
         if bucket not in replicas.served or self.fenced(now := self.now):
             return False
         return now < replicas.read_limit(now) or replicas.status(bucket, now) == Status.OK
+
+    def is_promised(self, bucket: int) -> bool:
+        return self.promises.covers(bucket, self.now)
 
     def prospect(self, bucket: int) -> Content:
         """What a bucket will hold when all that is prepared is committed."""

@@ -28,6 +28,10 @@ FENCE_NS = 900 * MILLISECOND_NS
 """A node that long without etcd is fenced."""
 RESET_NS = 600 * MILLISECOND_NS
 """A member without a session for so long may be given up by the planner."""
+AWAY_NS = SESSION_NS // 2
+"""A node that long without etcd lacks it."""
+TERM_NS = 4 * BEACON_NS
+"""Of a majority's word on promises."""
 ETCD_TIMEOUT_NS = 150 * MILLISECOND_NS
 PREPARE_TIMEOUT_NS = 80 * MILLISECOND_NS
 PROBE_NS = 200 * MILLISECOND_NS
@@ -63,8 +67,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     round_trips: bool
     """Whether messages go through their encoding."""
     rebuild_ns: int
+    readers: int = 0
+    """So many of the clients only get, so that no write holds them up."""
     older: int = 0
-    """So many nodes are of a version that answers probes, and knows nothing else of links."""
+    """So many nodes are of a version that answers probes, and knows nothing else of links, or
+    of promises."""
     lull: range = range(0)
     """The times at which no client calls, so that nodes come to rest."""
     evictions: bool = False

@@ -16,11 +16,12 @@ from p2pkv._native import _build
 from p2pkv.testing.sim.bad_links import BadLinks
 from p2pkv.testing.sim.disks import Disks
 from p2pkv.testing.sim.mutants import SWITCHES, planted
+from p2pkv.testing.sim.outages import Outages
 from p2pkv.testing.sim.races import Races
 from p2pkv.testing.sim.simulation import Simulation, Verdict
 from p2pkv.types import Member
 
-KINDS = {"long": Simulation, "links": BadLinks, "disks": Disks, "races": Races}
+KINDS = {"long": Simulation, "links": BadLinks, "disks": Disks, "races": Races, "outages": Outages}
 
 
 class Order(NamedTuple):

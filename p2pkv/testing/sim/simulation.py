@@ -33,6 +33,8 @@ class Verdict:
     evicted: int
     rests: int
     """Ticks after which a node rested."""
+    promised: int
+    """Reads that only a promise allowed."""
     recovered: int = 0
     """Blocks that counted again on a disk."""
 
@@ -192,6 +194,7 @@ class Simulation:
             sum(v.record.epoch for v in self.etcd.view.buckets.values()),
             sum(life.replicas.promotions for life in self.lives()), generations, self.healed_ns,
             len(self.auditor.evicted), sum(node.rests for node in self.nodes),
+            self.records.promised,
         )  # fmt: skip
 
 
