@@ -211,12 +211,17 @@ class Auditor:
             self._check_promises(replica)
             if replica.tenure:
                 owner = self._tenures.setdefault((bucket, replica.tenure), life.me)
-                if owner != life.me:
+                if owner != life.me and not self._died_unknown(owner, bucket):
                     raise Violation(
                         f"two-primaries: {owner} and {life.me}, epoch {replica.tenure} of {bucket}"
                     )
                 if life.may_read(bucket):
                     self.may_read(life, bucket)
+
+    def _died_unknown(self, primary: Member, bucket: int) -> bool:
+        """With all who knew its record, in an emptied etcd: the epochs begin again."""
+        self.in_force(bucket)
+        return primary not in self.lives and bucket in self.forgotten
 
     def _check_promises(self, replica: Replica) -> None:
         """It keeps what others read by, and as primary can write nothing without them."""
