@@ -178,9 +178,13 @@ class ClusterView:
         return better
 
     def _knows_best(self, known: Versioned, found: BucketRecord) -> bool:
-        """Of equal memories that of the primary counts, which knows what it has proposed."""
+        """Of equal memories that of the primary counts, which knows what it has proposed.
+
+        Another primary in that epoch was promoted from an older memory, and may have served (I1).
+        """
         ours = written_back(known)
-        return ours.primary == self.me and ours.epoch == found.epoch and ours != found
+        equal = ours.epoch == found.epoch and ours.primary == found.primary
+        return equal and ours.primary == self.me and ours != found
 
     def _tell(self, news: News) -> None:
         self._ring.take(news)

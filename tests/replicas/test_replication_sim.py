@@ -83,6 +83,11 @@ def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
 
 
 @pytest.mark.slow
+def test_a_primary_that_wakes_after_a_restore_takes_no_epoch_of_its_successor(pool: Pool) -> None:
+    assert passed(pool, "long", 10445, 1)[0].promotions
+
+
+@pytest.mark.slow
 def test_no_race_violates_an_invariant(pool: Pool) -> None:
     assert all(v.committed for v in passed(pool, "races", 0, 100))
 
