@@ -24,7 +24,7 @@ from p2pkv.store.digests import (
 )
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import Pins
-from p2pkv.store.store import ALL, Store
+from p2pkv.store.store import Store
 
 CORRUPT_MAX = 4096
 """Objects that were corrupt here and that another copy may still give back."""
@@ -194,11 +194,10 @@ class Journal:
             for later in loans.ends:  # so that it waits once, and not at each bucket
                 loans.recall_range(later, prefix, now)
             return 0, False, Status.STALLED
-        if bucket not in self.replicas.shared:  # no copy has to find the same keys: none is sorted
+        if bucket not in self.replicas.shared:
             return *self.store.delete_range(bucket, prefix, now, limit=limit), Status.OK
         if refused := self.refused([bucket], 1):
             return 0, False, Status(refused[0])
-        self.store.sort(bucket, ALL)  # in turns, which the log would not take
         self.wake()
         return self.logs.submit_range(bucket, prefix, limit, outcome.expect([0]), now)
 

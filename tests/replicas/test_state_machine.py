@@ -13,6 +13,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import SOFT_PIN
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Role
+from p2pkv.store.objects import Reason
 
 K, L, M = keys_in(0, 3)
 [ALONE] = keys_in(1, 1)
@@ -260,15 +261,35 @@ def test_a_range_takes_along_what_is_on_its_way_and_nothing_that_comes_later(
 
 
 def test_a_range_ends_at_its_limit_for_all_copies(cluster: Cluster, a: Node, b: Node) -> None:
-    keys = sorted(keys_in(0, 6, "range"))
-    for key in keys:
+    for key in keys_in(0, 6, "range"):
         a.put(key)
     cluster.replicate()
     deleted = delete_range(a, b"range", limit=4)
+    assert deleted.pending
     cluster.replicate()
     cluster.tick()
     assert (deleted.answer.count, deleted.answer.finished) == (4, 0)
-    assert a.keys() == b.keys() == set(keys[4:])
+    assert a.keys() == b.keys()
+    assert len(a.keys()) == 2
+
+
+@pytest.mark.parametrize("scanned", [False, True])
+def test_the_turns_of_a_range_count_each_key_once_and_end_with_what_only_a_copy_has(
+    cluster: Cluster, a: Node, b: Node, scanned: bool
+) -> None:
+    others, (evicted, *keys) = keys_in(0, 300, "other"), keys_in(0, 11, "range")
+    for key in (*others[:150], evicted, *keys, *others[150:]):
+        a.put(key)
+        cluster.replicate()
+    cluster.tick()
+    a.store.remove_batch([a.store.find(0, evicted, 0)], Reason.DROPPED)
+    if scanned:
+        a.ask(Kind.SCAN, wire.Scan([0], b"", b"", 1))
+    at_once = [delete_range(a, b"range", limit=4) for _ in range(3)]
+    cluster.replicate()
+    cluster.tick()
+    assert [(d.answer.count, d.answer.finished) for d in at_once] == [(4, 0), (4, 0), (2, 1)]
+    assert a.keys() == b.keys() == set(others)
 
 
 def test_a_range_over_buckets_of_which_one_is_lost_under_way_is_indeterminate(

@@ -29,12 +29,15 @@ static void apply_expiry(Logs *logs, struct log *log, const struct p2pkv_op *op,
         p2pkv_void(logs->store, &op->key); /* a block's end cannot be changed */
 }
 
+static bool remove_object(void *store, p2pkv_ref ref, const struct p2pkv_key *key) {
+    p2pkv_remove(store, ref, P2PKV_DELETED);
+    return true;
+}
+
 /* Not by `p2pkv_delete_range`, which would let other threads see half of this entry. */
 static void apply_range(Logs *logs, const struct p2pkv_op *op) {
     struct p2pkv_range range = range_of(op);
-    p2pkv_sort(logs->store, range.bucket, UINT64_MAX);
-    for (p2pkv_ref ref; (ref = p2pkv_next(logs->store, &range, NULL, 0));)
-        p2pkv_remove(logs->store, ref, P2PKV_DELETED);
+    p2pkv_walk(logs->store, &range, remove_object, logs->store);
     p2pkv_void_prefix(logs->store, &range);
 }
 

@@ -6,6 +6,8 @@
 
 #include "private.h"
 
+enum { RANGE_KEYS_MAX = 1024 }; /* about a millisecond, for which other threads wait */
+
 /* -- a key as the next operation will find it */
 
 static bool is_within(const struct p2pkv_op *range, const struct p2pkv_key *key) {
@@ -194,24 +196,43 @@ void p2pkv_submit(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *re
     }
 }
 
-/* Counts committed keys that nothing is under way of, and ends the range at `last` if it has more
- * than `limit` keys. */
-static uint64_t count_committed(Logs *logs, struct p2pkv_op *op, uint64_t limit,
-                                uint8_t last[P2PKV_KEY_MAX], uint64_t now) {
-    struct p2pkv_range range = range_of(op);
-    uint64_t count = 0, length = 0;
-    p2pkv_sort(logs->store, range.bucket, UINT64_MAX);
-    for (p2pkv_ref ref; (ref = p2pkv_next(logs->store, &range, last, length));) {
-        if (limit == 0) {
-            op->extra = last, op->extra_length = length;
-            break;
+/* -- ranges. An entry is one step for all threads, so a large range is first thinned key by key. */
+
+/* The objects of a range that the next operation would find, up to `limit`. */
+struct finding {
+    Logs *logs;
+    uint64_t now, limit;
+    uint64_t count, settled; /* all; those that nothing is under way of */
+    p2pkv_ref refs[RANGE_KEYS_MAX];
+};
+
+static bool find_one(void *context, p2pkv_ref ref, const struct p2pkv_key *key) {
+    struct finding *found = context;
+    const struct entry *by = under_way(&found->logs->logs[key->bucket], key, false);
+    uint64_t end = p2pkv_object_of(found->logs->store, ref).expires_at;
+    if (by ? by->op.kind != P2PKV_OP_PUT : end && end <= found->now)
+        return true;
+    if (found->count == found->limit)
+        return false;
+    found->refs[found->count++] = ref;
+    found->settled += !by;
+    return true;
+}
+
+/* Entries commit in order, so `result` waits for the last. */
+static void delete_each(struct log *log, const struct finding *found, struct p2pkv_result *result) {
+    Logs *logs = found->logs;
+    uint8_t key[P2PKV_KEY_MAX];
+    for (uint64_t i = 0; i < found->count; i++) {
+        size_t length = p2pkv_copy_key(logs->store, found->refs[i], key);
+        struct p2pkv_op op = {P2PKV_OP_DELETE, p2pkv_key_in(log->bucket, key, length)};
+        struct entry *entry = i + 1 < found->count ? propose(log, entry_new(&op)) : NULL;
+        if (entry == NULL) {
+            append(logs, &op, P2PKV_OK, result, found->now);
+            return;
         }
-        length = p2pkv_copy_key(logs->store, ref, last);
-        struct p2pkv_key key = p2pkv_key_in(range.bucket, last, length);
-        struct prospect prospect = prospect_of(logs, &key, now);
-        limit -= prospect.there, count += prospect.there && !prospect.by;
+        note_write(logs, log, entry);
     }
-    return count;
 }
 
 static uint64_t count_prepared(struct log *log, const struct p2pkv_op *range) {
@@ -227,13 +248,24 @@ static uint64_t count_prepared(struct log *log, const struct p2pkv_op *range) {
 bool p2pkv_submit_range(Logs *logs, const struct p2pkv_key *prefix, uint64_t limit, uint64_t *count,
                         struct p2pkv_result *result, uint64_t now) {
     struct p2pkv_op op = {P2PKV_OP_DELETE_RANGE, *prefix};
-    uint8_t last[P2PKV_KEY_MAX];
-    if (!p2pkv_refusal(logs, prefix->bucket, result->outcome->min_replicas)) {
-        *count += count_committed(logs, &op, most(limit, 1), last, now);
-        *count += count_prepared(&logs->logs[prefix->bucket], &op);
+    enum p2pkv_status refusal = p2pkv_refusal(logs, prefix->bucket, result->outcome->min_replicas);
+    if (refusal) {
+        decline(logs, &op, NULL, refusal, result);
+        return false;
     }
-    p2pkv_submit(logs, &op, result, now);
-    return op.extra_length > 0;
+    struct log *log = &logs->logs[prefix->bucket];
+    struct p2pkv_range range = range_of(&op);
+    uint64_t room = logs->options.in_flight_max - (log->last - log->applied);
+    struct finding found = {logs, now, most(1, least(least(limit, room / 2), RANGE_KEYS_MAX))};
+    if (p2pkv_walk(logs->store, &range, find_one, &found)) {
+        *count += found.settled + count_prepared(log, &op);
+        append(logs, &op, P2PKV_OK, result, now);
+        return false;
+    }
+    *count += found.count;
+    p2pkv_void_prefix(logs->store, &range); /* as any copy may, so that no turn counts them again */
+    delete_each(log, &found, result);
+    return true;
 }
 
 /* -- what nobody waits for */

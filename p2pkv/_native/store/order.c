@@ -8,6 +8,8 @@
 
 #include "private.h"
 
+enum { SORTED_IN_PASSING = 256 };
+
 static uint32_t *child(const Store *store, uint32_t id, int side) {
     return &store->records[id].links[ORDER][side];
 }
@@ -88,6 +90,42 @@ p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const 
         id = *child(store, id, early);
     }
     return first && is_within(store, range, first) ? ref_of(store, first) : 0;
+}
+
+/* To sort a key costs ten times as much as to pass it, but only once. So each walk sorts a few. */
+static bool walk_unsorted(Store *store, const struct p2pkv_range *range, p2pkv_visit *visit,
+                          void *context) {
+    struct bucket *bucket = &store->buckets[range->bucket];
+    uint8_t bytes[P2PKV_KEY_MAX];
+    for (uint32_t left = bucket->unsorted.count, sorted = 0; left > 0; left--) {
+        uint32_t id = bucket->unsorted.first;
+        bool within = is_within(store, range, id);
+        if (!within && sorted++ < SORTED_IN_PASSING) {
+            sort_one(store, bucket, id);
+            continue;
+        }
+        if (within)
+            object_prefetch_next(store, id, ORDER);
+        list_remove(store, &bucket->unsorted, ORDER, id); /* the next walk begins behind it */
+        list_insert(store, &bucket->unsorted, ORDER, id, 0);
+        if (!within)
+            continue;
+        struct p2pkv_key key = key_read(store, id, bytes);
+        if (!visit(context, ref_of(store, id), &key))
+            return false;
+    }
+    return true;
+}
+
+bool p2pkv_walk(Store *store, const struct p2pkv_range *range, p2pkv_visit *visit, void *context) {
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = {bytes};
+    for (p2pkv_ref ref; (ref = p2pkv_next(store, range, bytes, key.length));) {
+        key = key_read(store, (uint32_t)ref, bytes);
+        if (!visit(context, ref, &key))
+            return false;
+    }
+    return walk_unsorted(store, range, visit, context);
 }
 
 bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t limit,

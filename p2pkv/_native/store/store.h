@@ -266,6 +266,12 @@ bool p2pkv_sort(struct p2pkv_store *store, uint32_t bucket, uint64_t steps);
 p2pkv_ref p2pkv_next(const struct p2pkv_store *store, const struct p2pkv_range *range,
                      const uint8_t *after, size_t length);
 
+/* Shows `visit` the objects of the range, in no order, until that says false; whether it saw all.
+ * It may remove the one that it is shown. */
+typedef bool p2pkv_visit(void *context, p2pkv_ref ref, const struct p2pkv_key *key);
+bool p2pkv_walk(struct p2pkv_store *store, const struct p2pkv_range *range, p2pkv_visit *visit,
+                void *context);
+
 /* Deletes, in no order, until `*count` is `limit`; whether there may be more. Yields. */
 bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now);
