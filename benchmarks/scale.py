@@ -44,15 +44,19 @@ SMALL = [bytes(size) for size in range(1, 257)]
 
 
 def overhead(etcd: EtcdCluster, share: float) -> Row:
-    """As the kernel counts it. What a node takes at its start for so many objects counts, too."""
+    """As the kernel counts it. What a node takes at its start for so many objects counts, too.
+
+    ``metadata`` is outside the arena; ``in_all`` has the header before each value as well.
+    """
     count, value = objects(2_000_000, share), bytes(256)
     with node_for(0, etcd) as empty, empty.client() as kv:
         fill(kv, len(SMALL))
-        before = footprint(empty)
+        before = footprint(empty, kv)
     with node_for(count, etcd) as cluster, cluster.client() as kv:
         fill(kv, count, [value] * len(SMALL))
-        each = (footprint(cluster) - before) / count
-    return {"objects": count, "bytes_each": each - len(KEY % 0) - len(value)}
+        each = (footprint(cluster, kv) - before) / count - len(KEY % 0)
+        header = figure(kv, "memory_used_bytes") // count - len(value)
+    return {"objects": count, "metadata": each, "in_all": each + header}
 
 
 def fragmentation(etcd: EtcdCluster, share: float) -> Row:
@@ -145,7 +149,7 @@ def fill(kv: Client, count: int, values: Sequence[bytes] = SMALL) -> list[int]:
         began = time.perf_counter_ns()
         kv.batch_put(items)
         times.append(time.perf_counter_ns() - began)
-    check(stored(kv) >= count, "the count of objects, of which none was to be evicted")
+    check(figure(kv, "objects") >= count, "the count of objects, of which none was to be evicted")
     return times
 
 
@@ -160,7 +164,7 @@ def fill_up(kv: Client, sizes: dict[bytes, int], memory: int, least: int) -> int
         kv.batch_put({key: bytes(size) for key, size in batch.items()})
         sizes |= batch
         total += sum(batch.values())
-        if stored(kv) == len(sizes):
+        if figure(kv, "objects") == len(sizes):
             held = total
     return held
 
@@ -169,19 +173,19 @@ def still_there(kv: Client, sizes: dict[bytes, int]) -> dict[bytes, int]:
     return dict(itertools.compress(sizes.items(), kv.batch_exists(list(sizes))))
 
 
-def stored(kv: Client) -> float:
+def figure(kv: Client, name: str) -> float:
     (node,) = kv.stats().values()
-    return node.figures["objects"]
+    return node.figures[name]
 
 
-def footprint(cluster: Cluster) -> int:
-    """Bytes of the node's private and shared memory, once it has stopped taking more."""
+def footprint(cluster: Cluster, kv: Client) -> float:
+    """Bytes of the node's private and shared memory but the arena, once it takes no more."""
     (node,) = cluster
     shared = -1
     while shared != (shared := sum(file.stat().st_blocks * 512 for file in node.arenas)):
         time.sleep(0.5)
     (private_kib,) = re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{node.pid}/status").read_text())
-    return shared + int(private_kib) * KIB
+    return shared - figure(kv, "memory_reserved_bytes") + int(private_kib) * KIB
 
 
 @contextlib.contextmanager

@@ -228,7 +228,7 @@ def to_best(field: str, store: str, peers: Sequence[str], **where: Any) -> Measu
 
 def at_scale() -> Iterable[Target]:
     for part, field, what, unit, wanted, at_most in (
-        ("overhead", "bytes_each", "memory of an object beside key and value", "bytes", 128, True),
+        ("overhead", "in_all", "memory of an object beside key and value", "bytes", 128, True),
         ("fragmentation", "share", "values after ten rounds", "of the memory", 0.92, False),
         ("fragmentation", "unevicted", "the same, before evicting", "of the memory", 0.92, False),
         ("delete_range", "keys_per_s", "delete_range", "keys/s", 1e6, False),

@@ -33,7 +33,7 @@ static void make_way(Logs *logs, struct log *log, struct prepare *prepare, uint6
     if (prepare->entries && (prepare->entries->seq <= log->last + 1 || MUTANT(gap)))
         prepare->from = log->last + 1;
     for (const struct entry *entry = prepare->entries; entry; entry = entry->next) {
-        p2pkv_prefetch_entry(logs->store, &entry->op.key);
+        p2pkv_prefetch_entry(logs->store, &entry->op.key, 0);
         if (entry->op.kind == P2PKV_OP_EVICT && is_wanted(prepare, entry))
             p2pkv_remove(logs->store, p2pkv_find(logs->store, &entry->op.key, 0), P2PKV_EVICTED);
     }

@@ -10,7 +10,8 @@ enum {
 
 bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
                            struct p2pkv_reservation *from, bool tentative, uint64_t now) {
-    P2PKV_EACH(item, put) p2pkv_prefetch_entry(store, &item->key);
+    for (int depth = 0; depth < P2PKV_PREFETCH_DEPTH && put->count > 1; depth++)
+        P2PKV_EACH(item, put) p2pkv_prefetch_entry(store, &item->key, depth);
     P2PKV_EACH(item, put) {
         if (item->status)
             continue;

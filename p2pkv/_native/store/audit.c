@@ -27,8 +27,8 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
     if (ring_of(store, id) == HOT_RING)
         return NULL;
     if (entry->expires_at) {
-        CHECK(store->heap[record->heap_at] == id);
-        CHECK(store->entries[store->heap[record->heap_at / 2]].expires_at <= entry->expires_at);
+        CHECK(store->heap[store->heap_at[id]] == id);
+        CHECK(store->entries[store->heap[store->heap_at[id] / 2]].expires_at <= entry->expires_at);
         sums->figures.timed++;
     } else {
         sums->digest += p2pkv_hash_seeded(bytes, key.length, record->stamp);

@@ -8,7 +8,7 @@ static uint64_t end_at(const Store *store, uint64_t at) {
 
 static void place(Store *store, uint64_t at, uint32_t id) {
     store->heap[at] = id;
-    store->records[id].heap_at = (uint32_t)at;
+    store->heap_at[id] = (uint32_t)at;
 }
 
 /* Puts it where it belongs, above or below the empty place `at`. */
@@ -32,7 +32,7 @@ void heap_add(Store *store, uint32_t id) {
 void heap_remove(Store *store, uint32_t id) {
     uint32_t last = store->heap[store->figures.timed--];
     if (last != id)
-        sift(store, store->records[id].heap_at, last);
+        sift(store, store->heap_at[id], last);
 }
 
 uint32_t heap_due(const Store *store, uint64_t now) {

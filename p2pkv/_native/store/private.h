@@ -29,10 +29,10 @@ enum { LOADED = 512, ADMITTED = 1024 }; /* flags: it came from the disk; it is t
 enum { SORTED = 4096, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
 enum { BINS = 640, TURN = 64 /* steps between two yields */ };
 
-struct record {
+struct __attribute__((packed, aligned(4))) record {
     uint64_t stamp;
     uint32_t links[3][2];
-    uint32_t generation, heap_at;
+    uint32_t generation;
     uint32_t holds : 27, quarter : 5; /* the store's, when it was written */
     uint16_t written;                 /* a p2pkv_second */
     uint16_t flags : 13, state : 3;
@@ -137,7 +137,7 @@ struct p2pkv_store {
     struct p2pkv_index *index;
     struct p2pkv_entry *entries;
     struct record *records;
-    uint32_t *heap;
+    uint32_t *heap, *heap_at; /* `heap_at` by number: no pages where nothing expires */
     struct bucket *buckets;
     int fd;
     uint64_t index_at;

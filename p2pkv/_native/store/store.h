@@ -112,8 +112,9 @@ void p2pkv_unlock(struct p2pkv_store *store);
 /* Lets those who wait for the lock have it for a turn. */
 void p2pkv_yield(struct p2pkv_store *store);
 
-/* The step after `p2pkv_prefetch`, for all keys of a batch before the first is used. */
-void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key);
+/* The steps after `p2pkv_prefetch`, each for all keys of a batch: `depth` counts up from 0. */
+enum { P2PKV_PREFETCH_DEPTH = 3 };
+void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key, int depth);
 
 /* The arena's first `bytes` have pages. `growing`: more will come, so nothing is evicted. */
 void p2pkv_extend(struct p2pkv_store *store, uint64_t bytes, bool growing);

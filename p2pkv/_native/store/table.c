@@ -2,22 +2,32 @@
 
 #include <errno.h>
 #include <fcntl.h>
+#include <sys/mman.h>
+#include <unistd.h>
 
 #include "private.h"
 
 enum {
     STEP = 1024, /* entries or cells that get their pages together */
+    SPLITS = 32, /* chains that are split together, so that their cache misses overlap */
+    POPULATE_WRITE = 23, /* MADV_POPULATE_WRITE of Linux 5.14, which older headers lack */
     IN_ENTRY = sizeof(((struct p2pkv_entry *)0)->key),
     IN_CELL = sizeof(((struct p2pkv_cell *)0)->key)
 };
 
 /* -- pages: taken by a call that fails, since touching one that cannot be had ends the process */
 
+/* Through the mapping where the kernel can: fallocate would wait for the thread that takes the
+ * arena's pages, which has the same file. */
 static bool take_pages(const Store *store, uint64_t at, size_t each, uint32_t from, uint32_t to) {
-    int error = store->fd < 0 ? 0 : EINTR;
+    uint64_t start = at + from * each, bytes = (to - from) * each;
+    uint64_t before = start % (uint64_t)sysconf(_SC_PAGESIZE);
+    if (store->fd < 0 ||
+        !madvise((uint8_t *)store->index + start - before, before + bytes, POPULATE_WRITE))
+        return true;
+    int error = EINTR;
     while (error == EINTR)
-        error = posix_fallocate(store->fd, (off_t)(store->index_at + at + from * each),
-                                (off_t)((to - from) * each));
+        error = posix_fallocate(store->fd, (off_t)(store->index_at + start), (off_t)bytes);
     return error != ENOSPC && error != ENOMEM && error != EDQUOT;
 }
 
@@ -161,9 +171,13 @@ void change_end(struct p2pkv_chain *chain) {
     advance(chain);
 }
 
+static uint32_t top_bit(uint32_t number) {
+    return 1u << (31 - __builtin_clz(number));
+}
+
 /* One chain more, which takes its entries from the one that had its hashes so far. */
 static void split(Store *store) {
-    uint32_t count = store->index->chains, bit = 1u << (31 - __builtin_clz(count));
+    uint32_t count = store->index->chains, bit = top_bit(count);
     struct p2pkv_chain *to = &p2pkv_chains(store->index)[count], *from = to - bit;
     advance(from);
     for (uint32_t *link = &from->first, id; (id = *link);) {
@@ -175,10 +189,20 @@ static void split(Store *store) {
     }
     atomic_store_explicit(&store->index->chains, count + 1, memory_order_release);
     advance(from);
-    if (bit > 8) { /* for the next ones */
-        __builtin_prefetch(&store->entries[from[8].first]);
-        __builtin_prefetch(&store->entries[store->entries[from[4].first].next]);
-    }
+}
+
+static void grow_chains(Store *store) {
+    uint32_t first = store->index->chains, count = min(SPLITS, store->numbers.backed - first);
+    uint32_t ids[SPLITS];
+    for (uint32_t i = 0; i < count; i++)
+        ids[i] = p2pkv_chains(store->index)[first + i - top_bit(first + i)].first;
+    for (int depth = 0; depth < P2PKV_PREFETCH_DEPTH + 1; depth++)
+        for (uint32_t i = 0; i < count; i++) {
+            ids[i] = depth ? store->entries[ids[i]].next : ids[i];
+            __builtin_prefetch(&store->entries[ids[i]], 1);
+        }
+    while (count--)
+        split(store);
 }
 
 void table_replace(Store *store, uint32_t old, uint32_t new) {
@@ -193,7 +217,7 @@ void table_replace(Store *store, uint32_t old, uint32_t new) {
         store->entries[new].next = *link, *link = new;
     change_end(chain);
     if (store->figures.objects > store->index->chains)
-        split(store);
+        grow_chains(store);
 }
 
 uint32_t table_find(const Store *store, const struct p2pkv_key *key) {
@@ -201,8 +225,11 @@ uint32_t table_find(const Store *store, const struct p2pkv_key *key) {
     return p2pkv_chain_search(store->index, chain, chain->seq, key);
 }
 
-void p2pkv_prefetch_entry(const Store *store, const struct p2pkv_key *key) {
-    __builtin_prefetch(&store->entries[p2pkv_chain_of(store->index, p2pkv_chain_hash(key))->first]);
+void p2pkv_prefetch_entry(const Store *store, const struct p2pkv_key *key, int depth) {
+    uint32_t hash = p2pkv_chain_hash(key), id = p2pkv_chain_of(store->index, hash)->first;
+    while (depth-- > 0 && store->entries[id].hash != hash)
+        id = store->entries[id].next;
+    __builtin_prefetch(&store->entries[id]);
 }
 
 void p2pkv_prefetch(const Store *store, const struct p2pkv_key *key) {
