@@ -17,7 +17,7 @@ STREAMING_MIN: Final = 16 << 20
 """From here on copies go around the caches. Smaller batches are faster through them: their targets
 are there still from the call before, and from 2 to 8 MiB that is worth up to a tenth."""
 
-_MAP, _HOT = Struct("@NNQ"), Struct("@Q")
+_MAP, _OPTIONS = Struct("@NNQ"), Struct("@II")
 _object = ctypes.py_object
 _exists = _native.function("p2pkv_py_exists", _object, _object)
 _get_into = _native.function(
@@ -65,10 +65,10 @@ class Reader:
 
     __slots__ = ("_packed", "maps")
 
-    def __init__(self, maps: Sequence[Map], hot: bool = True) -> None:
-        """``hot``: whether hot copies are read, too."""
+    def __init__(self, maps: Sequence[Map], hot: bool = True, verifies: bool = False) -> None:
+        """``hot``: hot copies are read, too. ``verifies``: copies are compared with checksums."""
         self.maps = tuple(maps)
-        self._packed = b"".join(m.packed + _HOT.pack(hot) for m in self.maps)
+        self._packed = b"".join(m.packed + _OPTIONS.pack(hot, verifies) for m in self.maps)
 
     def exists(self, keys: list[Any]) -> bytes:
         """A byte for each key: 0: it is not there; 1: it is; 2: ask its owner."""

@@ -45,6 +45,8 @@ static inline void p2pkv_advance(const struct p2pkv_pieces *pieces, struct p2pkv
 /* Parts of p2pkv_copy. */
 int p2pkv_has_null(const struct p2pkv_pieces *pieces);
 void p2pkv_copy_run(char *target, const char *source, size_t n, int streaming);
+/* As `p2pkv_copy_run`, and returns the checksum. */
+uint64_t p2pkv_copy_summed(void *target, struct iovec source, int streaming);
 void p2pkv_copy_fence(void);
 
 /* To be called before shared memory is written to that may be touched for the first time. */

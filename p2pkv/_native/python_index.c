@@ -14,7 +14,8 @@ struct map {
     struct p2pkv_index *index;
     char *arena;
     uint64_t arena_bytes;
-    uint64_t hot; /* whether its hot copies are read */
+    uint32_t hot;      /* whether its hot copies are read */
+    uint32_t verifies; /* whether values are compared with their checksums */
 };
 
 struct maps {
@@ -179,6 +180,7 @@ struct reading {
     Py_ssize_t n;
     struct found *found;
     struct iovec *to, *from;
+    uint64_t *sums; /* of what was copied; NULL: nothing is compared */
     uint64_t bytes;
     size_t count;
     int threads;
@@ -196,13 +198,14 @@ static int reading_begin(struct reading *r, PyObject *packed, PyObject *keys) {
         return -1;
     size_t n = (size_t)r->n;
     r->found = PyMem_Calloc(n + 1, sizeof(*r->found));
-    r->to = PyMem_Calloc(n + 1, 2 * sizeof(*r->to));
+    r->to = PyMem_Calloc(n + 1, 2 * sizeof(*r->to) + sizeof(*r->sums));
     if (r->found == NULL || r->to == NULL) {
         reading_free(r);
         PyErr_NoMemory();
         return -1;
     }
     r->from = r->to + n;
+    r->sums = r->maps.count && r->maps.map->verifies ? (void *)(r->from + n) : NULL;
     for (Py_ssize_t first = 0; first < r->n; first += CHUNK)
         find_chunk(&r->maps, keys, first, r->n - first < CHUNK ? r->n - first : CHUNK,
                    r->found + first);
@@ -236,7 +239,10 @@ static void copy_part(void *argument) {
     const struct p2pkv_pieces to = {part->count, bytes, NULL, r->to + part->first};
     const struct p2pkv_pieces from = {part->count, bytes, NULL, r->from + part->first};
     int64_t start = p2pkv_now_ns();
-    p2pkv_copy((uintptr_t)&to, (uintptr_t)&from, r->threads, r->streaming_min);
+    for (size_t i = part->first; r->sums && i < part->first + part->count; i++)
+        r->sums[i] = p2pkv_copy_summed(r->to[i].iov_base, r->from[i], 0);
+    if (!r->sums)
+        p2pkv_copy((uintptr_t)&to, (uintptr_t)&from, r->threads, r->streaming_min);
     atomic_store(&ns_per_mib, p2pkv_ns_per_mib(atomic_load(&ns_per_mib), bytes, start));
 }
 
@@ -256,19 +262,28 @@ static void reading_copy(struct reading *r) {
         p2pkv_take_gil(state);
 }
 
-/* Copies, then drops what was changed meanwhile. Without the GIL where that pays. */
+static bool is_corrupt(const struct found *found, uint64_t sum) {
+    const struct p2pkv_value_header *header = (void *)(found->map->arena + found->sight.offset);
+    uint64_t checksum = __atomic_load_n(&header[-1].checksum, __ATOMIC_RELAXED);
+    return checksum && checksum != sum;
+}
+
+/* Copies, then leaves to their owners what changed meanwhile or is corrupt. Without the GIL where
+ * that pays. */
 static void reading_run(struct reading *r) {
     reading_copy(r);
-    for (Py_ssize_t i = 0; i < r->n; i++) {
-        const struct map *map = r->found[i].map;
-        if (map == NULL || !r->found[i].there)
+    size_t copied = 0;
+    for (struct found *found = r->found; found < r->found + r->n; found++) {
+        const struct map *map = found->map;
+        if (map == NULL || !found->there)
             continue;
-        if (p2pkv_sight_holds(&r->found[i].sight, map->arena)) {
-            p2pkv_note_read(map->index, r->found[i].sight.entry, r->found[i].now);
-        } else {
-            count(&p2pkv_counts(map->index)->torn, 1);
-            r->found[i].map = NULL;
-        }
+        bool corrupt = r->sums && is_corrupt(found, r->sums[copied++]);
+        bool torn = !p2pkv_sight_holds(&found->sight, map->arena);
+        count(&p2pkv_counts(map->index)->torn, torn);
+        if (torn || corrupt)
+            found->map = NULL;
+        else
+            p2pkv_note_read(map->index, found->sight.entry, found->now);
     }
     count_answers(&r->maps, r->found, r->n, 1);
 }

@@ -94,7 +94,7 @@ class AsyncDriver:
         self.closed = False
         self._config = config
         self._own_context = context is None
-        published = Published(OFF_LOOP_MIN, hot=config.read == "any")
+        published = Published(config, OFF_LOOP_MIN)
         self._shared = Shared(config, router, published, context, member, engine)
         self._local = local
         self._find = find

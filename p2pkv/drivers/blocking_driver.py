@@ -84,7 +84,7 @@ class SocketDriver:
 
     def __init__(self, config: ClientConfig, router: Router) -> None:
         self._config = config
-        self._shared = shared = Shared(config, router, Published(hot=config.read == "any"))
+        self._shared = shared = Shared(config, router, Published(config))
         self._channels: Pool[BlockingChannel] = Pool(
             config.connections_max, Channel.close, self._end
         )

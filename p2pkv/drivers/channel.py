@@ -28,6 +28,7 @@ from p2pkv.operations.abandoned_writes import Abandoned
 from p2pkv.operations.hedging import Flow
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
+from p2pkv.protocol.checksums import WRITING
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
 from p2pkv.transport import ucx_library
 from p2pkv.transport.zeromq import (
@@ -245,7 +246,8 @@ class Channel:
         if self._table is not None:
             connections = {to: peer.connection for to, peer in self.peers.items()}
             limits = self.router.welcomes.within(self.config.limits)
-            self._routes = Routes(self._table, connections, limits, self.blocking, self._shared.pid)
+            sums, pid = self.config.checksums in WRITING, self._shared.pid
+            self._routes = Routes(self._table, connections, limits, sums, self.blocking, pid)
             self._hedges = bool(self._table.backups) and self.config.read == "any"
             if self._hedges:
                 self._routes.compare_notes(self.router)

@@ -27,7 +27,7 @@ from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, Table, known_flags
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Begun, Peer
-from p2pkv.protocol.wire import Kind, Lookup, PutOptions, TimedGet
+from p2pkv.protocol.wire import Checksums, Get, Kind, Lookup, PutOptions, TimedGet
 
 GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Kind.MATCH)
 
@@ -67,16 +67,17 @@ class Direct:
         self._abandoned = abandoned
         self._ask = ask if router.near is None else partial(_ask_beside, router.near, ask)
         self._wait_ns = _wait_ns(config.timeout_s)
-        self._checksums = config.checksums in READING
+        self._reading = READING.get(config.checksums, Checksums.NONE)
+        self._get = _pack(Get([], checksums=self._reading)) if self._reading else b""
 
     @classmethod
     def none(cls, config: ClientConfig, router: Router) -> Direct:
         """One that leaves everything to operations."""
-        return cls(config, router, Published(), Abandoned(router), lambda *_: None)
+        return cls(config, router, Published(config), Abandoned(router), lambda *_: None)
 
     def put(self, keys: Any, values: Any, options: PutOptions, timeout: float | None) -> Outcome:
         """Not while a node has to be told something first, or the ring is in doubt."""
-        if self._abandoned or self._router.silent or self._checksums:
+        if self._abandoned or self._router.silent:
             return None
         if type(keys) is not list or type(values) is not list or len(keys) != len(values):
             return None
@@ -94,19 +95,19 @@ class Direct:
         hints: TimedGet | Lookup | None = None,
     ) -> Outcome:
         """Values, or with ``targets`` their sizes; of EXISTS and MATCH whether each is there."""
-        if type(keys) is not list or self._checksums:
+        if type(keys) is not list:
             return None
         if targets is not None and (type(targets) is not list or len(targets) != len(keys)):
             return None
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         published = self._published
-        reader, packed = published.reader, b""
-        if hints is not None:
+        reader, packed = published.reader, self._get if kind == GET else b""
+        if isinstance(hints, TimedGet):
+            packed = _pack(msgspec.structs.replace(hints, checksums=self._reading))
+            wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
+        elif hints is not None:
             packed = _pack(hints)
-            if isinstance(hints, TimedGet):
-                wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
-            elif hints.touch:  # a look into the index marks nothing
-                reader = None
+            reader = None if hints.touch else reader  # a look into the index marks nothing
         if reader is None:
             return self._ask(kind, keys, targets, packed, wait_ns)
         results: list[Any]
@@ -173,6 +174,7 @@ class Routes:
         table: Table,
         connections: Mapping[Peer, DataConnection | None],
         limits: Limits,
+        sums_puts: bool,
         blocking: bool,
         process: int,
     ) -> None:
@@ -192,6 +194,7 @@ class Routes:
             "message_bytes_max": min(limits.message_bytes_max, ANY_BYTES),
             "streaming_min": _native.STREAMING_MIN,
             "process": process,
+            "sums_puts": sums_puts,
         }
         self._native = ffi.new("p2pkv_client_routes *", self._fields)
         self.address = int(ffi.cast("uintptr_t", self._native))

@@ -12,8 +12,11 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from p2pkv._native.index import Reader
+from p2pkv.config import ClientConfig
 from p2pkv.operations.routing import Known, Place, unknown
+from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Peer
+from p2pkv.protocol.wire import Checksums
 from p2pkv.transport.shared_memory import SharedArena
 
 ANY_BYTES: Final = 1 << 62
@@ -34,14 +37,11 @@ os.register_at_fork(after_in_child=_forget_all)
 class Published:
     """The indexes that a client has mapped. For any thread."""
 
-    __slots__ = ("__weakref__", "_arenas", "_hot", "_lock", "bytes_max", "reader")
+    __slots__ = ("__weakref__", "_arenas", "_lock", "_options", "bytes_max", "reader")
 
-    def __init__(self, bytes_max: int = ANY_BYTES, hot: bool = True) -> None:
-        """``bytes_max``: values of more bytes together are left to their owners.
-
-        ``hot``: whether hot copies are read, too.
-        """
-        self._hot = hot
+    def __init__(self, config: ClientConfig, bytes_max: int = ANY_BYTES) -> None:
+        """``bytes_max``: values of more bytes together are left to their owners."""
+        self._options = config.read == "any", READING.get(config.checksums) == Checksums.ALL
         self.bytes_max = bytes_max
         self._lock = threading.Lock()
         self._arenas: dict[Peer, SharedArena] = {}
@@ -67,7 +67,7 @@ class Published:
             if arena.index is not None and arena.index.alive
         }
         maps = [arena.index for arena in self._arenas.values() if arena.index is not None]
-        self.reader = Reader(maps, self._hot) if maps else None
+        self.reader = Reader(maps, *self._options) if maps else None
 
     def clear(self) -> None:
         """Everything is left to its owner."""

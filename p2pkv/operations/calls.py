@@ -242,7 +242,7 @@ class Operations:
         hints: TimedGet | None = None,
     ) -> Operation[list[Any]]:
         ctx, published = self.context(timeout, begun), self.router.published
-        if begun is None and published and self._reading != Checksums.ALL:
+        if begun is None and published:
             known = published.get(keys) if targets is None else published.get_into(keys, targets)
             begun = Begun(*known)
             if not begun.left:

@@ -13,6 +13,7 @@ import pytest
 from dataside import DataPeer, Wire, wait_until
 from rawpeer import table_of
 from ways import KIB, MIB, Blocking
+from xxhash import xxh3_64_intdigest
 
 from p2pkv import BatchError, Client, ClientConfig, errors, ring
 from p2pkv.drivers import direct
@@ -149,6 +150,22 @@ def test_plain_answers_need_no_operation(
     assert kv.batch_put({key: key for key in A + B}, ttl=2, soft_pin=True) == [2] * 9000
     assert a.asked[-1].body.options == wire.PutOptions(soft_pin=True, ttl_ms=2000)
     assert kv.batch_get(B + A) == B + A
+
+
+def test_checksums_need_none_either(
+    patient: None, a: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a.table = table_of(a.endpoint)
+    values = {b"empty": b"", b"short": b"v", b"long": os.urandom(40_000)}
+    with Client(seeds=a.endpoint, checksums="remote") as kv:
+        (member,) = a.table.members
+        wait_until(lambda: not kv.exists("k") and kv._driver.path_to(member) == "tcp", "a path")
+        monkeypatch.delattr(Operations, "context")
+        kv.batch_put(values)
+        assert kv.batch_get(list(values)) == list(values.values())
+    put, get = (head.body for head in a.asked[-2:])
+    assert put.checksums == list(map(xxh3_64_intdigest, values.values()))
+    assert get == wire.Get(list(values), checksums=wire.Checksums.SENT)
 
 
 @pytest.mark.parametrize("at", [0, 5, 33, 1000, 50_000, -1])

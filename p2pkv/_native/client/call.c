@@ -28,7 +28,7 @@ static uint64_t extent_of(uint64_t size) {
  * with a disk leaves open is a miss as a rule. */
 static int takes_get(const struct call *call, const p2pkv_client_connection *connection) {
     return !connection->arena_bytes ||
-           (connection->arena && connection->has_disk && !call_is_hinted(call));
+           (connection->arena && connection->has_disk && !call_has_options(call));
 }
 
 static struct share *share_of(struct call *call, const struct item *item) {
@@ -177,7 +177,9 @@ static void fill_room(const struct call *call, const struct share *share) {
     p2pkv_touch(to, share->extents);
     for (size_t i = 0; i < share->count; i++) {
         struct iovec value = share->items[i]->value;
-        if (value.iov_len)
+        if (call->routes->sums_puts)
+            call_write_checksum(share, i, p2pkv_copy_summed(to + EXTENT_HEADER, value, streaming));
+        else if (value.iov_len)
             p2pkv_copy_run(to + EXTENT_HEADER, value.iov_base, value.iov_len, streaming);
         to += extent_of(value.iov_len);
     }
@@ -185,9 +187,18 @@ static void fill_room(const struct call *call, const struct share *share) {
         p2pkv_copy_fence();
 }
 
+static void sum_values(const struct share *share) {
+    for (size_t i = 0; i < share->count; i++) {
+        struct iovec value = share->items[i]->value;
+        call_write_checksum(share, i, p2pkv_hash(value.iov_base, value.iov_len));
+    }
+}
+
 static void send_request(struct call *call, struct share *share) {
     if (share->way == P2PKV_WAY_FILL)
         fill_room(call, share);
+    else if (call->kind == CALL_PUT && call->routes->sums_puts)
+        sum_values(share);
     if (!move(call, share, &share->message))
         return;
     share->stage = AWAITING;
@@ -195,8 +206,18 @@ static void send_request(struct call *call, struct share *share) {
     share->iov[0].iov_len = share->buffer_bytes;
 }
 
+/* Python reads such a value again, and finds out where it went wrong. */
+static void leave_corrupt(const struct share *share) {
+    for (size_t i = 0; i < share->count; i++) {
+        struct item *item = share->items[i];
+        if (item->checksum && item->checksum != p2pkv_hash(item->value.iov_base, item->told))
+            item->share = NULL;
+    }
+}
+
 static void finish(struct share *share) {
     p2pkv_client_connection *connection = share->connection;
+    leave_corrupt(share);
     if (share->way == P2PKV_WAY_FILL)
         p2pkv_client_take_room(connection, share->room_start, share->room_size);
     share->stage = ANSWERED;

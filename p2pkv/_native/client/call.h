@@ -16,9 +16,10 @@ struct item {
     const char *key;
     size_t key_bytes;
     struct iovec value; /* to be put; or where it goes, and how much fits there */
-    struct share *share; /* NULL: there is no connection for it */
+    struct share *share; /* NULL: it is left to Python */
     int found;
-    uint64_t told; /* the size of its value; of a put, its copies */
+    uint64_t told;     /* the size of its value; of a put, its copies */
+    uint64_t checksum; /* of a value that is read; 0: none */
 };
 
 enum stage { UNSENT, SENDING, AWAITING, RECEIVING, ANSWERED };
@@ -45,7 +46,7 @@ struct call {
     int kind;
     int meets_late; /* the owner of some key rests */
     uint64_t request;
-    struct iovec options; /* packed: those of a put; of a read with hints, its body without keys */
+    struct iovec options; /* packed: those of a put; of a read with any, its body without keys */
     int64_t began, until;
     uint64_t copied, sent;
     size_t count, shares, pieces;
@@ -60,11 +61,14 @@ static inline uint64_t least(uint64_t a, uint64_t b) {
 
 /* -- messages.c: no system calls */
 
-/* Whether it says more than older nodes know. */
+/* Whether a read says more than its keys; whether a call says more than older nodes know. */
+int call_has_options(const struct call *call);
 int call_is_hinted(const struct call *call);
 /* Bytes that are enough for the head of its request, and of a plain answer. */
 size_t call_buffer_bytes(const struct call *call, const struct share *share);
 void call_write_request(const struct call *call, struct share *share);
+/* Fills in the checksum of one value of a put. */
+void call_write_checksum(const struct share *share, size_t item, uint64_t checksum);
 
 /* Takes the answer that the `moved` bytes in the buffer begin. 1: the items are told, and the
  * message is the answer; 0: more has to come; -1: it is no plain one. */

@@ -33,6 +33,7 @@ typedef struct {
     uint64_t streaming_min;        /* see p2pkv_copy */
     int64_t spin_ns, sleep_ns;     /* so long a call polls, and then sleeps, while nothing moves */
     int process;
+    int sums_puts; /* whether each value is given its checksum */
     /* For hedging (operations/hedging.py), which is Python's to do. */
     int64_t overdue_ns;   /* not 0: a get sleeps no longer */
     int64_t *rests_until; /* by member; until then no get with a key of its begins */

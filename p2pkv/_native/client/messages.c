@@ -21,12 +21,12 @@ static uint64_t number_at(const uint8_t *from, int bytes) {
 
 size_t call_buffer_bytes(const struct call *call, const struct share *share) {
     return BODY_AT + FIELDS_BYTES + call->options.iov_len + share->key_bytes +
-           2 * P2PKV_PACKED_MAX * share->count + (call->kind == CALL_GET ? READ_AHEAD : 0);
+           3 * P2PKV_PACKED_MAX * share->count + (call->kind == CALL_GET ? READ_AHEAD : 0);
 }
 
 /* -- requests */
 
-enum { PLAIN_OPTIONS = 6, NO_KEYS_BYTES = 2 };
+enum { PLAIN_OPTIONS = 6, PLAIN_GET = 8, NO_KEYS_BYTES = 2, CHECKSUM_BYTES = 9 };
 
 /* `tell_once` is false, `locate` true. An answer that lacks a value's bytes is left to Python. */
 static const uint8_t LOCATE[] = {0xc2, 0xc3};
@@ -37,9 +37,13 @@ static size_t fields_of_options(const struct call *call) {
     return p2pkv_unpack_array(&in);
 }
 
+int call_has_options(const struct call *call) {
+    return call->options.iov_len > NO_KEYS_BYTES;
+}
+
 int call_is_hinted(const struct call *call) {
-    return call->kind == CALL_PUT ? fields_of_options(call) > PLAIN_OPTIONS
-                                  : call->options.iov_len > NO_KEYS_BYTES;
+    size_t plain = call->kind == CALL_PUT ? PLAIN_OPTIONS : call->kind == CALL_GET ? PLAIN_GET : 1;
+    return call_has_options(call) && fields_of_options(call) > plain;
 }
 
 static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct share *share) {
@@ -49,13 +53,20 @@ static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct shar
     at = mempcpy(at, call->options.iov_base, call->options.iov_len);
     if (share->way == P2PKV_WAY_FILL)
         at = p2pkv_pack_uint(p2pkv_pack_uint(at, share->room_start), share->room_size);
-    return p2pkv_pack_array(at, 0); /* no checksums */
+    size_t checksums = call->routes->sums_puts ? share->count : 0;
+    return p2pkv_pack_array(at, checksums) + checksums * CHECKSUM_BYTES;
+}
+
+/* They end the head, each at full width, as they are known only when the value is copied. */
+void call_write_checksum(const struct share *share, size_t item, uint64_t checksum) {
+    uint8_t *end = share->buffer + share->iov[0].iov_len;
+    p2pkv_pack_big(end - (share->count - item) * CHECKSUM_BYTES, 0xcf, checksum, 8);
 }
 
 void call_write_request(const struct call *call, struct share *share) {
     int put = call->kind == CALL_PUT, filled = share->way == P2PKV_WAY_FILL;
     uint8_t *begin = memset(share->buffer, 0, BODY_AT);
-    size_t fields = filled ? 6 : put ? 4 : call_is_hinted(call) ? fields_of_options(call) : 1;
+    size_t fields = filled ? 6 : put ? 4 : call_has_options(call) ? fields_of_options(call) : 1;
     int locates = call->kind == CALL_GET && share->connection->arena_bytes;
     uint8_t *at = p2pkv_pack_array(begin + BODY_AT, locates ? 1 + sizeof LOCATE : fields);
     at = p2pkv_pack_array(at, share->count);
@@ -110,6 +121,16 @@ static void unpack_stored(struct p2pkv_unpacker *in, struct share *share, size_t
     share->room_size = fields > 2 ? p2pkv_unpack_uint(in) : 0;
 }
 
+/* They stand behind offsets, versions and totals, which a plain answer has none of. */
+static void unpack_checksums(struct p2pkv_unpacker *in, struct share *share) {
+    for (int column = 0; column < 3; column++)
+        in->failed |= p2pkv_unpack_array(in) != 0;
+    size_t count = p2pkv_unpack_array(in);
+    in->failed |= count != 0 && count != share->count;
+    for (size_t i = 0; i < count && !in->failed; i++)
+        share->items[i]->checksum = p2pkv_unpack_uint(in);
+}
+
 /* Returns the bytes of all. Each has to fit, and to follow the one before without a gap. */
 static uint64_t unpack_values(struct p2pkv_unpacker *in, struct share *share, size_t fields) {
     uint64_t bytes = 0;
@@ -124,6 +145,8 @@ static uint64_t unpack_values(struct p2pkv_unpacker *in, struct share *share, si
     in->failed |= p2pkv_unpack_array(in) != 0;
     if (fields > 3 && unpack_each(in, share)) /* news of hot copies, which are Python's to use */
         in->failed = 1;
+    if (fields > 7)
+        unpack_checksums(in, share);
     return bytes;
 }
 
