@@ -43,6 +43,9 @@ class Mapped(Protocol):
     def taken(self) -> Callable[[], int]:
         """Tells how many bytes from the start have pages. Does not refer to the mapping."""
 
+    def allow_writes(self) -> None:
+        """CUDA registers only what may be written, also for reading."""
+
 
 class GpuArena:
     """A mapping that is registered with CUDA as far as it is used. For any thread."""
@@ -140,6 +143,7 @@ def of(mapping: Mapped) -> GpuArena:
         return known
     if known is not None:
         known.end()
+    mapping.allow_writes()
     made = _known[mapping] = GpuArena(mapping.view, driver, mapping.taken)
     weakref.finalize(mapping, made.end)
     return made

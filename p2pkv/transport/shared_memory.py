@@ -10,10 +10,15 @@ That a host is the same is proven by content: the file must hold the proof that 
 
 The node keeps what a client fills until that is committed, aborted, or the kernel closes the
 connection. So a client that wakes after an hour in the middle of a copy harms nobody.
+
+The mapping is read-only until the process first fills some of it, so readers and backups cannot
+damage a value. It then stays writable: to protect it around each put takes half as long as the
+copy itself.
 """
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import mmap
 import os
@@ -53,6 +58,9 @@ PROOF_BYTES_MIN = 16
 BLOCK_BYTES = 512
 """The unit of ``st_blocks``."""
 
+_mprotect: Any = ctypes.CDLL(None, use_errno=True).mprotect
+_mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+
 
 class Memory(Protocol):
     """A node's memory that is reached without its help: mapped, or on another host."""
@@ -86,6 +94,7 @@ class SharedArena:
         self.index: Map | None = None
         """The index that the node publishes."""
         self.address = address_of(self.view)
+        self._protect(mmap.PROT_READ)
         leave_memory(self)
 
     @classmethod
@@ -117,6 +126,16 @@ class SharedArena:
             return None
         finally:
             os.close(fd)
+
+    def allow_writes(self) -> None:
+        """Raises OSError."""
+        if not self._protection & mmap.PROT_WRITE:
+            self._protect(mmap.PROT_READ | mmap.PROT_WRITE)
+
+    def _protect(self, protection: int) -> None:
+        if _mprotect(self.address, self.size, protection):
+            raise OSError(ctypes.get_errno(), "mprotect failed", self.path)
+        self._protection = protection
 
     def map_read_only(self) -> memoryview:
         """Once more, for what a program gets to see. Raises OSError."""
@@ -155,6 +174,7 @@ class SharedArena:
         self, offsets: Sequence[int], sizes: Sequence[int], pieces: Sequence[Any], summed: bool
     ) -> list[int]:
         """As ``read``, into the arena. The pieces hold the values one after the other."""
+        self.allow_writes()
         return _copy(self.region.pieces(offsets, sizes), pieces, sizes, summed)
 
     def sums(self, offsets: Sequence[int], sizes: Sequence[int]) -> list[int]:

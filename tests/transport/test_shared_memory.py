@@ -75,6 +75,16 @@ def test_the_memory_of_a_node_that_is_gone_can_still_be_used(shared: SharedArena
     assert shared.load(64, MIB) == b"w" * MIB
 
 
+def test_the_memory_cannot_be_written_until_the_first_put(shared: SharedArena) -> None:
+    """The kernel is made to write, as it answers EFAULT where this process would be ended."""
+    with open("/dev/zero", "rb", buffering=0) as zeros:
+        with pytest.raises(OSError, match="Bad address"):
+            zeros.readinto(shared.view[64:65])
+        shared.write([64], [2], [b"ab"], False)
+        zeros.readinto(shared.view[64:65])
+    assert shared.load(64, 2) == b"\0b"
+
+
 def test_an_answer_is_checked_against_what_was_asked(arena: Arena) -> None:
     shared = SharedArena.open(str(arena.path), arena.size, arena.proof)
     assert shared is not None
