@@ -208,6 +208,9 @@ class Replica:
         self.copying: Copying | None = None
         self.proposing: BucketChange | None = None
         """What etcd has not answered yet."""
+        self._unreleased: tuple[Member, ...] = ()
+        """Eligible but for a proposal whose fate was lost with etcd's data: they may write back
+        the record that names them, so they count until a newer one stands (invariants I7, I15)."""
         self._taught: dict[NodeId, SyncSession] = {}
         """The last complete copy that each got from us."""
         self._reconcile_to = 0
@@ -261,6 +264,8 @@ class Replica:
         if new.mod_revision == self.revision and new.record == self.record:
             return  # else etcd has lost it, and we remember what we had proposed, too
         before, record = self.record, new.record
+        unconfirmed = before is not None and new.mod_revision == self.revision
+        self._unreleased = self.eligible if unconfirmed else ()
         self.record, self.revision = record, new.mod_revision
         if before is None or before.epoch != record.epoch:
             self._adopted_ns = now
@@ -487,10 +492,14 @@ class Replica:
 
         A learner is none yet, so that its joining interrupts no reads.
         """
-        assert self.record is not None
         rivals = [m for m in self.followers if not self._is_learner(m)]
+        return rivals + [m for m in self.eligible if m not in rivals]
+
+    @property
+    def eligible(self) -> tuple[Member, ...]:
+        assert self.record is not None
         eligible = self.record.eligible
-        return rivals + [m for m in eligible if m not in self.followers] if eligible else rivals
+        return (*eligible, *(m for m in self._unreleased if m not in eligible))
 
     def _is_learner(self, member: Member) -> bool:
         assert self.record is not None
@@ -547,9 +556,8 @@ class Replica:
     def _bound(self) -> bool:
         """Nothing may be committed that an eligible member does not have (invariant I15)."""
         record = self.record
-        return (
-            record is not None and bool(record.eligible) and len(record.in_sync) < self.min_in_sync
-        )
+        few = record is not None and record.eligible and len(record.in_sync) < self.min_in_sync
+        return bool(few or self._unreleased)
 
     # -- a new primary brings the others into step
 

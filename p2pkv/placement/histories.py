@@ -109,7 +109,8 @@ def with_proposed(known: Versioned, proposed: BucketRecord) -> Versioned:
     """What a primary knows, if a change that it proposed may be done and was not answered.
 
     Others may know of it, and of members that it brought in: so they stay in sync here, too, until
-    that is settled. Those that it left out are still waited for anyway (invariant I3).
+    that is settled. Those that it left out are still waited for anyway (invariant I3); an
+    eligible one by the replica's own memory, as a record with enough in sync can name none.
     """
     record = known.record
     in_sync = tuple(dict.fromkeys((*record.in_sync, *proposed.in_sync)))

@@ -596,7 +596,7 @@ class Replicas:
         self._checked.clear()
         self._covering.clear()
         if replica.tenure and replica.record:
-            self._informed.difference_update(replica.followers, replica.record.eligible)
+            self._informed.difference_update(replica.followers, replica.eligible)
         self._unsettle_reads(bucket)
         self._follow_up(replica)
 

@@ -27,7 +27,7 @@ class _Tie(Struct, frozen=True, gc=False):
         if not replica.tenure:
             return cls(backed=(record.primary,))
         served = (frozenset(replica.grantors),) if replica.serving else ()
-        return cls(replica.tenure, frozenset((*replica.followers, *record.eligible)), (), served)
+        return cls(replica.tenure, frozenset((*replica.followers, *replica.eligible)), (), served)
 
 
 class Ties:

@@ -88,6 +88,13 @@ def test_a_primary_that_wakes_after_a_restore_takes_no_epoch_of_its_successor(po
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [10610, 10964])
+def test_an_eligible_member_counts_until_etcd_says_otherwise(pool: Pool, seed: int) -> None:
+    """Its primary had proposed to do without it as etcd lost its data."""
+    assert passed(pool, "long", seed, 1)[0].promotions
+
+
+@pytest.mark.slow
 def test_no_race_violates_an_invariant(pool: Pool) -> None:
     assert all(v.committed for v in passed(pool, "races", 0, 100))
 
