@@ -21,7 +21,7 @@ from p2pkv._native.library import lib
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import Limits, default
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.replica_messages import LOG_ENTRIES_MAX, Op, PrepareAck
 from p2pkv.protocol.wire import Status
@@ -381,7 +381,7 @@ class Arrival:
 
     def fill(self, frames: Sequence[wire.Buffer]) -> None:
         """Copy the whole payload."""
-        values = wire.gathered(frames, [len(view) for view in self.views])
+        values = payloads.gathered(frames, [len(view) for view in self.views])
         for view, value in zip(self.views, values, strict=True):
             view[:] = b"".join(value) if isinstance(value, tuple) else value
 

@@ -12,7 +12,7 @@ from p2pkv.errors import OutOfRange, ProtocolError, QuotaExceeded, TooLarge
 from p2pkv.operations.near_cache import WHOLE, Span
 from p2pkv.operations.outcomes import name_of, over_own_limit
 from p2pkv.operations.retries import Keyed
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts, cut, fill, flat, sizes_of
@@ -121,7 +121,7 @@ class GetBatch(Keyed):
             values = _where_ok(reply.values, body.statuses)
             self.put_results(done, list(values))
         else:
-            views = wire.placed(reply.frames, body.sizes, body.starts)
+            views = payloads.placed(reply.frames, body.sizes, body.starts)
             values = _where_ok(views, body.statuses)
             self.take_views(done, values)
         if body.once:
@@ -431,7 +431,7 @@ class PutFromSource(PutBatch):
         request = Request(to, Kind.PUT, wire.Put(self.keys_of(items), sizes, self.options))
         request.source = self.source.part(items)
         if self.checksums:
-            request.seal = lambda: _seal(request, wire.gathered(request.payload, sizes))
+            request.seal = lambda: _seal(request, payloads.gathered(request.payload, sizes))
         return request
 
 

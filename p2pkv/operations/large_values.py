@@ -17,7 +17,7 @@ from p2pkv.operations.corrupt_values import ask_owner
 from p2pkv.operations.outcomes import DEADLINE, RETRY, error_of, name_of, over_own_limit
 from p2pkv.operations.retries import keyed
 from p2pkv.operations.routing import Context, reason_of
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Reply, Request
 from p2pkv.protocol.scatter_gather import Copy, Parts, cut, fill, flat, size_of
@@ -152,7 +152,7 @@ def _read_pieces(
             body: wire.Values = expect(answer, Kind.VALUES)
             if body.statuses.strip(b"\0"):
                 return "the token ended"
-            view = _only(wire.packed(answer.frames, body.sizes))
+            view = _only(payloads.packed(answer.frames, body.sizes))
             if len(view) != n:
                 raise ProtocolError(f"{len(view)} bytes for a read of {n}")
             fill(cut(target, at, n), view, copy)

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock
 from p2pkv.disk.blocks import Block, Disk
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.replica_messages import COPIED, SyncSession
 from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request
@@ -421,7 +421,7 @@ class Incoming:
         if body.seq > self._next or self.complete:
             return Status.CONFLICT
         sizes = [e.piece if e.piece >= 0 else max(e.size, 0) for e in body.entries]
-        values = wire.packed(frames, sizes)
+        values = payloads.packed(frames, sizes)
         if len(body.entries) == 1 and body.entries[0].piece >= 0:
             if not self._take_part(body.entries[0], values[0], now):
                 return Status.CORRUPT

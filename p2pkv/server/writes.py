@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.scatter_gather import flat
@@ -94,7 +94,7 @@ class Writing:
         self, session: Session, body: wire.Put, frames: Frames, now: int
     ) -> Response | Deferred:
         buckets, refused = self._check(body, now)
-        values = wire.gathered(frames, body.sizes)
+        values = payloads.gathered(frames, body.sizes)
         refused = refused or self._journal.refused(buckets, body.options.min_replicas)
         outcome = Outcome(len(buckets), answers.told, body.options.min_replicas)
         for part in self._parts(body.sizes):

@@ -18,7 +18,7 @@ from p2pkv.clock import MILLISECOND_NS
 from p2pkv.config import Limits
 from p2pkv.operations.abandoned_writes import Abandoned, in_order
 from p2pkv.operations.routing import Router
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.requests import (
     Answer,
     Exchange,
@@ -233,7 +233,7 @@ class SimMember:
     # -- writing
 
     def _put(self, body: wire.Put, frames: Any) -> tuple[Kind, wire.Body, Any]:
-        values = [b"".join(flat([v])) for v in wire.gathered(frames, body.sizes)]
+        values = [b"".join(flat([v])) for v in payloads.gathered(frames, body.sizes)]
         return self._each(
             body.keys, lambda i, key: self._set(key, values[i], body.options, Kind.PUT)
         )

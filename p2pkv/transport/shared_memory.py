@@ -38,7 +38,7 @@ from p2pkv._native.library import lib
 from p2pkv.clock import namespace
 from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_memory
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES, PROOF_BYTES, TAKEN, read_header
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
 from p2pkv.protocol.checksums import checksums_of
@@ -270,7 +270,7 @@ class SharedPut:
         if body.statuses and len(body.statuses) != len(put.keys):
             raise ProtocolError(f"{len(body.statuses)} statuses for {len(put.keys)} keys")
         self._source = None if request.payload else request.source
-        values = [] if self._source else wire.gathered(request.payload, put.sizes)
+        values = [] if self._source else payloads.gathered(request.payload, put.sizes)
         self.made = [i for i, id in enumerate(body.ids) if id]
         self.offsets = [body.offsets[i] for i in self.made]
         self.values = [values[i] for i in self.made] if values else []
@@ -346,7 +346,7 @@ class LocatedValues:
         self.nbytes = sum(self._sizes)
         if not all(map(arena.holds, self._places, self._sizes)):
             raise ProtocolError("a value outside of the arena")
-        sent = wire.placed(reply.frames, inline_sizes(body), body.starts)
+        sent = payloads.placed(reply.frames, inline_sizes(body), body.starts)
         self._sum = any([body.checksums[i] for i in self._located] if body.checksums else ())
         self._sums: list[int] = []
         """Of the located values."""

@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 from p2pkv import BatchError, Client, ClientConfig, errors, ring
 from p2pkv.drivers import direct
 from p2pkv.operations.calls import Operations
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.requests import Begun
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.transport.stream import configure, message
@@ -47,7 +47,7 @@ class Owner(DataPeer):
             return Kind.PONG, wire.Empty(), ()
         keys = head.body.keys
         if head.kind == Kind.PUT:
-            values = wire.packed([b"".join(frames)], head.body.sizes)
+            values = payloads.packed([b"".join(frames)], head.body.sizes)
             self.values.update(zip(keys, map(bytes, values), strict=True))
             return Kind.STATUSES, wire.Statuses(b"", b"\2" * len(keys)), ()
         statuses = bytes([key not in self.values for key in keys])

@@ -8,7 +8,7 @@ from typing import Any
 from p2pkv import ring
 from p2pkv.config import Limits
 from p2pkv.placement.records import BucketRecord, Versioned
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.buffers import Run
 from p2pkv.protocol.replica_messages import Grant, NewEpochAck, PrepareAck, SyncSession, Talk
 from p2pkv.protocol.responses import Response
@@ -241,7 +241,7 @@ class Host:
     def get(self, *keys: bytes) -> list[bytes | None]:
         response = self.ask(Kind.GET, wire.Get(list(keys)))
         body = answered(response, Kind.VALUES)
-        views = wire.placed(flat(response[2]), body.sizes, body.starts)
+        views = payloads.placed(flat(response[2]), body.sizes, body.starts)
         statuses = body.statuses or bytes(len(keys))
         return [None if s else bytes(v) for s, v in zip(statuses, views, strict=True)]
 

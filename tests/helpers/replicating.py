@@ -12,7 +12,7 @@ from nodeside import LIMITS, MIB, MS, A, B, C, S, answered, batches, flat, make_
 
 from p2pkv import ring
 from p2pkv.placement.records import BucketRecord, Versioned
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.responses import Deferred, Response
@@ -126,7 +126,7 @@ class Node:
         response = self.ask(Kind.GET, wire.Get(list(keys), any_copy=any_copy))
         assert not isinstance(response, Deferred)
         body = answered(response, Kind.VALUES)
-        views = wire.placed(flat(response[2]), body.sizes, body.starts)
+        views = payloads.placed(flat(response[2]), body.sizes, body.starts)
         statuses = body.statuses or bytes(len(keys))
         return [Status(s) if s else bytes(v) for s, v in zip(statuses, views, strict=True)]
 

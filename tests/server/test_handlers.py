@@ -10,7 +10,7 @@ from nodeside import LIMITS, LOCATE_MIN, MIB, MS, PLAIN, Host, S, answered, flat
 
 from p2pkv import ring
 from p2pkv.config import Limits
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
 from p2pkv.server.handlers import Handlers
@@ -154,7 +154,7 @@ def test_a_get_tells_the_refused_from_the_missing(mixed: Mixed) -> None:
     body = answered(response, Kind.VALUES)
     expected = [OK, *mixed.host.handlers.admission.admit(keys, 1)[1][1:4], MISS]
     assert list(body.statuses) == expected
-    views = wire.placed(flat(response[2]), body.sizes, body.starts)
+    views = payloads.placed(flat(response[2]), body.sizes, body.starts)
     assert bytes(views[0]) == b"old"
     assert [v.nbytes for v, s in zip(views, expected, strict=True) if s] == [0] * (
         len(expected) - expected.count(OK)
@@ -280,7 +280,7 @@ def ranged(
     inline = [
         0 if at else n for n, at in zip(body.sizes, body.offsets or [0] * len(keys), strict=True)
     ]
-    return body, [bytes(v) for v in wire.packed(flat(response[2]), inline)]
+    return body, [bytes(v) for v in payloads.packed(flat(response[2]), inline)]
 
 
 def test_a_range_is_answered_with_the_size_of_the_whole_value(host: Host) -> None:
@@ -375,7 +375,7 @@ def test_a_get_defers_what_goes_over_a_message_and_points_at_what_never_fits(hos
     response = host.ask(Kind.GET, wire.Get(list(sizes)))
     body = answered(response, Kind.VALUES)
     assert list(body.statuses) == [OK, Status.LARGE, OK, Status.DEFERRED, OK]
-    views = wire.placed(flat(response[2]), body.sizes, body.starts)
+    views = payloads.placed(flat(response[2]), body.sizes, body.starts)
     assert bytes(views[0]) == b"\4" * (limit // 2) == bytes(views[2])
     assert [len(v) for v in views] == [limit // 2, 0, limit // 2, 0, 0]
 
@@ -426,7 +426,7 @@ def read(
     if body.statuses:
         assert response[2] == ()
         return Status(body.statuses[0])
-    (view,) = wire.placed(flat(response[2]), body.sizes, body.starts)
+    (view,) = payloads.placed(flat(response[2]), body.sizes, body.starts)
     host.store.reap(host.now)
     return bytes(view)
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from nodeside import KIB, MIB, flat, holds_of, leaked_bytes, make_store, stored
 
-from p2pkv.protocol import wire
+from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.buffers import Run
 from p2pkv.store import payload
 from p2pkv.store.arena import Arena
@@ -37,7 +37,7 @@ def put(store: Store, values: list[bytes]) -> list[Object]:
 
 def values_of(collected: Payload, items: list[Object], frames: list[bytes]) -> list[bytes]:
     starts = [] if collected.packed else collected.starts
-    return [bytes(v) for v in wire.placed(frames, [item.size for item in items], starts)]
+    return [bytes(v) for v in payloads.placed(frames, [item.size for item in items], starts)]
 
 
 def test_neighbours_leave_in_one_frame_that_is_not_copied(store: Store) -> None:

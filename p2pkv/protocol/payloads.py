@@ -1,0 +1,95 @@
+"""The values in a message's payload frames, as views. Pure.
+
+Sizes and positions come from outside, and are checked against the frames that came.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol.scatter_gather import Parts
+from p2pkv.protocol.wire import Buffer
+
+
+def packed(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[memoryview]:
+    """Views of values that lie back to back, none across a frame's end. Raises ProtocolError."""
+    views: list[memoryview] = []
+    rest = iter(frames)
+    view, at, end = memoryview(b""), 0, 0
+    for size in sizes:
+        if size and at + size > end:
+            if at != end:
+                raise ProtocolError("a value spans two payload frames")
+            view, at = memoryview(next(rest, b"")), 0
+            end = len(view)
+            if size > end:
+                raise ProtocolError(f"a payload frame of {end} bytes for a value of {size}")
+        views.append(view[at : at + size])
+        at += size
+    if at != end or next(rest, None) is not None:
+        raise ProtocolError("the payload is longer than the announced values")
+    return views
+
+
+def gathered(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[Parts]:
+    """Values that lie back to back, also across the ends of frames. Raises ProtocolError."""
+    values: list[Parts] = []
+    rest = iter(frames)
+    view, at, end = memoryview(b""), 0, 0
+    for size in sizes:
+        if at + size <= end:
+            values.append(view[at : at + size])
+            at += size
+            continue
+        pieces = [view[at:]] if at < end else []
+        missing = size - (end - at)
+        while missing:
+            frame = next(rest, None)
+            if frame is None:
+                raise ProtocolError(f"a payload {missing} bytes too short for a value of {size}")
+            view = memoryview(frame)
+            end = len(view)
+            at = min(missing, end)
+            missing -= at
+            if at:
+                pieces.append(view[:at])
+        values.append(pieces[0] if len(pieces) == 1 else tuple(pieces))
+    if at != end or any(map(len, rest)):
+        raise ProtocolError("the payload is longer than the announced values")
+    return values
+
+
+def placed(
+    frames: Sequence[Buffer], sizes: Sequence[int], starts: Sequence[int]
+) -> list[memoryview]:
+    """Views of values at ``starts`` (ascending) in the payload. Raises ProtocolError."""
+    if not starts:
+        return packed(frames, sizes)
+    if len(starts) != len(sizes):
+        raise ProtocolError(f"{len(starts)} positions for {len(sizes)} values")
+    if len(frames) == 1:
+        return _placed_in_one(memoryview(frames[0]), sizes, starts)
+    views: list[memoryview] = []
+    rest = iter(frames)
+    view, base, end = memoryview(b""), 0, 0
+    for size, start in zip(sizes, starts, strict=True):
+        while size and start >= end:
+            frame = next(rest, None)
+            if frame is None:
+                raise ProtocolError("a value lies outside of the payload")
+            view, base = memoryview(frame), end
+            end = base + len(view)
+        if size and (start < base or start + size > end):
+            raise ProtocolError("a value spans two payload frames")
+        views.append(view[start - base : start - base + size] if size else view[:0])
+    return views
+
+
+def _placed_in_one(
+    view: memoryview, sizes: Sequence[int], starts: Sequence[int]
+) -> list[memoryview]:
+    views = [view[a : a + n] for a, n in zip(starts, sizes, strict=True)]
+    if min(starts) < 0 or any(len(v) != n for v, n in zip(views, sizes, strict=True)):
+        raise ProtocolError("a value lies outside of the payload")
+    return views
