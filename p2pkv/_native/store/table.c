@@ -76,7 +76,10 @@ static void pool_return(struct pool *pool, uint32_t number, uint32_t *next) {
 }
 
 uint32_t number_take(Store *store) {
-    return pool_take(&store->numbers, store->entries[store->numbers.returned].next);
+    uint32_t next = store->entries[store->numbers.returned].next;
+    __builtin_prefetch(&store->entries[next], 1);
+    __builtin_prefetch(&store->records[next], 1);
+    return pool_take(&store->numbers, next);
 }
 
 void number_return(Store *store, uint32_t id) {
