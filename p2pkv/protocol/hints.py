@@ -5,6 +5,7 @@ allowances for such nodes:
 
 - the checks for ``wire.HINTS``, with ``takes_hints`` in ``_native/client``;
 - a refused CANCEL counting as done, in ``operations/abandoned_writes.py``;
+- ``starts`` in answers, which only they give: ``placed`` in ``protocol/payloads.py``;
 - the guess in ``_taken``, in ``transport/shared_memory.py``;
 - PING in place of INSPECT, in ``monitoring/polling.py``;
 - the check of versions in ``commands/replicas.py``.

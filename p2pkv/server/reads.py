@@ -19,7 +19,7 @@ from p2pkv.server.core import Core, Found
 from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.store.objects import Object, Reason
-from p2pkv.store.payload import FRAMES, STREAM, Payload
+from p2pkv.store.payload import FRAME_JOIN_MAX, STREAM_JOIN_MAX, Span, payload_of
 
 
 class Reading:
@@ -67,26 +67,13 @@ class Reading:
                 token = self._sessions.hold(session, located, now)
                 values = msgspec.structs.replace(values, token=token)
                 self.held_total += len(located)
-            sent = [None if at else item for item, at in zip(held, offsets, strict=True)]
-            return kind, *self._with_payload(session, values, sent, body.starts)
+            rows = zip(held, body.starts or [0] * len(held), values.sizes, offsets, strict=True)
+            sent = [Span(item, start, size) for item, start, size, at in rows if item and not at]
+            return kind, values, self._payload(session, sent)
 
-    def _with_payload(
-        self, session: Session, values: wire.Values, sent: list[Object | None], starts: list[int]
-    ) -> tuple[wire.Values, Sequence[object]]:
-        payload = self._payload(session)
-        if starts:
-            for item, start, size in zip(sent, starts, values.sizes, strict=True):
-                if item is not None:
-                    payload.add_part(item, start, size)
-        else:
-            payload.add_all([item for item in sent if item is not None])
-            if not payload.packed:
-                values = msgspec.structs.replace(values, starts=_with_gaps(payload.starts, sent))
-        return values, payload.finish()
-
-    def _payload(self, session: Session) -> Payload:
-        packing = FRAMES if session.shared is None else STREAM
-        return Payload(self._store, packing, self._limits.message_bytes_max)
+    def _payload(self, session: Session, spans: Sequence[Span]) -> Sequence[object]:
+        join_max = FRAME_JOIN_MAX if session.shared is None else STREAM_JOIN_MAX
+        return payload_of(self._store, spans, join_max)
 
     def _ask_core(self, kind: Kind, body: Any, now: int) -> tuple[int, Any, Found]:
         _, refused = self._admission.admit_reads(body.keys, now, of_copies=True)
@@ -139,9 +126,8 @@ class Reading:
             raise ProtocolError(f"a read of {body.length} bytes, limit message_bytes_max")
         if body.offset + body.length > token.item.size:
             raise ProtocolError(f"a read behind the end of a value of {token.item.size} bytes")
-        payload = self._payload(session)
-        payload.add_part(token.item, body.offset, body.length)
-        return Kind.VALUES, wire.Values(b"", [body.length], []), payload.finish()
+        payload = self._payload(session, [Span(token.item, body.offset, body.length)])
+        return Kind.VALUES, wire.Values(b"", [body.length], []), payload
 
     def _release(self, session: Session, body: wire.Release, frames: Frames, now: int) -> Response:
         if session.shared and self._sharing.release_views(session.shared, body.tokens):
@@ -180,13 +166,3 @@ class Reading:
             statuses.append(Status.DEFERRED if too_much else Status.OK)
             total += 0 if too_much else item.size
         return statuses
-
-
-def _with_gaps(starts: Sequence[int], items: Sequence[Object | None]) -> list[int]:
-    """Positions for all items; one without a value gets that of the value before."""
-    positions = iter(starts)
-    result, last = [], 0
-    for item in items:
-        last = last if item is None else next(positions)
-        result.append(last)
-    return result
