@@ -256,6 +256,9 @@ _mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, int], Sh
 )
 """What this process has mapped, by class, device, inode and bytes."""
 
+# A child has empty memory in the place of these (``host.forks``): its puts would store none of it.
+os.register_at_fork(after_in_child=_mapped.clear)
+
 
 class SharedPut:
     """A put whose values the client writes to where the node made room. ``run`` writes them.

@@ -84,6 +84,31 @@ print("both are right")
     assert done.stdout == "both are right\n", done.stderr
 
 
+def test_the_client_of_a_forked_process_writes_to_the_nodes_memory(cluster: Cluster) -> None:
+    """Not to the empty memory that has taken the place of its parent's mapping."""
+    script = f"""
+import os, p2pkv
+connect = lambda: p2pkv.Client({list(cluster.etcd.endpoints)!r}, cluster={cluster.name!r})
+values = {{f"forked/{{i}}": os.urandom(256 << 10) for i in range(12)}}
+kv = connect()
+for key in values:
+    kv.put(key, bytes(256 << 10))
+child = os.fork()
+if not child:
+    with connect() as own:
+        for key, value in values.items():
+            own.put(key, value)
+    os._exit(0)
+assert os.waitpid(child, 0)[1] == 0
+print(kv.batch_get(list(values)) == list(values.values()))
+kv.batch_delete(list(values))
+kv.close()
+"""
+    command = [sys.executable, "-W", "ignore", "-c", script]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert done.stdout == "True\n", done.stderr
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_pickling_is_refused(cluster: Cluster, kind: str) -> None:
     kv = cluster.client() if kind == "Client" else cluster.async_client()
