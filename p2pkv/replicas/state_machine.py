@@ -14,6 +14,7 @@ from p2pkv.protocol.replica_messages import (
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Objects, Replicas
+from p2pkv.replicas.range_turns import RangeTurns
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication_log import LAPSED_KEPT_NS, Event, LostCopy, Noted, Pinned, Results, Row
 from p2pkv.store.digests import (
@@ -24,7 +25,7 @@ from p2pkv.store.digests import (
 )
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import Pins
-from p2pkv.store.store import Store
+from p2pkv.store.store import ALL, Store
 
 CORRUPT_MAX = 4096
 """Objects that were corrupt here and that another copy may still give back."""
@@ -103,6 +104,7 @@ class Journal:
         self.wake: Final = wake
         self._pins = pins
         self._clock = clock
+        self._range_turns = RangeTurns()
         self.copies_dropped = 0
         """Copies for which there was no room, or that were evicted or corrupt here, as a backup."""
         self.dropped: dict[int, int] = {}
@@ -194,12 +196,21 @@ class Journal:
             for later in loans.ends:  # so that it waits once, and not at each bucket
                 loans.recall_range(later, prefix, now)
             return 0, False, Status.STALLED
-        if bucket not in self.replicas.shared:
-            return *self.store.delete_range(bucket, prefix, now, limit=limit), Status.OK
-        if refused := self.refused([bucket], 1):
+        shared = bucket in self.replicas.shared
+        if shared and (refused := self.refused([bucket], 1)):
             return 0, False, Status(refused[0])
-        self.wake()
-        return self.logs.submit_range(bucket, prefix, limit, outcome.expect([0]), now)
+        summary = self.store.summary(bucket)
+        left = self._range_turns.take(bucket, prefix, summary.objects if summary else 0, now)
+        limit = limit if left > 0 else ALL
+        if shared:
+            self.wake()
+            turn = self.logs.submit_range(bucket, prefix, limit, outcome.expect([0]), now)
+        else:
+            turn = *self.store.delete_range(bucket, prefix, now, limit=limit), Status.OK
+        count, more, _ = turn
+        if more:
+            self._range_turns.go_on(bucket, prefix, left - count, now)
+        return turn
 
     def pin(
         self, owner: bytes, bucket: int, key: bytes, ttl_ms: int, outcome: Outcome, at: int

@@ -156,8 +156,8 @@ def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
     rig.disk.void_range(0, b"p", b"p2", stamp=8)
     assert rig.disk.find(0, b"p2", 0) is None
     assert rig.put(b"p1") is Answer.BEGUN
-    for _ in range(300):  # more than a page, unless they are swept
-        rig.disk.void_range(0, b"z")
+    for i in range(300):  # more than a page, unless they are swept
+        rig.disk.void_range(0, b"z%d" % i)
         rig.disk.work(0)
     assert rig.disk.count(0) == 5
     assert rig.keys() == [b"a", b"p20", b"q", b"p0", b"p1"]
@@ -166,9 +166,17 @@ def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
 
 def test_too_many_range_marks_empty_their_bucket_alone(rig):
     rig.put(b"a"), rig.put(b"b", 1)
-    for _ in range(4):
-        rig.disk.void_range(0, b"z" * 1024)
+    for letter in b"wxyz":
+        rig.disk.void_range(0, bytes([letter]) * 1024)
     assert rig.keys() == [b"b"]
+
+
+def test_the_same_range_again_takes_no_other_mark(rig):
+    rig.put(b"a")
+    for i in range(8):
+        rig.put(b"z" * 1000 + b"%d" % i)
+        rig.disk.void_range(0, b"z" * 1000)
+    assert rig.keys() == [b"a"]
 
 
 def test_of_a_doubted_bucket_stays_what_is_confirmed_or_new(rig):

@@ -292,6 +292,21 @@ def test_the_turns_of_a_range_count_each_key_once_and_end_with_what_only_a_copy_
     assert a.keys() == b.keys() == set(others)
 
 
+@pytest.mark.parametrize("bucket", [0, 1])
+def test_a_range_ends_though_it_is_written_as_fast_as_its_turns_delete(
+    cluster: Cluster, a: Node, bucket: int
+) -> None:
+    finished = []
+    for _ in range(4):
+        for key in keys_in(bucket, 10, "range"):
+            a.put(key)
+        cluster.replicate()
+        deleted = delete_range(a, b"range", limit=4, buckets=(bucket,))
+        cluster.replicate()
+        finished.append((deleted.answer.count, deleted.answer.finished))
+    assert finished == [(4, 0), (4, 0), (4, 0), (10, 1)]
+
+
 def test_a_range_over_buckets_of_which_one_is_lost_under_way_is_indeterminate(
     cluster: Cluster, a: Node
 ) -> None:

@@ -138,6 +138,28 @@ bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block) {
     return false;
 }
 
+static bool is_same(const struct range_mark *mark, const struct p2pkv_disk_range *range,
+                    uint64_t stamp) {
+    return mark->stamp == stamp && mark->prefix_length == range->prefix_length &&
+           !mark->last_length && !range->last_length &&
+           (!range->prefix_length || !memcmp(mark->keys, range->prefix, range->prefix_length));
+}
+
+/* Each turn of a `delete_range` voids the same prefix. A mark that is being swept will go. */
+static bool renew_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
+                       uint64_t stamp) {
+    for (uint32_t at = bucket->sweeping, end = bucket->record.range_bytes; at < end;) {
+        struct range_mark *mark = (void *)(bucket->ranges + at);
+        if ((at += sizeof *mark) > end || (at += mark->prefix_length + mark->last_length) > end)
+            break;
+        if (is_same(mark, range, stamp)) {
+            mark->before = next_position(disk);
+            return true;
+        }
+    }
+    return false;
+}
+
 static bool add_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
                      uint64_t stamp) {
     uint64_t at = bucket->record.range_bytes;
@@ -162,7 +184,7 @@ void p2pkv_disk_void_range(Disk *disk, uint32_t number, const struct p2pkv_disk_
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
     if (bucket->blocks) {
-        if (!add_mark(disk, bucket, range, stamp))
+        if (!renew_mark(disk, bucket, range, stamp) && !add_mark(disk, bucket, range, stamp))
             empty(disk, bucket);
         save_change(disk, number);
         disk->crowded |= bucket->record.range_bytes > PAGE / 8;
@@ -187,6 +209,7 @@ void disk_sweep(Disk *disk) {
         if (bucket->sweeping) {
             bucket->record.range_bytes -= bucket->sweeping;
             memmove(bucket->ranges, bucket->ranges + bucket->sweeping, bucket->record.range_bytes);
+            bucket->sweeping = 0;
             save_change(disk, i);
         }
     }

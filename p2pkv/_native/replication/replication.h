@@ -136,7 +136,9 @@ void p2pkv_decided(struct p2pkv_logs *logs, uint32_t bucket, enum p2pkv_status s
 /* The caller may serve the bucket. A put's value has its bytes, and is the log's from here on. */
 void p2pkv_submit(struct p2pkv_logs *logs, const struct p2pkv_op *op, struct p2pkv_result *result,
                   uint64_t now);
-/* Deletes about `limit` keys, in no order, and adds them to `*count`; whether there are more. */
+/* Deletes some keys, up to about `limit` and in no order, and adds them to `*count`; whether there
+ * are more. With P2PKV_ALL there never are. */
+#define P2PKV_ALL (1ull << 62) /* store.ALL */
 bool p2pkv_submit_range(struct p2pkv_logs *logs, const struct p2pkv_key *prefix, uint64_t limit,
                         uint64_t *count, struct p2pkv_result *result, uint64_t now);
 /* Makes all copies of a key have `value`: the committed one, or else an allocated one or none.

@@ -214,7 +214,7 @@ static bool find_one(void *context, p2pkv_ref ref, const struct p2pkv_key *key) 
         return true;
     if (found->count == found->limit)
         return false;
-    found->refs[found->count++] = ref;
+    found->refs[found->count++ % RANGE_KEYS_MAX] = ref; /* without a limit, none is used */
     found->settled += !by;
     return true;
 }
@@ -256,7 +256,8 @@ bool p2pkv_submit_range(Logs *logs, const struct p2pkv_key *prefix, uint64_t lim
     struct log *log = &logs->logs[prefix->bucket];
     struct p2pkv_range range = range_of(&op);
     uint64_t room = logs->options.in_flight_max - (log->last - log->applied);
-    struct finding found = {logs, now, most(1, least(least(limit, room / 2), RANGE_KEYS_MAX))};
+    uint64_t turn = most(1, least(least(limit, room / 2), RANGE_KEYS_MAX));
+    struct finding found = {logs, now, limit >= P2PKV_ALL ? UINT64_MAX : turn};
     if (p2pkv_walk(logs->store, &range, find_one, &found)) {
         *count += found.settled + count_prepared(log, &op);
         append(logs, &op, P2PKV_OK, result, now);
