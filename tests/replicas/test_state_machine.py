@@ -221,6 +221,24 @@ def test_a_time_to_live_that_is_prolonged_in_time_is_prolonged_on_the_copy_that_
         assert node.store.stats().objects == 0
 
 
+@pytest.mark.parametrize("reaped", [False, True])
+def test_a_time_to_live_that_ends_before_it_is_prolonged_is_a_miss_for_all_copies(
+    cluster: Cluster, a: Node, b: Node, reaped: bool
+) -> None:
+    a.put(K, ttl_ms=200)
+    cluster.replicate()
+    cluster.tick()
+    prolonged = a.expire(K, ttl_ms=60_000)
+    cluster.now += 210 * MS
+    if reaped:
+        a.journal.reap(cluster.now)
+    cluster.replicate()
+    assert prolonged.statuses == [MISS]
+    cluster.tick()
+    cluster.tick()
+    assert a.keys() == b.keys() == set()
+
+
 def test_a_miss_that_rests_on_a_delete_under_way_is_told_after_it(
     cluster: Cluster, a: Node
 ) -> None:

@@ -19,14 +19,28 @@ static void apply_put(Logs *logs, const struct entry *entry, uint64_t now) {
     *parent = entry->op.value;
 }
 
+/* The value ended while its entry was under way, and readers may have seen that. So it stays gone,
+ * also for the backups, which cannot tell and prolong it. */
+static void miss_expiry(Logs *logs, struct log *log, const struct entry *entry) {
+    p2pkv_remove(logs->store, p2pkv_find(logs->store, &entry->op.key, 0), P2PKV_EXPIRED);
+    note_untold(log, &entry->op.key);
+    if (entry->waiting)
+        entry->waiting->status = P2PKV_MISS;
+}
+
 /* A backup hears of it later than it was decided, maybe when the old time is over. */
-static void apply_expiry(Logs *logs, struct log *log, const struct p2pkv_op *op, uint64_t now) {
+static void apply_expiry(Logs *logs, struct log *log, const struct entry *entry, uint64_t now) {
+    const struct p2pkv_op *op = &entry->op;
     uint64_t late = log->terms.serving ? 0 : least(now, logs->options.lapsed_kept_ns);
     p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now - late);
-    if (ref)
+    if (ref) {
         p2pkv_expire(logs->store, ref, op->ttl_ms ? now + op->ttl_ms * MILLISECOND : 0);
-    else if (!MUTANT(keepend))
+        return;
+    }
+    if (!MUTANT(keepend))
         p2pkv_void(logs->store, &op->key); /* a block's end cannot be changed */
+    if (log->terms.leading)
+        miss_expiry(logs, log, entry);
 }
 
 static bool remove_object(void *store, p2pkv_ref ref, const struct p2pkv_key *key) {
@@ -92,7 +106,7 @@ void apply(Logs *logs, struct log *log, const struct entry *entry, uint64_t now)
         remove_key(logs, &op->key, P2PKV_EVICTED);
         break;
     case P2PKV_OP_EXPIRE:
-        apply_expiry(logs, log, op, now);
+        apply_expiry(logs, log, entry, now);
         break;
     case P2PKV_OP_DELETE_RANGE:
         apply_range(logs, op);

@@ -169,6 +169,8 @@ void advance(Logs *logs, struct log *log, uint64_t now);
 void note_lost(Logs *logs, const struct p2pkv_key *key, uint64_t stamp, uint64_t checksum);
 /* Passes on what the store has lost: evictions of a primary to its log, the rest as events. */
 void collect_losses(Logs *logs);
+/* The other copies are to give the key up, once `tell_evictions` is called. */
+void note_untold(struct log *log, const struct p2pkv_key *key);
 void tell_evictions(Logs *logs, struct log *log);
 
 #endif

@@ -291,6 +291,12 @@ bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint
     return entry != NULL;
 }
 
+void note_untold(struct log *log, const struct p2pkv_key *key) {
+    struct entry *entry = entry_new(&(struct p2pkv_op){P2PKV_OP_EVICT, *key});
+    if (entry)
+        entry->next = log->untold, log->untold = entry;
+}
+
 /* What the primary gave up, the copies need not keep, unless the key has come back. */
 void tell_evictions(Logs *logs, struct log *log) {
     while (log->untold && !p2pkv_refusal(logs, log->bucket, 1)) {
@@ -316,13 +322,12 @@ static void collect_loss(Logs *logs, struct p2pkv_unpacker *in) {
     p2pkv_unpack_array(in);
     struct log *log = &logs->logs[p2pkv_unpack_uint(in)];
     const uint8_t *bytes = p2pkv_unpack_bytes(in, &length);
-    struct p2pkv_op op = {P2PKV_OP_EVICT, p2pkv_key_in(log->bucket, bytes, length)};
+    struct p2pkv_key key = p2pkv_key_in(log->bucket, bytes, length);
     uint64_t stamp = p2pkv_unpack_uint(in), checksum = p2pkv_unpack_uint(in);
-    struct entry *entry;
     if (p2pkv_unpack_uint(in) == P2PKV_CORRUPTED || !log->terms.leading) {
-        note_lost(logs, &op.key, stamp, checksum);
-    } else if ((entry = entry_new(&op))) {
-        entry->next = log->untold, log->untold = entry;
+        note_lost(logs, &key, stamp, checksum);
+    } else {
+        note_untold(log, &key);
         tell_evictions(logs, log);
     }
 }
