@@ -83,6 +83,11 @@ def test_a_batch_larger_than_the_node_is_accepted(kv: Any) -> None:
     assert all(f in (None, v) for f, v in zip(found, values.values(), strict=True))
 
 
+def test_values_of_a_batch_that_are_in_each_others_way_take_turns(kv: Any) -> None:
+    fill(kv, 30)
+    assert kv.batch_put({f"large{i}": bytes(20 << 20) for i in range(3)}) == [1, 1, 1]
+
+
 def test_soft_pinned_objects_go_last(kv: Any) -> None:
     kv.put("soft", b"s" * MiB, soft_pin=True)
     fill(kv, 200)

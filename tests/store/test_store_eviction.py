@@ -97,7 +97,7 @@ class TestOrder:
 
 class TestRefusals:
     def test_a_batch_takes_what_fits_and_never_evicts_what_is_allocated(self, kv):
-        assert kv.put(*named(range(18))) == [OK] * 16 + [FULL] * 2
+        assert kv.put(*named(range(18))) == [OK] * 16 + [Status.STALLED] * 2
 
     @pytest.mark.parametrize("pinned", [False, True])
     def test_a_refused_put_evicts_nothing_and_leaves_the_old_value(self, kv, pinned):
@@ -161,7 +161,8 @@ class TestMoving:
             kv.put(key)
             wall()
         kv.delete(*KEYS)
-        assert (kv.put(b"large", size=TWO_PAGES), kv.stats.counters.moved_bytes) == ([FULL], 0)
+        assert kv.put(b"large", size=TWO_PAGES) == [Status.STALLED]
+        assert kv.stats.counters.moved_bytes == 0
 
     def test_for_a_large_value_the_oldest_go_wherever_they_lie(self, kv):
         kv.fill(KEYS)

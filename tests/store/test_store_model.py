@@ -46,7 +46,8 @@ class Model:
             assert self.refusal(key, flags) is None
             self.allocated.append((made, data))
         else:
-            assert made in (self.refusal(key, flags), Status.OUT_OF_MEMORY, Status.QUOTA)
+            refusals = self.refusal(key, flags), Status.OUT_OF_MEMORY, Status.QUOTA
+            assert made in refusals or (made is Status.STALLED and self.allocated)
             assert not self.store.take_losses()
 
     def commit(self, key):

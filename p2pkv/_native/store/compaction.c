@@ -15,9 +15,9 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
         return BUSY;
     if (!id || record->flags & HARD) /* the arena's ends stay, too */
         return PINNED;
-    if (record->state == SEALED)
+    if (record->state == ALLOCATED || record->state == SEALED)
         return UNDER_WAY;
-    if (record->state == ALLOCATED || record->holds)
+    if (record->holds)
         return BUSY;
     return record->flags & P2PKV_SOFT_PIN ? SOFT : PLAIN;
 }

@@ -200,7 +200,7 @@ uint32_t make_room_ahead(Store *store, uint64_t length, uint64_t now) {
 }
 
 bool has_room_soon(const Store *store, uint64_t length) {
-    /* With less memory than clients were told of, the rest of their own batch may be in the way. */
+    /* With less memory than clients were told of, their own reservations may be in the way. */
     bool lacks_memory = store->usable < store->options.arena_bytes;
     enum obstacle passing = lacks_memory || store->tier.holds ? BUSY : UNDER_WAY;
     return store->growing || (!is_too_long(store, length) && window_for(store, length, passing));

@@ -173,7 +173,7 @@ struct p2pkv_allocation {
 
 /* An extent for a value, made room for, or cut off the start of `from` whatever the answer is.
  * OUT_OF_MEMORY: no eviction would help, so there was none. STALLED: there is room in a moment,
- * when the arena has grown or sealed values are committed. */
+ * when the arena has grown or allocated values are committed. */
 struct p2pkv_allocation p2pkv_allocate(struct p2pkv_store *store, const struct p2pkv_put *put,
                                        struct p2pkv_reservation *from, uint64_t now);
 
