@@ -116,7 +116,7 @@ def put_large(
             raise error_of(status, key)
         allocation = _only(made.ids)
         if not allocation:
-            return 1  # a write-once object with the same content is there
+            return _only(made.offsets) or 1  # the copies of a write-once value that is there
         failure = yield from _write_pieces(ctx, owner, allocation, value)
         if failure:
             yield from _goodbye(ctx, owner, Kind.ABORT, wire.Abort([allocation]))

@@ -550,7 +550,8 @@ class Matched(Body, frozen=True):
 
 
 class Allocated(Body, frozen=True):
-    """``ids``, ``offsets`` in the arena; 0 where ``statuses`` is not OK."""
+    """``ids``, ``offsets`` in the arena. The id is 0 where ``statuses`` is not OK, or a write-once
+    value is there already: then the offset is its number of copies, or 0 from version 0.1."""
 
     statuses: bytes
     ids: Ids

@@ -90,7 +90,13 @@ class Allocating:
             if body.remote:
                 self._sharing.quarantine.remote.update(new)
                 self.remote_total += len(new)
-            return [Status.OK if isinstance(r, Object) else r for r in results]
+            statuses = [Status.OK if isinstance(r, Object) else r for r in results]
+            for at, result in enumerate(results):
+                if result is Status.OK:  # a write-once value is there already
+                    offsets[items[at]] = copies = self._journal.copies_of(buckets[at])
+                    if copies < body.options.min_replicas:
+                        statuses[at] = Status.NOT_ENOUGH_REPLICAS
+            return statuses
 
         def refused(buckets: Sequence[int]) -> bytes:
             return self._journal.refused(buckets, body.options.min_replicas)

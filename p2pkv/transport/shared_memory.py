@@ -284,6 +284,8 @@ class SharedPut:
         self._sum = request.seal is not None
         self._checksums = [put.checksums[i] for i in self.made] if put.checksums else []
         self._statuses = body.statuses or bytes(len(body.ids))
+        self._there = {i: min(n, 255) or 1 for i, n in enumerate(body.offsets) if not body.ids[i]}
+        """The copies of what was there, and needs no commit."""
         if not all(map(arena.holds, self.offsets, self.sizes)):
             raise ProtocolError("an allocation outside of the arena")
 
@@ -310,20 +312,18 @@ class SharedPut:
         for i, status in zip(self.made, committed, strict=True):
             # an allocation that is gone: begin again
             statuses[i] = Status.MOVING if status == Status.CONFLICT else status
-        copies = self._copies(answer.body.copies) if answer else b""
+        copies = self._copies(answer.body.copies if answer else b"")
         body = wire.Statuses(bytes(statuses) if any(statuses) else b"", copies)
         return Reply(Kind.STATUSES, body, (), answer.revision if answer else 0)
 
     def _copies(self, committed: bytes) -> bytes:
-        """Of each key; what was there, and needed no commit, counts as one."""
-        if not committed:
-            return b""
-        if len(committed) != len(self.made):
+        """Of each key; empty: one."""
+        if len(committed) not in (0, len(self.made)):
             raise ProtocolError(f"{len(committed)} numbers of copies for {len(self.made)} commits")
-        copies = bytearray([1]) * len(self._statuses)
-        for i, number in zip(self.made, committed, strict=True):
-            copies[i] = number
-        return bytes(copies)
+        told = self._there | dict(zip(self.made, committed, strict=False))
+        if not committed and max(told.values(), default=0) <= 1:
+            return b""
+        return bytes([told.get(i, 1) for i in range(len(self._statuses))])
 
 
 class LocatedValues:

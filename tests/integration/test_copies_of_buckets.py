@@ -9,6 +9,7 @@ import time
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Self
 
 import pytest
@@ -226,6 +227,18 @@ def test_a_backup_that_is_killed_stops_writes_until_the_set_has_shrunk(etcd: Etc
         assert kv.put(keys[0], b"both") == 2
         cluster["n0"].kill()
         assert kv.get(keys[0], timeout=30.0) == b"both"
+
+
+def test_a_value_that_is_there_already_tells_its_copies_by_every_way(etcd: EtcdCluster) -> None:
+    small_messages = {"message_bytes_max": 1 << 20}
+    with settled(etcd) as cluster:
+        for limits in ({}, small_messages):
+            with cluster.client(limits=limits) as kv:
+                for size in (10, 100 << 10, 8 << 20):
+                    put = partial(kv.put, f"once/{size}", bytes(size), write_once=True)
+                    assert [put(), put(), put()] == [2, 2, 2]
+                    with pytest.raises(NotEnoughReplicas):
+                        put(min_replicas=3)
 
 
 def test_reads_of_what_is_written_once_never_fail_while_its_primary_is_killed(
