@@ -441,9 +441,8 @@ class Node:
         """What makes copies, keeps them in step, and watches the links between them."""
         config, replicas, driver = self.config, self._replicas, self._driver
         self._learning = Learning(self._store, replicas, check=config.checksums in ARRIVING)
-        self._copier = Copier(
-            config, self._store, replicas, driver, self._random, self._journal.wake, self._has_disk
-        )
+        copied, random = self._journal.copied, self._random
+        self._copier = Copier(config, self._store, replicas, driver, random, copied, self._has_disk)
         patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
             replicas, patience, self._listeners.data.remote_client_ns, clock.monotonic()

@@ -30,7 +30,7 @@ ENTRY_BYTES_MAX = 80
 class Copier:
     """Makes the copies that this node's replicas ask for, each in a task of its own.
 
-    ``wake`` is called when the replicas have something new to say.
+    ``copied`` is called with each bucket whose learner has got all objects.
     """
 
     def __init__(
@@ -40,11 +40,11 @@ class Copier:
         replicas: Replicas,
         driver: AsyncDriver,
         random: Random,
-        wake: Callable[[], object],
+        copied: Callable[[int], object],
         has_disk: Callable[[Member], bool] = lambda _: False,
     ) -> None:
         self._has_disk = has_disk
-        self._wake = wake
+        self._copied = copied
         self._config = config
         self._store = store
         self._replicas = replicas
@@ -84,7 +84,7 @@ class Copier:
             now = clock.monotonic()
             if done:
                 self._replicas.copy_done(bucket, session, now)
-                self._wake()
+                self._copied(bucket)
             else:
                 self.failed_total += 1
                 self._replicas.copy_failed(bucket, session, now)

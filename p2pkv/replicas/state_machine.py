@@ -220,6 +220,14 @@ class Journal:
             op = Op(OpKind.PIN if ttl_ms else OpKind.UNPIN, b"", ttl_ms=ttl_ms, extra=owner)
             self._submit(op, _rows([bucket], [key]), [at], outcome, self._clock())
 
+    def copied(self, bucket: int) -> None:
+        """A learner has got the bucket's objects, which do not say who pins them."""
+        now = self._clock()
+        for owner, key, until in self._pins.of_bucket(bucket):
+            if (ttl_ms := (until - now) // MILLISECOND_NS) > 0:
+                self.pin(owner, bucket, key, ttl_ms, Outcome(1, lambda _: None), 0)
+        self.wake()
+
     def compare(self, bucket: int, part: Slice | None, outcome: Outcome) -> None:
         """Let each copy note what it holds at this point of the log (``notes``)."""
         op = Op(OpKind.COMPARE, b"", extra=part.encode() if part else b"")

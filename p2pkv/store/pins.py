@@ -42,6 +42,15 @@ class Pins:
                 del self._pins[key]
                 self._store.repin(item, remove=CLIENT_PIN)
 
+    def of_bucket(self, bucket: int) -> list[tuple[bytes, bytes, int]]:
+        """Owner, key and end of each pin."""
+        return [
+            (owner, key, until)
+            for key, (item, owners) in self._pins.items()
+            if item.bucket == bucket and self._store.state_of(item) is State.COMMITTED
+            for owner, until in owners.items()
+        ]
+
     def _sweep(self) -> None:
         """Drop pins whose object has left, so that they are never many more than the objects."""
         if len(self._pins) > self._sweep_at:

@@ -11,6 +11,7 @@ from support import KINDS, Traffic, client_of, configured, embedded_node, figure
 
 from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.store.objects import extent_bytes
 from p2pkv.testing.cluster import Cluster, wait_for
 
 
@@ -89,6 +90,7 @@ def test_what_moves_keeps_its_value_its_ttl_its_pin_and_write_once(etcd: EtcdClu
         kv.put("timed", b"timed", ttl=600)
         kv.put("short", b"short", ttl=4)
         kv.put("hard", b"hard", hard_pin=True)
+        kv.pin(["plain"], ttl=600)
         large = bytes(range(256)) * (20 << 12)
         kv.put("large", large)
         cluster.add_node()
@@ -99,7 +101,8 @@ def test_what_moves_keeps_its_value_its_ttl_its_pin_and_write_once(etcd: EtcdClu
         assert kv.get("large") == large
         kv.put("once", b"second", write_once=True)
         assert kv.get("once") == b"first"
-        assert figure(kv, "hard_pinned_bytes") > 0
+        assert figure(kv, "hard_pinned_bytes") == 2 * extent_bytes(5)
+        assert figure(kv, "pins") == 1
         wait_for(lambda: not kv.exists("short"), "the ttl goes on at the new owner")
         assert kv.exists("timed")
 

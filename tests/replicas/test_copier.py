@@ -57,7 +57,7 @@ class Setting:
             config, self.source.store, self.source.replicas, self.driver, Random(1), self._wake
         )
 
-    def _wake(self) -> None:
+    def _wake(self, bucket: int) -> None:
         self.woken += 1
 
     def _answer(self, head: wire.Head, frames: list[bytes]) -> Answer:
