@@ -123,6 +123,8 @@ class Handlers:
     ) -> Response | Deferred:
         session = self.sessions.get(id)
         if session is None:
+            if shared and head.kind == Kind.RELEASE:  # views outlive their session
+                self.sharing.release_views(shared, head.body.tokens)
             return self._no_session()
         session.shared = shared
         try:

@@ -59,6 +59,8 @@ class Lessor:
         self._gone: deque[int] = deque()
         """Tokens of views that are gone. Appended to at any time, by the garbage collector too."""
         self._ended = False
+        self._mute = False
+        """A message has left in part, so no other can."""
         self.broken = False
         """It cannot be used for more views."""
         leave_memory(self)
@@ -80,7 +82,8 @@ class Lessor:
         """
         try:
             with self._lock:
-                if self.broken or self._ended:
+                if self.broken or self._ended or self._mute:
+                    self.broken = True
                     return self._lost
                 self._give_back(deadline_ns)
                 return self._views(len(keys), self._open(keys, deadline_ns))
@@ -115,10 +118,12 @@ class Lessor:
         self._number = request.id = self._number + 1
         preface, self._preface = self._preface, b""
         self._wait_until(deadline_ns)
+        self._mute = True
         if self._prover is not None:
             self._socket.sendall(preface)
             preface, self._prover = self._prover.respond(self._socket), None
         self._socket.sendall(preface + self._protocol.send(request))
+        self._mute = False
 
     def _wait_until(self, deadline_ns: int) -> None:
         self._socket.settimeout(max((deadline_ns - monotonic()) / SECOND_NS, WAIT_MIN_S))
@@ -165,7 +170,8 @@ class Lessor:
     def _returned(self, token: int) -> Callable[[object], None]:
         def returned(_: object) -> None:
             self._gone.append(token)
-            if len(self._gone) >= RELEASE_BATCH or len(self._gone) == len(self._live):
+            no_request_follows = self._ended or self.broken or not self.views
+            if no_request_follows or len(self._gone) >= RELEASE_BATCH:
                 self._flush()
 
         return returned
@@ -175,7 +181,7 @@ class Lessor:
         if not self._lock.acquire(blocking=False):
             return
         try:
-            if not (self.broken or self._ended):
+            if not self._mute:
                 self._give_back(0)
         except OSError:
             self.broken = True

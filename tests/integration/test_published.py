@@ -268,6 +268,20 @@ class TestViews:
         assert kv.get("k") == bytes(MIB)
         assert (child.stdout, child.returncode) == (b"viewing\n", -signal.SIGSEGV)
 
+    def test_each_view_goes_back_though_its_client_is_closed(
+        self, cluster: Cluster, kv: Client
+    ) -> None:
+        publish(kv, {"large": bytes(MIB), "small": b"s"})
+        with cluster.client() as other:
+            other.exists("small")
+            other.exists("small")
+            large, small = other.batch_get(["large", "small"], zero_copy=True)
+        kv.delete("large")
+        assert figure(kv, "memory_retiring_bytes") >= MIB
+        large.release()
+        wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+        assert small == b"s"
+
     def test_views_outlive_their_client(self, cluster: Cluster, kv: Client) -> None:
         value = os.urandom(MIB)
         publish(kv, {"k": value})
