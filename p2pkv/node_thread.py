@@ -55,16 +55,30 @@ class LoopDriver:
             raise ClosedClient("the node of this client has stopped")
         if _running_loop() is self._loop:
             raise RuntimeError("a blocking call on the node's own event loop would wait for itself")
-        coroutine = self._driver.run(operation)
+        using_buffers, ended, future = threading.Lock(), False, None
+
+        async def run() -> T:
+            with using_buffers:
+                if ended:
+                    raise asyncio.CancelledError
+                return await self._driver.run(operation)
+
         try:
-            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            future = self._submit(run())
+            return self._result(future)
+        finally:  # after an interrupt, too, the buffers are the caller's again
+            ended = True
+            if future is not None:
+                future.cancel()
+            with using_buffers:
+                pass
+
+    def _submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+        try:
+            return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         except RuntimeError:  # the loop was closed this moment
             coroutine.close()
             raise ClosedClient("the node of this client has stopped") from None
-        try:
-            return self._result(future)
-        finally:
-            future.cancel()  # does nothing unless the call was interrupted
 
     def _result(self, future: Future[T]) -> T:
         while not self._loop.is_closed():

@@ -17,11 +17,15 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from struct import Struct
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 _OPEN: Final = Path("/proc/self/fd")
 _MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000  # not in the mmap module
+_INET_START: Final = Struct("@HH")
+"""Family and port, with which the addresses of IPv4 and IPv6 begin."""
+_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class File(Protocol):
@@ -78,19 +82,20 @@ def _found(files: list[str], ports: set[int]) -> Iterator[int]:
     for name in os.listdir(_OPEN):
         with suppress(OSError):
             target = os.readlink(_OPEN / name).removesuffix(" (deleted)")
-            is_socket = target.startswith("socket:")
-            if _port(int(name)) in ports if is_socket else target in files:
+            if target in files or (target.startswith("socket:") and _port(int(name)) in ports):
                 yield int(name)
 
 
 def _port(descriptor: int) -> int:
-    """That of an internet socket on this side, else 0."""
-    sock = socket.socket(fileno=descriptor)
-    try:
-        inet = sock.family in (socket.AF_INET, socket.AF_INET6)
-        return int(sock.getsockname()[1]) if inet else 0
-    finally:
-        sock.detach()
+    """That of an internet socket on this side, else 0.
+
+    No ``socket`` is made: a default timeout would make it non-blocking, in the parent too.
+    """
+    name = ctypes.create_string_buffer(_INET_START.size)
+    if _libc.getsockname(descriptor, name, ctypes.byref(ctypes.c_uint(len(name)))):
+        return 0
+    family, port = _INET_START.unpack(name.raw)
+    return socket.ntohs(port) if family in (socket.AF_INET, socket.AF_INET6) else 0
 
 
 def _replace(descriptors: set[int]) -> None:
@@ -100,7 +105,7 @@ def _replace(descriptors: set[int]) -> None:
     os.close(nothing)
 
 
-_mmap: Any = ctypes.CDLL(None, use_errno=True).mmap
+_mmap: Any = _libc.mmap
 _mmap.restype = ctypes.c_void_p
 _mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long)
 

@@ -296,3 +296,36 @@ with node():
     assert not any(os.waitpid(pid, 0)[1] for pid in pids)
 """
     run(cluster, script)
+
+
+def test_a_fork_leaves_the_parents_sockets_blocking(cluster: Cluster) -> None:
+    script = """
+import socket
+ours, theirs = socket.socketpair()
+socket.setdefaulttimeout(30)
+with client() as kv:
+    for _ in range(20):
+        kv.put("k", bytes(9000))
+    if not (child := os.fork()):
+        os._exit(0)
+    os.waitpid(child, 0)
+print(os.get_blocking(ours.fileno()))
+"""
+    assert run(cluster, script) == "True\n"
+
+
+def test_an_interrupted_call_of_a_hosted_client_has_ended_when_it_raises(cluster: Cluster) -> None:
+    script = """
+from p2pkv.protocol.requests import Pause
+def copies():
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    time.sleep(0.3)
+    print("copied")
+    yield Pause(10**10)
+with node() as own:
+    try:
+        own.client()._driver.run(copies())
+    except KeyboardInterrupt:
+        print("raised")
+"""
+    assert run(cluster, script).endswith("copied\nraised\n")

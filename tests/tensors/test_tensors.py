@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import os
@@ -35,6 +36,7 @@ from p2pkv.errors import (
 )
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda, dlpack, staging
+from p2pkv.tensors.calls import _to_the_end
 from p2pkv.tensors.header import ITEMSIZES, PREFIX, TensorHeader, decode
 from p2pkv.tensors.layouts import Layout, packed
 from p2pkv.testing.fakecuda import FakeArray, FakeCuda, synchronize
@@ -1026,3 +1028,16 @@ def test_groups_are_neighbours_that_fit_together(sizes: list[int], keys_max: int
     for part in found:
         assert sum(sizes[part]) <= 10 or part.stop - part.start == 1
         assert 0 < part.stop - part.start <= keys_max
+
+
+async def test_a_copy_on_a_thread_is_waited_for_however_often_its_call_is_cancelled() -> None:
+    may_end = threading.Event()
+    call = asyncio.create_task(_to_the_end(may_end.wait, 10))
+    for _ in range(3):
+        await asyncio.sleep(0.001)
+        call.cancel()
+    await asyncio.sleep(0.001)
+    waited = not call.done()
+    may_end.set()
+    await asyncio.wait([call])
+    assert (waited, call.cancelled()) == (True, True)
