@@ -568,7 +568,7 @@ class Client(BaseClient, TensorCalls):
     # -- life
 
     def close(self) -> None:
-        """Close the sockets. Calls that are under way in other threads end first."""
+        """Close the sockets. Calls that are under way in other threads keep theirs to the end."""
         _close(self._lanes, self._driver)
         if self._dropped is not None:
             self._dropped.detach()

@@ -330,7 +330,7 @@ class AsyncDriver:
         if self.closed or os.getpid() != self._shared.pid:
             return False
         self.closed = True
-        self._shared.published.clear()
+        self._shared.published.close()
         if self._finding is not None:
             self._finding.cancel()
         return True

@@ -89,6 +89,7 @@ class SocketDriver:
             config.connections_max, Channel.close, self._end
         )
         self._searching = threading.Lock()
+        self._table = router.table
         self.direct = Direct(config, router, shared.published, shared.abandoned, self._call)
 
     def _call(
@@ -144,6 +145,25 @@ class SocketDriver:
         finally:
             operation.close()
             self._channels.give(channel)
+            if self._table is not self._shared.router.table:
+                self._table = self._shared.router.table
+                self._tell_idle_channels()
+
+    def _tell_idle_channels(self) -> None:
+        """One that nobody takes again would keep the whole memory of a node that has ended."""
+        idle = self._channels.idle
+        for _ in range(len(idle)):
+            try:
+                channel = idle.pop(0)
+            except IndexError:
+                return
+            try:
+                channel.leave_strangers(self._config.seeds)
+            except BaseException:
+                channel = channel.anew()
+                raise
+            finally:
+                self._channels.give(channel)
 
     def _carry_out(self, channel: BlockingChannel, effect: Effect) -> Any:
         if isinstance(effect, Exchange):
@@ -168,7 +188,7 @@ class SocketDriver:
 
     def close(self) -> None:
         if os.getpid() == self._shared.pid:
-            self._shared.published.clear()
+            self._shared.published.close()
             self._channels.close()
 
     def _end(self) -> None:

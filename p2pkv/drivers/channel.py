@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from asyncio import AbstractEventLoop
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Executor
 from typing import Any
 
@@ -220,12 +220,10 @@ class Channel:
             call.answer(Lost(str(e)))
 
     def _new_peer(self, to: Peer, needed: set[Peer]) -> NodePeer:
-        endpoint, shared, table = self.router.endpoint(to), self._shared, self.router.table
+        endpoint, shared = self.router.endpoint(to), self._shared
         if endpoint is None:
             raise Unreachable(f"no address of {to} is known")
-        for other in self.peers.keys() - needed:
-            if (table is None or other not in table.endpoints) and self.peers[other].idle:
-                self.peers.pop(other).close()
+        self.leave_strangers(needed)
         session = self._seed_session if isinstance(to, str) else self.session
         hello = wire.Hello(self.config.cluster, shared.member)
         link = Link(
@@ -234,6 +232,13 @@ class Channel:
         )  # fmt: skip
         peer = self.peers[to] = NodePeer(to, link, self)
         return peer
+
+    def leave_strangers(self, needed: Collection[Peer] = ()) -> None:
+        """End the sessions with idle peers that the ring does not name."""
+        table = self.router.table
+        for other in self.peers.keys() - needed:
+            if (table is None or other not in table.endpoints) and self.peers[other].idle:
+                self.peers.pop(other).close()
 
     def _follow_ring(self) -> None:
         self._table, self._routes = self.router.table, None

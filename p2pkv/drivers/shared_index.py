@@ -37,13 +37,14 @@ os.register_at_fork(after_in_child=_forget_all)
 class Published:
     """The indexes that a client has mapped. For any thread."""
 
-    __slots__ = ("__weakref__", "_arenas", "_lock", "_options", "bytes_max", "reader")
+    __slots__ = ("__weakref__", "_arenas", "_closed", "_lock", "_options", "bytes_max", "reader")
 
     def __init__(self, config: ClientConfig, bytes_max: int = ANY_BYTES) -> None:
         """``bytes_max``: values of more bytes together are left to their owners."""
         self._options = config.read == "any", READING.get(config.checksums) == Checksums.ALL
         self.bytes_max = bytes_max
         self._lock = threading.Lock()
+        self._closed = False
         self._arenas: dict[Peer, SharedArena] = {}
         self.reader: Reader | None = None
         """None: there is nothing to look at."""
@@ -52,8 +53,9 @@ class Published:
     def add(self, peer: Peer, arena: SharedArena) -> None:
         """From here on the index of this node is looked at; those that have ended no more."""
         with self._lock:
-            self._arenas[peer] = arena
-            self._look()
+            if not self._closed:
+                self._arenas[peer] = arena
+                self._look()
 
     def prune(self) -> None:
         """Those of nodes that have ended are looked at no more."""
@@ -69,9 +71,10 @@ class Published:
         maps = [arena.index for arena in self._arenas.values() if arena.index is not None]
         self.reader = Reader(maps, *self._options) if maps else None
 
-    def clear(self) -> None:
-        """Everything is left to its owner."""
+    def close(self) -> None:
+        """Everything is left to the driver for good, also if a call is still connecting."""
         with self._lock:
+            self._closed = True
             self._arenas = {}
             self.reader = None
 

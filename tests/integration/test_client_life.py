@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -184,6 +185,22 @@ async def test_a_cancelled_call_leaves_the_client_in_order(cluster: Cluster) -> 
                 await asyncio.sleep(0)
             call.cancel()
             assert await other == bytes(8 << 20)
+
+
+def test_no_idle_connection_keeps_the_memory_of_a_node_that_has_ended(etcd: EtcdCluster) -> None:
+    with Cluster(1, etcd=etcd) as cluster, cluster.client(timeout=20) as kv:
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(lambda i: kv.put(f"k{i % 8}", bytes(1 << 20)), range(100)))
+        (arena,) = cluster["n0"].arenas
+        assert str(arena) in Path("/proc/self/maps").read_text()
+        cluster["n0"].kill()
+        cluster["n0"].start()
+
+        def unmapped() -> bool:
+            kv.put("k", b"v")
+            return str(arena) not in Path("/proc/self/maps").read_text()
+
+        wait_for(unmapped, "the old memory is let go of", 10)
 
 
 def test_connections_max_bounds_the_sessions_of_a_client(cluster: Cluster) -> None:

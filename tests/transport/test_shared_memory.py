@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from dataside import PEER, get, put
 
+from p2pkv.config import ClientConfig
+from p2pkv.drivers.shared_index import Published
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
@@ -83,6 +86,16 @@ def test_the_memory_cannot_be_written_until_the_first_put(shared: SharedArena) -
         shared.write([64], [2], [b"ab"], False)
         zeros.readinto(shared.view[64:65])
     assert shared.load(64, 2) == b"\0b"
+
+
+def test_a_closed_client_takes_no_index_from_a_call_that_was_connecting(
+    shared: SharedArena,
+) -> None:
+    published = Published(ClientConfig(seeds=("tcp://127.0.0.1:1",)))
+    shared.index = SimpleNamespace(alive=True, packed=b"")
+    published.close()
+    published.add(PEER, shared)
+    assert published.reader is None
 
 
 def test_an_answer_is_checked_against_what_was_asked(arena: Arena) -> None:
