@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
-from nodeside import KIB, MIB, MS, A, B, C, S
+from nodeside import KIB, MIB, MS, A, B, C, S, holds_of
 from replicating import LOG, Cluster, Node, keys_in
 
 from p2pkv.protocol import wire
@@ -237,6 +237,23 @@ def test_a_time_to_live_that_ends_before_it_is_prolonged_is_a_miss_for_all_copie
     cluster.tick()
     cluster.tick()
     assert a.keys() == b.keys() == set()
+
+
+@pytest.mark.parametrize("committed", [False, True])
+def test_a_value_is_held_while_its_expiry_is_under_way(
+    cluster: Cluster, a: Node, committed: bool
+) -> None:
+    """Else it could leave for the disk, where no end is changed."""
+    a.put(K)
+    if committed:
+        cluster.replicate()
+    item = a.store.find(0, K, 0)
+    prolonged = a.expire(K, ttl_ms=60_000)
+    if item:
+        assert holds_of(a.store, item) == 1
+    cluster.replicate()
+    assert prolonged.statuses == []
+    assert holds_of(a.store, a.store.find(0, K, 0)) == 0
 
 
 def test_a_miss_that_rests_on_a_delete_under_way_is_told_after_it(

@@ -136,6 +136,13 @@ static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
         *written(logs, &entry->op.key) = true;
 }
 
+/* On disk its end could not be changed, so it must not be evicted before the entry is applied. */
+static void hold_value(Logs *logs, struct log *log, struct entry *expiry, uint64_t now) {
+    const struct entry *put = under_way(log, &expiry->op.key, false);
+    p2pkv_ref value = put ? put->op.value : p2pkv_find(logs->store, &expiry->op.key, now);
+    expiry->held = p2pkv_hold(logs->store, value) ? value : 0;
+}
+
 static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status status,
                    struct p2pkv_result *result, uint64_t now) {
     struct log *log = &logs->logs[op->key.bucket];
@@ -145,6 +152,8 @@ static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status stat
         return;
     }
     entry->done = op->kind == P2PKV_OP_PIN || op->kind == P2PKV_OP_UNPIN;
+    if (op->kind == P2PKV_OP_EXPIRE)
+        hold_value(logs, log, entry, now);
     note_write(logs, log, entry);
     wait_for(entry, result, status);
     if (!log->followers)
