@@ -111,6 +111,12 @@ class TestRefusals:
         kv.store.release_batch([] if pinned else walls[:1])
         assert kv.put(b"k0", size=13 * KIB) == [OK]
 
+    def test_allocations_are_waited_for_until_they_are_stuck(self, kv):
+        kv.allocate(*KEYS)
+        assert kv.put(b"more") == [Status.STALLED]
+        kv.now += 2 * S
+        assert kv.put(b"more") == [FULL]
+
     def test_values_that_wait_for_other_copies_make_a_put_wait(self, kv):
         kv.store.seal_batch(kv.allocate(*KEYS))
         assert kv.put(b"a") == [Status.STALLED]

@@ -5,7 +5,10 @@
 
 #include "private.h"
 
-enum { LOOKS = 256 }; /* at extents, after which no further place is tried */
+enum {
+    LOOKS = 256, /* at extents, after which no further place is tried */
+    STUCK_S = 2  /* an allocation of this age is not waited for: its client may be stopped */
+};
 
 static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     const struct record *record = &store->records[id];
@@ -15,8 +18,10 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
         return BUSY;
     if (!id || record->flags & HARD) /* the arena's ends stay, too */
         return PINNED;
-    if (record->state == ALLOCATED || record->state == SEALED)
+    if (record->state == SEALED)
         return UNDER_WAY;
+    if (record->state == ALLOCATED)
+        return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? UNDER_WAY : BUSY;
     if (record->holds)
         return BUSY;
     return record->flags & P2PKV_SOFT_PIN ? SOFT : PLAIN;

@@ -245,6 +245,7 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     entry->expires_at = put->ttl_ms * MILLISECOND;
     store->records[id].flags = put->flags & (SORTED - 1);
     store->records[id].stamp = 0;
+    store->records[id].written = p2pkv_second(store->now);
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
     count_share(store, id, 1);
     store->figures.allocated++;

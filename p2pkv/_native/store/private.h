@@ -34,7 +34,7 @@ struct __attribute__((packed, aligned(4))) record {
     uint32_t links[3][2];
     uint32_t generation;
     uint32_t holds : 27, quarter : 5; /* the store's, when it was written */
-    uint16_t written;                 /* a p2pkv_second */
+    uint16_t written;                 /* a p2pkv_second; until the commit, of the allocation */
     uint16_t flags : 13, state : 3;
 };
 
@@ -160,7 +160,7 @@ struct p2pkv_store {
     struct lost lost;
     struct departure *departures;
     uint64_t *removals, removed; /* a ring of key hashes, once it was asked for, and its position */
-    uint64_t now; /* of the last commit or `p2pkv_tidy`: good enough for ages */
+    uint64_t now; /* of the last put or `p2pkv_tidy`: good enough for ages */
     struct tier tier;
     struct {
         uint64_t bytes; /* of the copies here */

@@ -151,6 +151,7 @@ static uint32_t allocate_anywhere(Store *store, const struct p2pkv_put *put,
 struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put,
                                        struct p2pkv_reservation *from, uint64_t now) {
     enum p2pkv_status told = P2PKV_OUT_OF_MEMORY;
+    store->now = now > store->now ? now : store->now;
     uint32_t id = from ? allocate_reserved(store, put, from, &told, now)
                        : allocate_anywhere(store, put, &told, now);
     if (!id) {
