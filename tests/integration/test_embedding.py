@@ -317,15 +317,17 @@ print(os.get_blocking(ours.fileno()))
 def test_an_interrupted_call_of_a_hosted_client_has_ended_when_it_raises(cluster: Cluster) -> None:
     script = """
 from p2pkv.protocol.requests import Pause
+events = []
 def copies():
     signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
     time.sleep(0.3)
-    print("copied")
+    events.append("copied")
     yield Pause(10**10)
 with node() as own:
     try:
         own.client()._driver.run(copies())
     except KeyboardInterrupt:
-        print("raised")
+        events.append("raised")
+assert events == ["copied", "raised"], events
 """
-    assert run(cluster, script).endswith("copied\nraised\n")
+    run(cluster, script)
