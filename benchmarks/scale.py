@@ -5,6 +5,7 @@
 overhead       memory for each of 2 million objects, beside its key and value
 fragmentation  what holds values after ten rounds of freeing half and filling with larger ones
 delete_range   over 5 million keys, and what another client notices
+with_copies    the same on two nodes with two copies
 growth         puts of 20 million objects of up to 256 bytes; needs 12 GiB
 """
 
@@ -36,6 +37,7 @@ from peers import chosen, machine, say
 from p2pkv import Client, ClientConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.observer import lacking
 
 SETTINGS = dict(SHIPPED)
 KEY = b"object:%017d"
@@ -86,9 +88,10 @@ def fragmentation(etcd: EtcdCluster, share: float) -> Row:
     }
 
 
-def delete_range(etcd: EtcdCluster, share: float) -> Row:
+def delete_range(etcd: EtcdCluster, share: float, copies: int = 1) -> Row:
     count = objects(5_000_000, share)
-    with node_for(count, etcd) as cluster, cluster.client() as kv:
+    with node_for(count, etcd, copies) as cluster, cluster.client() as kv:
+        cluster.wait(lambda: not lacking(cluster.view()), "copies")
         fill(kv, count)
         with bystander(cluster) as before:
             time.sleep(2)
@@ -104,6 +107,10 @@ def delete_range(etcd: EtcdCluster, share: float) -> Row:
         "p99_ratio": p99_us[1] / p99_us[0],
         "pause_ms": max(during) / 1e6,
     }
+
+
+def with_copies(etcd: EtcdCluster, share: float) -> Row:
+    return delete_range(etcd, share, copies=2)
 
 
 def growth(etcd: EtcdCluster, share: float) -> Row:
@@ -122,7 +129,9 @@ def growth(etcd: EtcdCluster, share: float) -> Row:
     }
 
 
-PARTS = {part.__name__: part for part in (overhead, fragmentation, delete_range, growth)}
+PARTS = {
+    part.__name__: part for part in (overhead, fragmentation, delete_range, with_copies, growth)
+}
 
 
 def objects(count: int, share: float) -> int:
@@ -130,14 +139,14 @@ def objects(count: int, share: float) -> int:
     return math.ceil(count * share / (10 * len(SMALL))) * 10 * len(SMALL)
 
 
-def node_for(count: int, etcd: EtcdCluster) -> Cluster:
+def node_for(count: int, etcd: EtcdCluster, copies: int = 1) -> Cluster:
     """With room for so many small objects. From a GiB on, all take equally much ahead of use."""
     return Cluster(
-        1,
+        copies,
         etcd=etcd,
         memory_limit_bytes=1024 * MIB + 400 * count,
         metadata_limit_bytes=16 * MIB + 1000 * count,
-        **SETTINGS,
+        **SETTINGS | {"replication_factor": copies},
     )
 
 
@@ -174,8 +183,7 @@ def still_there(kv: Client, sizes: dict[bytes, int]) -> dict[bytes, int]:
 
 
 def figure(kv: Client, name: str) -> float:
-    (node,) = kv.stats().values()
-    return node.figures[name]
+    return sum(node.figures[name] for node in kv.stats().values())
 
 
 def footprint(cluster: Cluster, kv: Client) -> float:
