@@ -102,12 +102,13 @@ class Direct:
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         published = self._published
         reader, packed = published.reader, self._get if kind == GET else b""
-        if isinstance(hints, TimedGet):
-            packed = _pack(msgspec.structs.replace(hints, checksums=self._reading))
-            wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
-        elif hints is not None:
+        if hints is not None:
+            if isinstance(hints, TimedGet):
+                hints = msgspec.structs.replace(hints, checksums=self._reading)
+                wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
+            elif hints.touch:  # a look into the index marks nothing
+                reader = None
             packed = _pack(hints)
-            reader = None if hints.touch else reader  # a look into the index marks nothing
         if reader is None:
             return self._ask(kind, keys, targets, packed, wait_ns)
         results: list[Any]
