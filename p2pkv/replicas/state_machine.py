@@ -33,6 +33,11 @@ GIVEN_UP_MAX = 16384
 """Objects that this node gave up as a backup and may want back as primary."""
 
 
+def status_of_copies(copies: int, required: int) -> Status:
+    """Of a write that so many members have; 0: nothing was done."""
+    return Status.NOT_ENOUGH_REPLICAS if 0 < copies < required else Status.OK
+
+
 class Outcome(Deferred):
     """The statuses of one request, some of which are known later.
 
@@ -64,9 +69,7 @@ class Outcome(Deferred):
 
     def set(self, at: int, status: int, copies: int = 0) -> None:
         """A status that is known now."""
-        if copies and copies < self.required and not status:
-            status = Status.NOT_ENOUGH_REPLICAS
-        self.statuses[at] = status
+        self.statuses[at] = status or status_of_copies(copies, self.required)
         self.copies[at] = min(copies, 255)
 
     def close(self) -> None:

@@ -8,7 +8,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind, Status
-from p2pkv.replicas.state_machine import Journal, Outcome
+from p2pkv.replicas.state_machine import Journal, Outcome, status_of_copies
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
@@ -94,8 +94,7 @@ class Allocating:
             for at, result in enumerate(results):
                 if result is Status.OK:  # a write-once value is there already
                     offsets[items[at]] = copies = self._journal.copies_of(buckets[at])
-                    if copies < body.options.min_replicas:
-                        statuses[at] = Status.NOT_ENOUGH_REPLICAS
+                    statuses[at] = status_of_copies(copies, body.options.min_replicas)
             return statuses
 
         def refused(buckets: Sequence[int]) -> bytes:

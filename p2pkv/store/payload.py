@@ -14,7 +14,7 @@ from p2pkv.store.store import Store
 FRAME_JOIN_MAX: Final = 256 << 10
 """To send a frame of ZeroMQ without a copy costs about as much as to copy so many bytes."""
 STREAM_JOIN_MAX: Final = 32 << 10
-"""The same on a data connection, where only the hold costs anything."""
+"""On a data connection a piece costs only its hold."""
 JOINED_MAX: Final = 4 << 20
 """A receiver's allocator faults in fresh memory for every larger frame, which halves the rate."""
 

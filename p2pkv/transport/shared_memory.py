@@ -12,8 +12,8 @@ The node keeps what a client fills until that is committed, aborted, or the kern
 connection. So a client that wakes after an hour in the middle of a copy harms nobody.
 
 The mapping is read-only until the process first fills some of it, so readers and backups cannot
-damage a value. It then stays writable: to protect it around each put takes half as long as the
-copy itself.
+damage a value. It then stays writable: to protect it around each put makes the copy take 1.5 to
+1.9 times as long.
 """
 
 from __future__ import annotations

@@ -245,15 +245,16 @@ def test_a_value_is_held_while_its_expiry_is_under_way(
 ) -> None:
     """Else it could leave for the disk, where no end is changed."""
     a.put(K)
+    (put,) = a.batches()
+    if not committed:
+        prolonged = a.expire(K, ttl_ms=60_000)
+    a.replicas.take_prepare_acks(B, cluster.prepare(a, put).acks, cluster.now)
     if committed:
-        cluster.replicate()
+        prolonged = a.expire(K, ttl_ms=60_000)
     item = a.store.find(0, K, 0)
-    prolonged = a.expire(K, ttl_ms=60_000)
-    if item:
-        assert holds_of(a.store, item) == 1
+    assert holds_of(a.store, item) == 1
     cluster.replicate()
-    assert prolonged.statuses == []
-    assert holds_of(a.store, a.store.find(0, K, 0)) == 0
+    assert (prolonged.statuses, holds_of(a.store, item)) == ([], 0)
 
 
 def test_a_miss_that_rests_on_a_delete_under_way_is_told_after_it(

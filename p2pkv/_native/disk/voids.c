@@ -122,12 +122,21 @@ bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, siz
     return order < 0 || (order == 0 && length <= range->last_length);
 }
 
+/* The mark at `*at`, which is moved behind it; NULL if it reaches beyond the bucket's marks. */
+static struct range_mark *next_mark(const struct bucket *bucket, uint32_t *at) {
+    struct range_mark *mark = (void *)(bucket->ranges + *at);
+    uint32_t end = bucket->record.range_bytes;
+    if ((*at += sizeof *mark) > end || (*at += mark->prefix_length + mark->last_length) > end)
+        return NULL;
+    return mark;
+}
+
 /* Whether a range mark voids it. One that makes no sense voids all. */
 bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block) {
     const struct bucket *bucket = &disk->buckets[block->bucket];
-    for (uint32_t at = 0, end = bucket->record.range_bytes; at < end;) {
-        const struct range_mark *mark = (const void *)(bucket->ranges + at);
-        if ((at += sizeof *mark) > end || (at += mark->prefix_length + mark->last_length) > end)
+    for (uint32_t at = 0; at < bucket->record.range_bytes;) {
+        const struct range_mark *mark = next_mark(bucket, &at);
+        if (mark == NULL)
             return true;
         struct p2pkv_disk_range range = {mark->keys, mark->keys + mark->prefix_length,
                                          mark->prefix_length, mark->last_length};
@@ -148,11 +157,9 @@ static bool is_same(const struct range_mark *mark, const struct p2pkv_disk_range
 /* Each turn of a `delete_range` voids the same prefix. A mark that is being swept will go. */
 static bool renew_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
                        uint64_t stamp) {
-    for (uint32_t at = bucket->sweeping, end = bucket->record.range_bytes; at < end;) {
-        struct range_mark *mark = (void *)(bucket->ranges + at);
-        if ((at += sizeof *mark) > end || (at += mark->prefix_length + mark->last_length) > end)
-            break;
-        if (is_same(mark, range, stamp)) {
+    for (uint32_t at = bucket->sweeping; at < bucket->record.range_bytes;) {
+        struct range_mark *mark = next_mark(bucket, &at);
+        if (mark && is_same(mark, range, stamp)) {
             mark->before = next_position(disk);
             return true;
         }

@@ -140,8 +140,6 @@ static void entry_end(Logs *logs, struct log *log, struct entry *entry, bool com
     }
     if (entry->seq == log->last_delete)
         p2pkv_set_deleting(logs->store, log->bucket, false);
-    if (entry->done && entry->op.value)
-        p2pkv_release(logs->store, entry->op.value);
     p2pkv_release(logs->store, entry->held);
     free(entry);
 }

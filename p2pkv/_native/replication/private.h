@@ -23,7 +23,7 @@ struct entry {
     uint64_t earlier;     /* the entry before it in its key's chain */
     uint64_t without;     /* bits of the followers that had no room for it */
     bool done;            /* this node has carried it out before: a pin, or a value sent again */
-    p2pkv_ref held;       /* the value of an EXPIRE that this node has proposed */
+    p2pkv_ref held;       /* until the entry ends: a value sent again, or that of our EXPIRE */
     struct p2pkv_result *waiting;
     struct entry *next; /* until it is in a log */
     uint8_t bytes[];

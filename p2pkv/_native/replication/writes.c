@@ -6,7 +6,7 @@
 
 #include "private.h"
 
-enum { RANGE_KEYS_MAX = 1024 }; /* about a millisecond, for which other threads wait */
+enum { RANGE_KEYS_MAX = 1024 }; /* of one turn, for which other threads wait */
 
 /* -- a key as the next operation will find it */
 
@@ -295,8 +295,8 @@ bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint
     struct p2pkv_op op = value ? put_of(logs, key, value, now)
                                : (struct p2pkv_op){P2PKV_OP_EVICT, *key};
     struct entry *entry = propose(log, entry_new(&op));
-    if (entry && there)
-        entry->done = p2pkv_hold(logs->store, there);
+    if (entry && p2pkv_hold(logs->store, there))
+        entry->done = true, entry->held = there;
     return entry != NULL;
 }
 

@@ -92,7 +92,7 @@ p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const 
     return first && is_within(store, range, first) ? ref_of(store, first) : 0;
 }
 
-/* To sort a key costs ten times as much as to pass it, but only once. So each walk sorts a few. */
+/* To sort a key costs more than to pass it, but only once. So each walk sorts a few. */
 static bool walk_unsorted(Store *store, const struct p2pkv_range *range, p2pkv_visit *visit,
                           void *context) {
     struct bucket *bucket = &store->buckets[range->bucket];
