@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import subprocess
-import threading
 import time
 from collections.abc import Callable
 from typing import Annotated
@@ -166,13 +165,11 @@ def _run(local: LocalCluster, as_json: bool) -> None:
     if lock is None:
         _refuse_second(name)
         raise Failure(f"cluster {name!r} is being started here by another process")
-    stopped = threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: stopped.set())
+    stopped = _catch_signals()
     try:
         with progress("starting etcd and the nodes"):
             local.start()
-            ready = local.wait_ready(stopped.is_set)
+            ready = local.wait_ready(stopped)
         if ready:
             _announce(local, as_json)
             code = _watch(local, stopped)
@@ -183,6 +180,17 @@ def _run(local: LocalCluster, as_json: bool) -> None:
         lock.release()
     say("stopped")
     raise typer.Exit(code)
+
+
+def _catch_signals() -> Callable[[], bool]:
+    """Returns what tells whether SIGINT or SIGTERM has come.
+
+    No ``threading.Event``: a handler that sets one may have interrupted the holder of its lock.
+    """
+    caught: list[int] = []
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda came, _: caught.append(came))
+    return lambda: bool(caught)
 
 
 def _announce(local: LocalCluster, as_json: bool) -> None:
@@ -223,14 +231,15 @@ def _pages(config: NodeConfig, etcd: tuple[str, ...]) -> list[str]:
     return [url for said in answers.values() if (url := said.label("http"))]
 
 
-def _watch(local: LocalCluster, stopped: threading.Event) -> int:
+def _watch(local: LocalCluster, stopped: Callable[[], bool]) -> int:
     """Report what dies, until told to stop or nothing is left. Returns the exit code."""
-    while not stopped.wait(CHECK_INTERVAL_S):
+    while not stopped():
         for sentence in local.deaths():
             say(sentence)
         if not local.anything_left:
             say("no node is left")
             return FAILED
+        time.sleep(CHECK_INTERVAL_S)
     return FAILED if local.failed else OK
 
 

@@ -526,6 +526,26 @@ def test_up_tells_how_to_connect_and_ctrl_c_ends_everything() -> None:
     assert state.read("default") is None
 
 
+def test_ctrl_c_ends_up_at_whichever_step_of_its_waiting_it_comes() -> None:
+    program = """if True:
+        import signal, sys, types
+        from p2pkv.commands import up
+
+        def interrupt(*_):
+            if next(steps) == step:
+                signal.raise_signal(signal.SIGINT)
+
+        up.CHECK_INTERVAL_S = 0
+        cluster = types.SimpleNamespace(deaths=list, anything_left=True, failed=False)
+        for step in range(50):
+            stopped, steps = up._catch_signals(), iter(range(1 << 30))
+            sys.setprofile(interrupt)
+            assert up._watch(cluster, stopped) == 0
+            sys.setprofile(None)
+    """
+    subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT_S, check=True)
+
+
 def test_detached_it_stays_until_down_and_a_second_one_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

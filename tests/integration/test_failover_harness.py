@@ -50,7 +50,7 @@ def test_without_faults_nothing_is_found_but_too_little_load() -> None:
 
 
 def test_a_kill_loses_acknowledged_writes_of_the_only_copy_and_this_is_found() -> None:
-    report = hurt("kill=1")
+    report = hurt("kill=1", registers=500)  # a few might all be overwritten before they are read
     assert not report.passed
     assert report.faults == {"kill": 1}
     assert report.acked_lost > 0
