@@ -215,14 +215,18 @@ class Served:
         self._submit(OpKind.DELETE)
 
     def _delete_range(self) -> None:
-        life, prospect = self.life, self.life.prospect(self.bucket)
+        """One turn, of as many keys as there are up to the call's own."""
+        life, before = self.life, self.life.prospect(self.bucket)
         keys = [key_of(self.bucket, number) for number in range(measures.KEYS)]
+        limit = keys.index(self.key) + 1
+        answer = self._answer(lambda _: [key in before for key in keys])
+        count, more, _ = life.replicas.logs.submit_range(self.bucket, b"b", limit, answer, life.now)
+        left = life.prospect(self.bucket)
+        keys = [key for key in keys if not more or (key in before and key not in left)]
         for key in keys:
             self._row(Kind.DELETE, key)
-        answer = self._answer(lambda _: [key in prospect for key in keys])
-        count, *_ = life.replicas.logs.submit_range(self.bucket, b"b", len(keys), answer, life.now)
-        if count != len(prospect) and not life.plan.disks:
-            raise Violation(f"count: {life.me} deletes {count} keys of {prospect}")
+        if (count != len(before) - len(left) or bool(left) != more) and not life.plan.disks:
+            raise Violation(f"count: {life.me} deletes {count} keys of {before}, and leaves {left}")
 
     def _expire(self) -> None:
         self._submit(OpKind.EXPIRE)
