@@ -215,10 +215,10 @@ class Served:
         self._submit(OpKind.DELETE)
 
     def _delete_range(self) -> None:
-        """One turn, of as many keys as there are up to the call's own."""
+        """One turn."""
         life, before = self.life, self.life.prospect(self.bucket)
         keys = [key_of(self.bucket, number) for number in range(measures.KEYS)]
-        limit = keys.index(self.key) + 1
+        limit = keys.index(self.key) + 1 if life.plan.range_turns else len(keys)
         answer = self._answer(lambda _: [key in before for key in keys])
         count, more, _ = life.replicas.logs.submit_range(self.bucket, b"b", limit, answer, life.now)
         left = life.prospect(self.bucket)

@@ -26,6 +26,7 @@ class Faults:
         self.world = around.world
         self.nodes = nodes
         self.healed = False
+        self._outages_ended = 0
         self.weights = dict(WEIGHTS)
         if around.plan.ambushes:
             around.etcd.on_record.append(self._ambush)
@@ -145,9 +146,14 @@ class Faults:
         if not etcd.down:
             self.world.note("etcd down")
             etcd.down = True
-            self.world.after(duration, self._etcd_up)
+            self.world.after(duration, self._etcd_up, self._outages_ended)
 
-    def _etcd_up(self) -> None:
+    def _etcd_up(self, outage: int) -> None:
+        if outage == self._outages_ended:  # else it would end a later one
+            self.end_outage()
+
+    def end_outage(self) -> None:
+        self._outages_ended += 1
         self.around.etcd.down = False
 
     def _restore(self, duration: float) -> None:

@@ -39,7 +39,7 @@ class Outages(Simulation):
     def _settle(self) -> None:
         self.network.calm()
         self.etcd.cut.clear()
-        self.etcd.down = False
+        self.faults.end_outage()
         for node in self.nodes:
             node.boot()
             self.etcd.drain(node.name, False)

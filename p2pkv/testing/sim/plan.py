@@ -79,6 +79,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether old messages come again when a bucket changes hands or is copied."""
     ambushes: bool = False
     """Whether faults also strike right after a record has changed."""
+    range_turns: bool = False
+    """Whether a range may have more keys than a turn takes."""
     short: bool = False
     """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
     nodes are looked at after a tenth of their ticks."""
@@ -115,5 +117,6 @@ def draw_short(rng: Random, seed: int) -> Plan:
         fault_gap_ns=0,
         round_trips=seed % 16 == 0,
         rebuild_ns=SLOW_NS,
+        range_turns=True,
         short=True,
     )
