@@ -15,23 +15,30 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
+from p2pkv.host.finalizers import aside
 from p2pkv.host.forks import leave_memory
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
-from p2pkv.protocol.wire import Kind
+from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.client_connection import ClientConnection
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import open_data
+from p2pkv.transport.zeromq import CLIENT_ID_BYTES
 
 WAIT_MIN_S: Final = 0.05
 RELEASE_BATCH: Final = 64
 """So many views that are gone are told of at once, fewer with the next request or the last view."""
+CONFIRM_NS: Final = SECOND_NS // 2
+"""So long a call keeps the connection of another thread, to hear that its views are given back."""
+
+_lessors: Final[set[weakref.ref[Lessor]]] = set()
 
 
 class Lessor:
@@ -63,6 +70,11 @@ class Lessor:
         """A message has left in part, so no other can."""
         self.broken = False
         """It cannot be used for more views."""
+        self._opening = 0
+        """The request for views that has no answer yet."""
+        self._quota = arena.path, session[:CLIENT_ID_BYTES]
+        """The same for all that count against one."""
+        _lessors.add(weakref.ref(self, _lessors.discard))
         leave_memory(self)
 
     @property
@@ -80,6 +92,21 @@ class Lessor:
 
         Raises OSError: the node has gone, or does not know the session.
         """
+        answer = self._call(keys, deadline_ns)
+        if _is_over_quota(answer) and (others := self._others()):
+            del answer  # and its views
+            for other in others:  # what is gone there may still count
+                other._flush(min(deadline_ns, monotonic() + CONFIRM_NS))
+            return self._call(keys, deadline_ns)
+        return answer
+
+    def _others(self) -> list[Lessor]:
+        alive = filter(None, [each() for each in list(_lessors)])
+        return [other for other in alive if other is not self and other._quota == self._quota]
+
+    def _call(self, keys: list[bytes], deadline_ns: int) -> Answer:
+        if self.broken:  # its lock may be taken for long
+            return self._lost
         try:
             with self._lock:
                 if self.broken or self._ended or self._mute:
@@ -92,8 +119,21 @@ class Lessor:
             self._lost = Lost(str(e), deadline=isinstance(e, TimeoutError))
             return self._lost
         finally:
+            self.broken |= bool(self._opening)
             if self.broken or self._ended:
                 self._flush()
+            if self._opening and self.views:
+                aside(self._give_back_late)
+
+    def _give_back_late(self) -> None:
+        """What a call asked for that has ended: else it would stay until the last view goes."""
+        with self._lock, suppress(OSError, ProtocolError):
+            reply = self._answer(self._opening, None)
+            for token in reply.body.tokens if reply.kind == Kind.OPENED else ():
+                if token and token not in self._live:
+                    self._live[token] = None
+                    self._gone.append(token)
+        self._flush()
 
     def end(self) -> None:
         """No more views are asked for. Those that there are stay."""
@@ -104,7 +144,13 @@ class Lessor:
 
     def _open(self, keys: list[bytes], deadline_ns: int) -> Reply:
         self._send(Kind.OPEN, wire.Open(keys, True), deadline_ns)
-        while (answer := self._protocol.next_answer()) is None or answer[0] != self._number:
+        self._opening = self._number
+        reply = self._answer(self._opening, deadline_ns)
+        self._opening = 0
+        return reply
+
+    def _answer(self, number: int, deadline_ns: int | None) -> Reply:
+        while (answer := self._protocol.next_answer()) is None or answer[0] != number:
             if answer is None:
                 self._wait_until(deadline_ns)
                 count = self._socket.recv_into(self._protocol.buffers()[0])
@@ -125,8 +171,11 @@ class Lessor:
         self._socket.sendall(preface + self._protocol.send(request))
         self._mute = False
 
-    def _wait_until(self, deadline_ns: int) -> None:
-        self._socket.settimeout(max((deadline_ns - monotonic()) / SECOND_NS, WAIT_MIN_S))
+    def _wait_until(self, deadline_ns: int | None) -> None:
+        if deadline_ns is None:
+            self._socket.settimeout(None)
+        else:
+            self._socket.settimeout(max((deadline_ns - monotonic()) / SECOND_NS, WAIT_MIN_S))
 
     def _give_back(self, deadline_ns: int) -> None:
         tokens = [self._gone.popleft() for _ in range(len(self._gone))]
@@ -176,18 +225,29 @@ class Lessor:
 
         return returned
 
-    def _flush(self) -> None:
-        """Tell the node now, unless the connection is in use: then who uses it does."""
+    def _flush(self, confirm_ns: int = 0) -> None:
+        """Tell the node now, unless the connection is in use: then who uses it does.
+
+        Waits until ``confirm_ns`` for the node to have heard it.
+        """
         if not self._lock.acquire(blocking=False):
             return
         try:
             if not self._mute:
                 self._give_back(0)
-        except OSError:
+            if confirm_ns and not self.broken and self._number in self._protocol.awaited:
+                self._answer(self._number, confirm_ns)
+        except (OSError, ProtocolError):
             self.broken = True
         finally:
             self._end_if_unused()
             self._lock.release()
+
+
+def _is_over_quota(answer: Answer) -> bool:
+    if isinstance(answer, Lost) or answer.kind != Kind.OPENED:
+        return False
+    return Status.QUOTA in answer.body.statuses
 
 
 __all__ = ["Lessor"]
