@@ -205,6 +205,8 @@ class Replica:
         """``rivals`` as of the last change: all gates are renewed several times a second."""
         self.handing: Member | None = None
         """Who is to be primary next, once all is committed."""
+        self.stays_until_ns = 0
+        """No hand-over before: it would end the writes by which a learner gets the pins."""
         self.copying: Copying | None = None
         self.proposing: BucketChange | None = None
         """What etcd has not answered yet."""
@@ -816,7 +818,8 @@ class Replica:
         confirmed = (m for m, f in self.followers.items() if f.confirmed)
         ready = [m for m in confirmed if self.log.progress(m).acked >= applied]
         waits = self.missing() is not None
-        target = None if waits or not etcd_answers else self._successor(record, ready, now)
+        stays = waits or not etcd_answers or now < self.stays_until_ns
+        target = None if stays else self._successor(record, ready, now)
         new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
         if (target or new) and self.loans.recall_range(self.bucket, b"", now):
             return  # they could write while hot copies still serve

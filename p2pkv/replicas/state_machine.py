@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from itertools import compress, groupby
 from typing import Any, Final
 
-from p2pkv.clock import MILLISECOND_NS
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.protocol.replica_messages import (
     Op,
     OpKind,
@@ -26,11 +27,16 @@ from p2pkv.store.digests import (
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import Pins
 from p2pkv.store.store import ALL, Store
+from p2pkv.types import BucketId
 
 CORRUPT_MAX = 4096
 """Objects that were corrupt here and that another copy may still give back."""
 GIVEN_UP_MAX = 16384
 """Objects that this node gave up as a backup and may want back as primary."""
+PINS_IN_TURN = 1024
+"""Passed to a learner at once: the log has room for so many beside the clients' writes."""
+PINS_PATIENCE_NS = 5 * SECOND_NS
+"""So long a bucket is not handed over while none of its pins gets through."""
 
 
 def status_of_copies(copies: int, required: int) -> Status:
@@ -108,6 +114,9 @@ class Journal:
         self._pins = pins
         self._clock = clock
         self._range_turns = RangeTurns()
+        self._unpassed: dict[int, list[tuple[bytes, bytes]]] = {}
+        """By bucket, owner and key of the pins that a learner has yet to hear of."""
+        self._pins_refused: set[int] = set()
         self.copies_dropped = 0
         """Copies for which there was no room, or that were evicted or corrupt here, as a backup."""
         self.dropped: dict[int, int] = {}
@@ -225,11 +234,40 @@ class Journal:
 
     def copied(self, bucket: int) -> None:
         """A learner has got the bucket's objects, which do not say who pins them."""
-        now = self._clock()
-        for owner, key, until in self._pins.of_bucket(bucket):
-            if (ttl_ms := (until - now) // MILLISECOND_NS) > 0:
-                self.pin(owner, bucket, key, ttl_ms, Outcome(1, lambda _: None), 0)
+        idle = bucket not in self._unpassed  # else the turns that are going on take these
+        self._unpassed[bucket] = self._pins.of_bucket(bucket)
+        if idle:
+            self._pass_pins(bucket, progress=True)
         self.wake()
+
+    def _pass_pins(self, bucket: int, *, progress: bool) -> None:
+        """The next turn, with the pins as they are now: an UNPIN may be in the log before it."""
+        left, now = self._unpassed[bucket], self._clock()
+        replica = self.replicas.by_bucket.get(BucketId(bucket))
+        turn: list[tuple[int, bytes, bytes]] = []
+        while replica and replica.followers and left and len(turn) < PINS_IN_TURN:
+            pin = left.pop()
+            if (ttl_ms := (self._pins.end_of(*pin) - now) // MILLISECOND_NS) > 0:
+                turn.append((ttl_ms, *pin))
+        if replica and (progress or not turn):
+            replica.stays_until_ns = now + PINS_PATIENCE_NS if turn else 0
+        if not turn:
+            del self._unpassed[bucket]
+            return
+
+        def passed(outcome: Outcome) -> None:
+            refused = [pin[1:] for pin in compress(turn, outcome.statuses)]
+            self._unpassed[bucket] += refused
+            if len(refused) < len(turn):
+                self._pass_pins(bucket, progress=True)
+            else:
+                self._pins_refused.add(bucket)
+
+        outcome = Outcome(len(turn), passed)
+        for (ttl_ms, owner), alike in groupby(range(len(turn)), lambda i: turn[i][:2]):
+            at, op = list(alike), Op(OpKind.PIN, b"", ttl_ms=ttl_ms, extra=owner)
+            self._submit(op, [(bucket, turn[i][2], 0, 0) for i in at], at, outcome, now)
+        outcome.close()
 
     def compare(self, bucket: int, part: Slice | None, outcome: Outcome) -> None:
         """Let each copy note what it holds at this point of the log (``notes``)."""
@@ -244,8 +282,11 @@ class Journal:
 
     def reap(self, now: int) -> None:
         """Take away what has expired, later on a node that has copies of others' buckets; and what
-        was staged in vain."""
+        was staged in vain. Pins that were refused are passed again."""
         self.oversized.reap(now)
+        refused, self._pins_refused = self._pins_refused, set()
+        for bucket in refused:
+            self._pass_pins(bucket, progress=False)
         copies = len(self.store.buckets) > len(self.replicas.served)
         self.store.reap(now, LAPSED_KEPT_NS if copies else 0)
 

@@ -42,14 +42,21 @@ class Pins:
                 del self._pins[key]
                 self._store.repin(item, remove=CLIENT_PIN)
 
-    def of_bucket(self, bucket: int) -> list[tuple[bytes, bytes, int]]:
-        """Owner, key and end of each pin."""
+    def of_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
+        """Owner and key of each pin."""
         return [
-            (owner, key, until)
+            (owner, key)
             for key, (item, owners) in self._pins.items()
-            if item.bucket == bucket and self._store.state_of(item) is State.COMMITTED
-            for owner, until in owners.items()
+            if item.bucket == bucket
+            for owner in owners
         ]
+
+    def end_of(self, owner: bytes, key: bytes) -> int:
+        """0: there is no such pin."""
+        if key not in self._pins:
+            return 0
+        item, owners = self._pins[key]
+        return owners.get(owner, 0) if self._store.state_of(item) is State.COMMITTED else 0
 
     def _sweep(self) -> None:
         """Drop pins whose object has left, so that they are never many more than the objects."""

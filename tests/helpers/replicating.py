@@ -335,6 +335,7 @@ class Cluster:
                 try:
                     self.drive(node, copy)
                     node.replicas.copy_done(copy.bucket, copy.session, self.now)
+                    node.journal.copied(copy.bucket)
                 except Failed:
                     node.replicas.copy_failed(copy.bucket, copy.session, self.now)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack
+from typing import Any
 
 import pytest
 from nodeside import KIB, MIB, MS, A, B, C, S, holds_of
@@ -12,7 +13,7 @@ from replicating import LOG, Cluster, Node, keys_in
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import SOFT_PIN
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replication import Role
+from p2pkv.replication import Copy, Role
 from p2pkv.store.objects import Reason
 
 K, L, M = keys_in(0, 3)
@@ -370,6 +371,30 @@ def test_pins_are_made_on_the_copies_as_well(cluster: Cluster, a: Node, b: Node)
     cluster.replicate()
     cluster.tick()
     assert len(b.sessions.pins) == 0
+
+
+@pytest.mark.parametrize("log_is_full", [False, True])
+def test_a_bucket_moves_with_more_pins_than_its_log_takes(log_is_full: bool) -> None:
+    keys = keys_in(0, 30)
+    with ExitStack() as stack, Cluster(stack, log=LOG._replace(in_flight_max=4)) as cluster:
+        a, b = cluster.start(A), cluster[B]
+        a.put(*keys)
+        a.ask(Kind.PIN, wire.Pin(keys, 60_000))
+        a.ask(Kind.PIN, wire.Pin(keys[:2], 90_000), session=a.session(b"other"))
+
+        def copy_and_write(node: Node, copy: Copy, drive: Any = cluster.drive) -> None:
+            drive(node, copy)
+            if log_is_full:
+                node.put(*keys_in(0, 4, "more"))
+
+        cluster.drive = copy_and_write
+        cluster.write(0, assigned=(B.node,))
+        cluster.run_until(lambda: B in a.replicas.by_bucket[0].followers)
+        cluster.replicate()
+        a.sessions.pins.unpin(a.client.owner, keys[10])
+        cluster.run_until(lambda: a.journal.reap(cluster.now) or 0 in b.replicas.served)
+        assert len(b.sessions.pins) == 31
+        assert not b.sessions.pins.end_of(a.client.owner, keys[10])
 
 
 def test_options_and_checksums_reach_the_copies(cluster: Cluster, a: Node, b: Node) -> None:
