@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from p2pkv.commands.output import size
-from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, default
+from p2pkv.config import ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
@@ -46,15 +46,15 @@ class Check(msgspec.Struct, frozen=True):
 # -- this machine ---------------------------------------------------------------------------------
 
 
-def machine(memory_bytes: int) -> Iterator[Check]:
-    """What can be told without a cluster."""
+def machine(memory_bytes: int, *, one_more: bool = False) -> Iterator[Check]:
+    """What can be told without a cluster. ``one_more``: a node is to fit beside those that run."""
     yield _python()
     for library in LIBRARIES:
         yield _library(library)
     yield _uvloop()
     yield _ucx()
     yield _gpu()
-    yield _shared_memory(memory_bytes)
+    yield _shared_memory(memory_bytes, one_more)
     yield _locked_memory(memory_bytes)
     yield _huge_pages()
     yield _open_files()
@@ -117,7 +117,7 @@ def _gpu() -> Check:
     return Check("gpu", "ok", "CUDA registers shared memory")
 
 
-def _shared_memory(memory_bytes: int) -> Check:
+def _shared_memory(memory_bytes: int, one_more: bool) -> Check:
     figures = os.statvfs(SHM_DIRECTORY)
     free = figures.f_bavail * figures.f_frsize
     found = f"{size(free)} free of {size(figures.f_blocks * figures.f_frsize)}"
@@ -127,9 +127,7 @@ def _shared_memory(memory_bytes: int) -> Check:
         f"a node with memory_limit_bytes = {size(memory_bytes)} does not fit: lower it, or "
         f"`mount -o remount,size={memory_bytes * 5 // 4} {SHM_DIRECTORY}` (containers: --shm-size)"
     )
-    # Where nodes run already, nobody has said that one more is to fit.
-    usual = memory_bytes == default(NodeConfig, "memory_limit_bytes")
-    if usual and any(name.startswith("p2pkv-") for name in os.listdir(SHM_DIRECTORY)):
+    if not one_more and any(name.startswith("p2pkv-") for name in os.listdir(SHM_DIRECTORY)):
         return Check(SHM_DIRECTORY, "note", found, f"beside the nodes that run here, {remedy}")
     return Check(SHM_DIRECTORY, "failed", found, remedy)
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from msgspec.structs import replace
 
 from p2pkv.commands.output import FAILED, Failure, print_json, print_table, progress
-from p2pkv.commands.parameters import Json, with_connection
-from p2pkv.config import ClientConfig, GiB, NodeConfig, default, parse_size
+from p2pkv.commands.parameters import CONNECTION, Json, with_parameters
+from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_size
 from p2pkv.errors import ClusterMismatch, P2PKVError
 
 if TYPE_CHECKING:
@@ -19,13 +19,18 @@ if TYPE_CHECKING:
 NODE_MEMORY = f"{default(NodeConfig, 'memory_limit_bytes') / GiB:g}GiB"
 
 
-@with_connection
+@with_parameters(CONNECTION, dict)
 def doctor(
-    config: ClientConfig,
+    given: dict[str, Any],
     *,
     memory: Annotated[
-        str, typer.Option(metavar="SIZE", help="What a node here is to hold (memory_limit_bytes).")
-    ] = NODE_MEMORY,
+        str | None,
+        typer.Option(
+            metavar="SIZE",
+            help="What one more node here is to hold. Default: memory_limit_bytes from the "
+            f"environment or the file, else {NODE_MEMORY}.",
+        ),
+    ] = None,
     measure: Annotated[
         bool, typer.Option(help="Measure each path to each node, with values of 16 MiB in all.")
     ] = True,
@@ -43,10 +48,15 @@ def doctor(
     failed.
     """
     from p2pkv.commands import checks as look
+    from p2pkv.commands.connection import client_config
 
-    memory_bytes = parse_size(memory, "memory")
+    config = client_config(given)
+    if memory is None:
+        memory_bytes = load(NodeConfig, {}, given["config"]).memory_limit_bytes
+    else:
+        memory_bytes = parse_size(memory, "memory")
     with progress("checking"):
-        checks = [*look.machine(memory_bytes), *look.etcd(config)]
+        checks = [*look.machine(memory_bytes, one_more=memory is not None), *look.etcd(config)]
         seeds = _check_cluster(config, checks)
         paths = (
             _measure(replace(config, etcd=None, seeds=seeds), checks) if measure and seeds else []

@@ -468,12 +468,29 @@ def test_doctor_does_not_count_a_running_node_s_memory_against_it(
     monkeypatch.setattr(checks, "SHM_DIRECTORY", str(tmp_path))
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1,) * 10))
 
-    def state_for(memory: int) -> str:
-        return next(c.state for c in checks.machine(memory) if c.check == str(tmp_path))
+    def state_for(one_more: bool) -> str:
+        found = checks.machine(2 << 30, one_more=one_more)
+        return next(c.state for c in found if c.check == str(tmp_path))
 
-    assert state_for(1 << 30) == "failed"
+    assert state_for(False) == "failed"
     (tmp_path / "p2pkv-n1-1").touch()
-    assert (state_for(1 << 30), state_for(2 << 30)) == ("note", "failed")
+    assert (state_for(False), state_for(True)) == ("note", "failed")
+
+
+def test_doctor_checks_the_memory_that_is_configured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[int] = []
+    monkeypatch.setattr(checks, "machine", lambda memory, **_: asked.append(memory) or ())
+    monkeypatch.setattr(checks, "etcd", lambda _: ())
+    monkeypatch.setattr("p2pkv.commands.doctor._check_cluster", lambda *_: ())
+    file = tmp_path / "p2pkv.toml"
+    file.write_text('memory_limit_bytes = "2GiB"\nseeds = ["tcp://127.0.0.1:1"]')
+    invoke("doctor", "--config", str(file))
+    monkeypatch.setenv("P2PKV_MEMORY_LIMIT_BYTES", "3GiB")
+    invoke("doctor", "--config", str(file))
+    invoke("doctor", "--memory", "4GiB")
+    assert asked == [2 << 30, 3 << 30, 4 << 30]
 
 
 # -- up and down ----------------------------------------------------------------------------------
