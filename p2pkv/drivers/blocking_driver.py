@@ -14,7 +14,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import Call, Countdown, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.direct import Direct, Outcome
-from p2pkv.drivers.pool import Pool
+from p2pkv.drivers.pool import Loan, Pool
 from p2pkv.drivers.reactor import Reactor
 from p2pkv.drivers.shared_index import Published
 from p2pkv.errors import ClosedClient, P2PKVError
@@ -48,9 +48,9 @@ class Driver(Protocol):
 class BlockingChannel(Channel):
     """One whose caller waits by itself."""
 
-    def __init__(self, shared: Shared, former: Channel | None = None) -> None:
+    def __init__(self, shared: Shared) -> None:
         self._reactor = Reactor()
-        super().__init__(shared, self._reactor, former=former)
+        super().__init__(shared, self._reactor)
 
     def exchange(
         self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None
@@ -73,41 +73,39 @@ class BlockingChannel(Channel):
         self.compare(calls, hedge)
         return outcomes(calls)
 
-    def anew(self) -> BlockingChannel:
-        """Another in its place: an interrupt may have come in the middle of anything."""
-        self.close()
-        return BlockingChannel(self._shared, self)
-
 
 class SocketDriver:
-    """For any thread."""
+    """For any thread. An interrupt ends its channel: it may come in the middle of anything."""
 
     def __init__(self, config: ClientConfig, router: Router) -> None:
         self._config = config
         self._shared = shared = Shared(config, router, Published(config))
         self._channels: Pool[BlockingChannel] = Pool(
-            config.connections_max, Channel.close, self._end
+            config.connections_max, partial(BlockingChannel, shared), Channel.close, self._end
         )
-        self._searching = threading.Lock()
+        self._searching = threading.RLock()
         self._table = router.table
         self.direct = Direct(config, router, shared.published, shared.abandoned, self._call)
 
     def _call(
         self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
     ) -> Outcome:
+        channels = self._channels
+        if channels.lost:  # with writes, maybe, that have to be cancelled first
+            return None
         try:
-            channel = self._channels.idle.pop()
+            loan = channels.idle.pop()
         except IndexError:
             return None
         try:
-            outcome = channel.call_directly(kind, keys, buffers, options, wait_ns)
+            outcome = loan.thing.call_directly(kind, keys, buffers, options, wait_ns)
         except BaseException:
-            self._channels.give(channel.anew())
+            channels.discard(loan)
             raise
         if type(outcome) is Begun and outcome.sent:
-            outcome.run = partial(self._run_on, channel)
+            outcome.run = partial(self._run_on, loan)
         else:
-            self._channels.give(channel)
+            channels.give(loan)
         return outcome
 
     def run(self, operation: Operation[T]) -> T:
@@ -119,12 +117,12 @@ class SocketDriver:
             first = operation.send(None)
         except StopIteration as stop:  # nobody had to be asked
             return stop.value  # type: ignore[no-any-return]
-        channel = self._channels.take(self._config.timeout_s) or BlockingChannel(self._shared)
-        return self._run_on(channel, operation, first)
+        return self._run_on(self._channels.take(self._config.timeout_s), operation, first)
 
     def _run_on(
-        self, channel: BlockingChannel, operation: Operation[T], first: Effect | None = None
+        self, loan: Loan[BlockingChannel], operation: Operation[T], first: Effect | None = None
     ) -> T:
+        channel, sound = loan.thing, True
         operation = in_order(operation, channel.session.id, self._shared.abandoned, first)
         try:
             effect = operation.send(None)
@@ -140,11 +138,13 @@ class SocketDriver:
         except P2PKVError:
             raise
         except BaseException:
-            channel = channel.anew()
+            sound = False
+            self._channels.discard(loan)
             raise
         finally:
             operation.close()
-            self._channels.give(channel)
+            if sound:
+                self._channels.give(loan)
             if self._table is not self._shared.router.table:
                 self._table = self._shared.router.table
                 self._tell_idle_channels()
@@ -154,16 +154,15 @@ class SocketDriver:
         idle = self._channels.idle
         for _ in range(len(idle)):
             try:
-                channel = idle.pop(0)
+                loan = idle.pop(0)
             except IndexError:
                 return
             try:
-                channel.leave_strangers(self._config.seeds)
+                loan.thing.leave_strangers(self._config.seeds)
             except BaseException:
-                channel = channel.anew()
+                self._channels.discard(loan)
                 raise
-            finally:
-                self._channels.give(channel)
+            self._channels.give(loan)
 
     def _carry_out(self, channel: BlockingChannel, effect: Effect) -> Any:
         if isinstance(effect, Exchange):
@@ -174,17 +173,21 @@ class SocketDriver:
 
     def _search(self, deadline_ns: int) -> Found:
         """One at a time: each takes a thread, an event loop and connections to etcd."""
-        if not self._searching.acquire(timeout=discovery.seconds_until(deadline_ns)):
-            return discovery.too_late(self._config)
         try:
+            if not self._searching.acquire(timeout=discovery.seconds_until(deadline_ns)):
+                return discovery.too_late(self._config)
             return discovery.find_blocking(self._config, deadline_ns)
-        finally:
-            self._searching.release()
+        finally:  # after an interrupt only the lock knows whether it was taken
+            try:  # noqa: SIM105 (``suppress`` could be interrupted)
+                self._searching.release()
+            except RuntimeError:
+                pass
 
     def path_to(self, to: Peer) -> str:
         """How the last operation's values travel to and from a node: shm, ucx, tcp, or zmq."""
         idle = self._channels.idle
-        return idle[-1].peers[to].path if idle and to in idle[-1].peers else "zmq"
+        peer = idle[-1].thing.peers.get(to) if idle else None
+        return peer.path if peer else "zmq"
 
     def close(self) -> None:
         if os.getpid() == self._shared.pid:

@@ -1,94 +1,130 @@
-"""Things that one thread at a time uses, kept for the next one."""
+"""Things that one thread at a time uses, kept for the next one.
+
+An interrupt may come between any two steps, also of the code that handles one. So nothing is
+counted in or out: a thing is in use for as long as somebody has its ``Loan``. ``Condition`` is
+avoided, as an interrupt can leave it locked.
+"""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Final, Generic, TypeVar
+from weakref import ref
 
+from p2pkv.clock import SECOND_NS, monotonic, seconds
 from p2pkv.errors import ClosedClient, DeadlineExceeded
 
 T = TypeVar("T")
+
+LOOK_S: Final = 0.1
+"""So often who waits looks by itself: nobody wakes it for a loan that is dropped."""
+
+
+class Loan(Generic[T]):
+    """The right to use a thing. If this is dropped, the thing is closed and its place is free."""
+
+    __slots__ = ("__weakref__", "key", "thing")
+
+    def __init__(self, thing: T, dropped: Callable[[ref[Loan[T]]], object]) -> None:
+        self.thing = thing
+        self.key = ref(self, dropped)
+        hash(self.key)  # which cannot be had for the first time once this is gone
 
 
 class Pool(Generic[T]):
     """At most so many of them, made as they are needed.
 
     To take one, or to give it back, is an operation on ``idle``, a list, and needs no lock. Whoever
-    gives one back calls ``attend`` unless ``attended`` is 0 then: so somebody who begins to wait
-    sees what was given back before, or is seen.
+    gives one back looks afterwards whether anybody waits: so somebody who begins to wait sees what
+    was given back before, or is seen.
     """
 
-    __slots__ = ("_changed", "_close", "_end", "_made", "_most", "attended", "closed", "idle")
-
-    def __init__(self, most: int, close: Callable[[T], None], end: Callable[[], None]) -> None:
-        """``close`` is called for each once the pool is closed, ``end`` after the last."""
-        self.idle: list[T] = []
-        self.attended = 0
-        """Threads that wait, and whether all is closed."""
-        self._changed = threading.Condition()
+    def __init__(
+        self, most: int, make: Callable[[], T], close: Callable[[T], None], end: Callable[[], None]
+    ) -> None:
+        """``close`` is called for each, again if it was interrupted; ``end`` after the last."""
+        self.idle: list[Loan[T]] = []
+        self.lost: set[ref[Loan[T]]] = set()
+        """Those that the next ``take`` closes."""
+        self.waiting = 0
+        self.closed = False
+        self._made: dict[ref[Loan[T]], T] = {}
+        self._lock = threading.RLock()
+        self._wakes: SimpleQueue[None] = SimpleQueue()
         self._most = most
-        self._made = 0
+        self._make = make
         self._close = close
         self._end = end
-        self.closed = False
 
-    def take(self, timeout_s: float) -> T | None:
-        """None: another is to be made, and given back. Raises ClosedClient, DeadlineExceeded."""
-        try:
-            return self.idle.pop()
-        except IndexError:
-            return self._wait(timeout_s)
+    def take(self, timeout_s: float) -> Loan[T]:
+        """Raises ClosedClient, DeadlineExceeded."""
+        if not self.lost:
+            try:
+                return self.idle.pop()
+            except IndexError:
+                pass
+        return self._wait(monotonic() + seconds(timeout_s))
 
-    def give(self, thing: T) -> None:
-        self.idle.append(thing)
-        if self.attended:
-            self.attend()
+    def give(self, loan: Loan[T]) -> None:
+        self.idle.append(loan)
+        if self.waiting or self.closed:
+            self._attend()
 
-    def attend(self) -> None:
-        with self._changed:
-            if self.closed:
-                self._close_idle()
-            self._changed.notify()
+    def discard(self, loan: Loan[T]) -> None:
+        """Close it now, instead of giving it back."""
+        self.lost.add(loan.key)
+        self._attend()
 
     def close(self) -> None:
         """Close what nobody uses, and the rest as it comes back."""
-        with self._changed:
-            if not self.closed:
-                self.closed = True
-                self.attended += 1
-            self._close_idle()
-            self._changed.notify_all()
+        self.closed = True
+        self._attend()
 
-    def _wait(self, timeout_s: float) -> T | None:
-        taken: list[T] = []
-        with self._changed:
-            self.attended += 1
-            try:
-                if not self._changed.wait_for(lambda: self._try(taken), timeout_s):
+    def _attend(self) -> None:
+        with self._lock:
+            self._tidy()
+            if self._wakes.qsize() < self.waiting:
+                self._wakes.put(None)
+
+    def _wait(self, deadline_ns: int) -> Loan[T]:
+        self.waiting += 1
+        try:
+            while (loan := self._try()) is None:
+                left_s = (deadline_ns - monotonic()) / SECOND_NS
+                if left_s <= 0:
                     raise DeadlineExceeded(
                         f"all connections_max = {self._most} connections are in use"
                     )
-            finally:
-                self.attended -= 1
+                with suppress(Empty):
+                    self._wakes.get(timeout=min(left_s, LOOK_S))
+            return loan
+        finally:
+            self.waiting -= 1
+
+    def _try(self) -> Loan[T] | None:
+        with self._lock:
+            self._tidy()
             if self.closed:
                 raise ClosedClient("the client is closed")
-        return taken[0] if taken else None
+            with suppress(IndexError):
+                return self.idle.pop()
+            if len(self._made) >= self._most:
+                return None
+            loan = Loan(self._make(), self.lost.add)
+            self._made[loan.key] = loan.thing
+            return loan
 
-    def _try(self, taken: list[T]) -> bool:
-        if self.closed:
-            return True
-        try:
-            taken.append(self.idle.pop())
-        except IndexError:
-            if self._made >= self._most:
-                return False
-            self._made += 1
-        return True
-
-    def _close_idle(self) -> None:
-        while self.idle:
-            self._close(self.idle.pop())
-            self._made -= 1
-        if not self._made:
+    def _tidy(self) -> None:
+        with suppress(IndexError):
+            while self.closed:
+                self.lost.add(self.idle.pop().key)
+        for key in list(self.lost):
+            if key in self._made:
+                self._close(self._made[key])
+                self._made.pop(key, None)
+            self.lost.discard(key)
+        if self.closed and not self._made:
             self._end()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from itertools import count
 from typing import Any
 
 import pytest
@@ -250,6 +252,44 @@ def test_so_is_one_that_is_interrupted(patient: None, kv: Any, a: Owner) -> None
     assert kv.put(A[0], b"next") == 2
     interrupted, cancel, _ = a.asked
     assert cancel.body.requests == [interrupted.request]
+
+
+def interrupted_at(step: int, call: Callable[[], object]) -> bool:
+    """Whether it came so far. Steps are where signals are handled, on the way to a channel and
+    back: as a function begins, and after a native one."""
+    steps = count()
+
+    def look(frame: Any, event: str, _: object) -> None:
+        name = os.path.basename(frame.f_code.co_filename)
+        ours = name in ("client.py", "blocking_driver.py", "pool.py")
+        if ours and event in ("call", "c_return") and next(steps) == step:
+            raise KeyboardInterrupt
+
+    try:
+        sys.setprofile(look)
+        call()
+    except KeyboardInterrupt:
+        return True
+    finally:
+        sys.setprofile(None)
+    return False
+
+
+@pytest.mark.parametrize("way", ["direct", "begun", "operation"])
+def test_no_interrupt_costs_a_connection(
+    way: str, a: Owner, b: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if way == "begun":
+        monkeypatch.setattr(direct, "_wait_ns", lambda _: 0)
+    a.table = b.table = table_of(a.endpoint, b.endpoint)
+    with Client(seeds=a.endpoint, timeout=10, connections_max=1) as kv:
+        put = kv.put_from if way == "operation" else kv.put
+        for step in count():
+            for _ in range(2):  # the second makes the data connection
+                assert kv.put(A[0], b"next") == 2
+            if not interrupted_at(step, lambda: put(A[0], b"interrupted")):
+                break
+        assert step > 3
 
 
 def test_what_is_wrong_with_arguments_is_told_and_nothing_is_sent(kv: Any, a: Owner) -> None:

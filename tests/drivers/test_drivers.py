@@ -581,7 +581,6 @@ async def test_an_interrupted_call_leaves_no_half_message() -> None:
             driver.driver.run(interrupted())
         assert kinds(await driver.ask(put(b"x" * MIB))) == [Kind.STATUSES]
         assert len(peer.hellos) == 2
-        assert peer.heads[-1].request == 3
     driver.driver.close()
 
 

@@ -15,7 +15,7 @@ class Log:
     def __init__(self, most: int = 2) -> None:
         self.closed: list[str] = []
         self.ends = 0
-        self.pool = Pool[str](most, self.closed.append, self.end)
+        self.pool = Pool[str](most, iter("abc").__next__, self.closed.append, self.end)
 
     def end(self) -> None:
         self.ends += 1
@@ -23,57 +23,56 @@ class Log:
 
 def test_the_last_one_given_back_is_taken_first() -> None:
     pool = Log().pool
-    assert pool.take(1.0) is None  # make one
-    assert pool.take(1.0) is None
-    pool.give("a")
-    pool.give("b")
-    assert (pool.take(1.0), pool.take(1.0)) == ("b", "a")
+    a, b = pool.take(1.0), pool.take(1.0)
+    pool.give(a)
+    pool.give(b)
+    assert (pool.take(1.0), pool.take(1.0)) == (b, a)
 
 
 def test_there_are_no_more_than_so_many() -> None:
     pool = Log(1).pool
-    assert pool.take(1.0) is None
+    a = pool.take(1.0)
     with pytest.raises(DeadlineExceeded, match="connections_max = 1"):
         pool.take(0.01)
-    pool.give("a")
-    assert pool.take(1.0) == "a"
+    pool.give(a)
+    assert pool.take(1.0) is a
 
 
-@pytest.mark.parametrize("by_hand", [False, True])
-def test_who_waits_gets_what_comes_back(by_hand: bool) -> None:
-    pool = Log(1).pool
-    pool.take(1.0)
-    taken: list[str | None] = []
-    thread = threading.Thread(target=lambda: taken.append(pool.take(20.0)))
+@pytest.mark.parametrize(("how", "next_one"), [("give", "a"), ("discard", "b"), ("drop", "b")])
+def test_who_waits_gets_the_place_that_is_left(how: str, next_one: str) -> None:
+    log = Log(1)
+    pool = log.pool
+    a = pool.take(1.0)
+    taken: list[str] = []
+    thread = threading.Thread(target=lambda: taken.append(pool.take(20.0).thing))
     thread.start()
-    wait_until(lambda: pool.attended, "it waits")
-    if by_hand:  # as those do who save the call
-        pool.idle.append("a")
-        pool.attend()
+    wait_until(lambda: pool.waiting, "it waits")
+    if how == "drop":
+        del a
     else:
-        pool.give("a")
+        getattr(pool, how)(a)
     thread.join()
-    assert taken == ["a"]
-    assert not pool.attended
+    assert taken == [next_one]
+    assert log.closed == ([] if how == "give" else ["a"])
+    assert not pool.waiting
 
 
 def test_closing_closes_the_idle_at_once_and_others_as_they_come_back() -> None:
     log = Log()
     pool = log.pool
-    pool.take(1.0)
-    pool.take(1.0)
-    pool.give("a")
+    a, b = pool.take(1.0), pool.take(1.0)
+    pool.give(a)
     pool.close()
     assert (log.closed, log.ends) == (["a"], 0)
+    pool.give(b)
+    assert (log.closed, log.ends) == (["a", "b"], 1)
     with pytest.raises(ClosedClient):
         pool.take(1.0)
-    pool.give("b")
-    assert (log.closed, log.ends) == (["a", "b"], 1)
 
 
 def test_closing_ends_the_waiting() -> None:
     pool = Log(1).pool
-    pool.take(1.0)
+    _held = pool.take(1.0)
     errors: list[Exception] = []
 
     def wait() -> None:
@@ -84,7 +83,7 @@ def test_closing_ends_the_waiting() -> None:
 
     thread = threading.Thread(target=wait)
     thread.start()
-    wait_until(lambda: pool.attended, "it waits")
+    wait_until(lambda: pool.waiting, "it waits")
     pool.close()
     thread.join()
     assert len(errors) == 1
