@@ -166,9 +166,24 @@ def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
 
 def test_too_many_range_marks_empty_their_bucket_alone(rig):
     rig.put(b"a"), rig.put(b"b", 1)
-    for letter in b"wxyz":
-        rig.disk.void_range(0, bytes([letter]) * 1024)
+    for n in range(256):
+        rig.disk.void_range(0, b"%1024d" % n)
     assert rig.keys() == [b"b"]
+
+
+@pytest.mark.parametrize(("swept", "left"), [(True, [b"a", b"b"]), (False, [b"b"])])
+def test_range_marks_beyond_a_page_cost_other_blocks_only_at_a_restart(rig, swept, left):
+    rig.put(b"a"), rig.put(b"b", 1), rig.put(b"z" * 1024)
+    rig.disk.flush()
+    for letter in b"vwxyz":
+        rig.disk.void_range(0, bytes([letter]) * 1024)
+    assert rig.disk.find(0, b"a", 0)
+    assert not rig.disk.find(0, b"z" * 1024, 0)
+    if swept:
+        rig.disk.work(0)
+    rig.device.kill()
+    rig.reopen()
+    assert rig.keys() == left
 
 
 def test_the_same_range_again_takes_no_other_mark(rig):
@@ -176,6 +191,7 @@ def test_the_same_range_again_takes_no_other_mark(rig):
     for i in range(8):
         rig.put(b"z" * 1000 + b"%d" % i)
         rig.disk.void_range(0, b"z" * 1000)
+    rig.reopen()
     assert rig.keys() == [b"a"]
 
 

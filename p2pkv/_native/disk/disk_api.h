@@ -141,7 +141,7 @@ struct p2pkv_disk_range {
 
 /* Voids the range's blocks that were begun by now, with stamps up to this, by one mark. Until that
  * is swept, in a second or so, they are still counted. A bucket whose unswept marks exceed a page
- * loses all its blocks. */
+ * loses all its blocks if it is opened anew meanwhile, and at once if they exceed 256 KiB. */
 P2PKV_EXPORT void p2pkv_disk_void_range(struct p2pkv_disk *disk, uint32_t bucket,
                                         const struct p2pkv_disk_range *range, uint64_t stamp);
 /* Voids all its blocks and zeroes its note, in constant time. */

@@ -86,6 +86,8 @@ bool disk_load_bucket(Disk *disk, uint32_t number) {
 static void save_bucket(Disk *disk, uint32_t number, bool let_go) {
     struct bucket *bucket = &disk->buckets[number];
     struct bucket_page page = {bucket->record};
+    if (page.record.range_bytes > sizeof page.ranges) /* until they are swept, no block is loaded */
+        page.record.floor = UINT64_MAX, page.record.range_bytes = 0;
     uint64_t length = sizeof page.record + page.record.range_bytes;
     if (page.record.range_bytes)
         memcpy(page.ranges, bucket->ranges, page.record.range_bytes);

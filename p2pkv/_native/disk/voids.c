@@ -2,6 +2,8 @@
 
 #include "private.h"
 
+enum { RANGE_BYTES_MAX = 256 << 10 }; /* of a bucket's marks, which each look-up goes through */
+
 bool disk_void_at(Disk *disk, uint64_t position) {
     const struct entry *entry = disk_live_entry(disk, position);
     if (entry != NULL) {
@@ -171,7 +173,7 @@ static bool add_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_
                      uint64_t stamp) {
     uint64_t at = bucket->record.range_bytes;
     uint64_t end = at + sizeof(struct range_mark) + range->prefix_length + range->last_length;
-    uint8_t *grown = end + sizeof bucket->record <= PAGE ? realloc(bucket->ranges, end) : NULL;
+    uint8_t *grown = end <= RANGE_BYTES_MAX ? realloc(bucket->ranges, end) : NULL;
     if (grown == NULL)
         return false;
     struct range_mark *mark = (void *)(grown + at);
