@@ -191,7 +191,8 @@ class DiskRequests:
         return [b for b in buckets if b in self._admission.primary and self._tier.disk.count(b)]
 
     def _scan(self, kind: int, body: wire.Scan, run: Run, now: int) -> Answer:
-        """Memory first: a key that leaves it meanwhile is on disk, and none leaves the disk so."""
+        """Memory first: a key that leaves it meanwhile is on disk. One that is loaded meanwhile may
+        lose its block, as by a new end, so those are looked up last."""
 
         def complete(response: Response) -> Answer:
             if response[0] != Kind.PAGE:
@@ -201,7 +202,17 @@ class DiskRequests:
                 return response
             afters = [(b, body.after if b == body.buckets[0] else b"") for b in buckets]
             read = partial(self._pages.first, body.limit + 1, afters, body.prefix, monotonic())
-            merge = partial(self._ranges.merge, body, response[1])
+            loaded: list[Place] = []
+            self._tier.loads.watchers.add(loaded.extend)
+
+            def merge(blocks: list[Block]) -> Answer:
+                self._tier.loads.watchers.remove(loaded.extend)
+                ours = [(b, k) for b, k in loaded if b in buckets and k.startswith(body.prefix)]
+                keys, now = [key for _, key in ours], monotonic()
+                rows = zip(ours, self._store.presence([b for b, _ in ours], keys, now), strict=True)
+                blocks += [Block(key, b, p.stamp, p.size) for (b, key), p in rows if p]
+                return self._ranges.merge(body, response[1], blocks)
+
             return self._after(self._tier.threads, read, merge)
 
         return mapped(run(self._handlers[kind], now), complete)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -50,6 +50,8 @@ class Loads:
     def __init__(self, call: Callable[..., Any], disk: Disk, memory_bytes: int) -> None:
         self.joined = 0
         """Blocks that were on their way already when they were asked for."""
+        self.watchers: set[Callable[[Iterable[Place]], object]] = set()
+        """Are told the places of each load that ends."""
         self.fd, self._done = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._call = call
         self._disk = disk
@@ -141,6 +143,8 @@ class Loads:
                 del self._load_of[place]
             self._call("commit_load", address, now)
             try:
+                for tell in self.watchers:
+                    tell(load.sizes)
                 for wish in load.wishes:
                     wish.loads -= 1
                     if wish.then and not wish.loads:

@@ -1,6 +1,7 @@
 """Handlers over a real store and disk, whose reads are done only when the test says so."""
 
 import asyncio
+from concurrent.futures import Future
 from contextlib import closing
 from random import Random
 
@@ -128,6 +129,20 @@ async def test_pin_and_expire_load_the_value_and_its_end_goes_to_disk(host):
     assert host.read(b"timed") == b"2"
     host.now = monotonic() + 3601 * S
     assert not host.has(b"timed")
+
+
+async def test_a_scan_sees_a_key_whose_end_changes_while_the_disk_is_listed(host, monkeypatch):
+    host.stow({b"k": b"value"})
+    listing = Future()
+    monkeypatch.setattr(host.store.tier.threads, "submit", lambda job: listing)
+    page = asyncio.get_running_loop().create_future()
+    bucket = ring.bucket_of(b"k", host.BUCKETS)
+    host.begin(Kind.SCAN, wire.Scan(buckets=[bucket], prefix=b"", after=b"", limit=9)).then(
+        page.set_result
+    )
+    host.done(Kind.EXPIRE, wire.Expire([b"k"], 3_600_000))
+    listing.set_result(list(host.disk.blocks([bucket], host.now)))
+    assert (await page)[1] == wire.Page([b"k"], [5], 1, OK)
 
 
 async def test_a_write_that_waits_for_the_disk_can_be_cancelled(host):
