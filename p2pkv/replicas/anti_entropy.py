@@ -5,9 +5,9 @@ that memory did not keep. Comparing finds these, and would find mistakes of ours
 
 What a copy lacks, or has another write of, is written again through the log, if all copies have
 room for it. What the primary lacks is put back if the copy is of the same write that was corrupt
-here, or that this node gave up when it was a backup and now has room for; else the copies give it
-up. Everything goes through the log, so it takes its place among the
-writes of clients, and needs no rules of its own.
+here, or that this node gave up when it was a backup and now has room for; if no copy is of use,
+all give it up. Everything goes through the log, so it takes its place among the writes of clients,
+and needs no rules of its own.
 
 Notes are of the memory. A node that has the same write on its disk does not lack it.
 """
@@ -43,7 +43,7 @@ from p2pkv.store.digests import (
     slices,
     unpack,
 )
-from p2pkv.store.objects import METADATA_BYTES, Object, extent_bytes
+from p2pkv.store.objects import METADATA_BYTES, Object, Reason, extent_bytes
 from p2pkv.types import BucketId, Member
 
 log = logging.getLogger("p2pkv.comparing")
@@ -66,6 +66,8 @@ class Copies(NamedTuple):
     answers: dict[Member, wire.Compared]
     stamps: dict[Member, dict[int, int]]
     """Of a slice."""
+    tenure: int
+    """In which this node asked for the note."""
 
 
 class Peers(Protocol):
@@ -152,7 +154,10 @@ class AntiEntropy:
         differing = [m for m, answer in copies.answers.items() if answer.digest != note.digest]
         if differing:
             self.differing_total += not (self._store.tier or all(map(self._has_disk, differing)))
+            resent = self.resent_total
             await self._look_closer(bucket, note.objects, members)
+            if self.resent_total > resent:  # pins do not pass to the objects that copies got anew
+                self._journal.copied(bucket)
         elif len(copies.answers) == len(members):
             self._missing.set(bucket, {})
             self._tell_lacking(bucket)
@@ -165,6 +170,7 @@ class AntiEntropy:
         self, bucket: BucketId, part: Slice | None, members: Sequence[Member]
     ) -> Copies | None:
         """The notes of all copies as of one operation; None if this node made none."""
+        tenure = self._replicas.by_bucket[bucket].tenure
         outcome = Outcome(1, lambda done: done.statuses[0])
         self._journal.compare(bucket, part, outcome)
         outcome.close()
@@ -172,7 +178,7 @@ class AntiEntropy:
         note = self._journal.notes.last(bucket)
         if status is not Status.OK or note is None:
             return None
-        copies = Copies(note, {}, {})
+        copies = Copies(note, {}, {}, tenure)
         waiting = list(members)
         for _ in range(ASKED_MAX):
             waiting = await self._ask(bucket, copies, waiting)
@@ -209,20 +215,14 @@ class AntiEntropy:
             copies = await self._noted(bucket, part, members)
             if copies is None or len(copies.answers) < len(members):
                 return
+            wanted: set[int] = set()
             for member in members:
                 await self._add_stored(bucket, member, copies.note, copies.stamps[member])
                 found = difference(copies.note, copies.stamps[member])
                 missing[member] += len(found.missing)
+                wanted.update(found.missing, found.stale)
                 self._report(bucket, member, found, copies.stamps[member])
-            for member in members:
-                extra = difference(copies.note, copies.stamps[member]).extra
-                await self._mend_extra(bucket, member, extra, copies.stamps[member])
-            wanted = {
-                hash_
-                for member in members
-                for found in [difference(copies.note, copies.stamps[member])]
-                for hash_ in (*found.missing, *found.stale)
-            }
+            await self._mend_extra(bucket, copies)
             if wanted and self._resend(bucket, wanted, copies):
                 self._turns.doubt(bucket)
         self._missing.set(bucket, missing)
@@ -250,12 +250,7 @@ class AntiEntropy:
     def _report(
         self, bucket: int, member: Member, found: Difference, stamps: Mapping[int, int]
     ) -> None:
-        corrupt = self._journal.corrupt
-        extra = [
-            h
-            for h in found.extra
-            if (bucket, h) not in corrupt and not self._gave_up(bucket, h, stamps[h])
-        ]
+        extra = [h for h in found.extra if not self._has_lost(bucket, h, stamps[h])]
         if self._store.tier or self._has_disk(member):
             extra = []  # they are on a disk, or were: nobody is told what goes there or comes back
         self.stale_total += len(found.stale)
@@ -280,65 +275,81 @@ class AntiEntropy:
                 continue
             if sent == RESEND_KEYS or total >= RESEND_BYTES:
                 break
-            if self._journal.repair(bucket, item.key, item):
+            if self._is_whole(item) and self._journal.repair(bucket, item.key, item):
                 sent, total, room = sent + 1, total + item.size, room - item.extent_bytes
         self.resent_total += sent
         self.resent_bytes_total += total
         return sent > 0
 
-    async def _mend_extra(
-        self, bucket: int, member: Member, hashes: Sequence[int], stamps: Mapping[int, int]
-    ) -> None:
-        """Objects that only the other copy has."""
-        corrupt = self._journal.corrupt
-        for hash_ in hashes:
-            stamp = stamps[hash_]
-            was = corrupt.pop((bucket, hash_), None)
-            if was is not None and was[0] == stamp:
-                await self._restore(bucket, member, hash_, stamp, was[1])
-            elif self._gave_up(bucket, hash_, stamp):
-                await self._restore(bucket, member, hash_, stamp, None)
-        unknown = [h for h in hashes if (bucket, h) not in corrupt][:FETCH_KEYS]
-        if unknown:
-            fetched, _ = await self._fetch(bucket, member, unknown, values=False)
-            for entry in fetched:
-                self._journal.repair(bucket, entry.key, None)
+    def _is_whole(self, item: Object) -> bool:
+        """What is written again replaces every copy, also the good ones of a corrupt value."""
+        with holding(self._store, item.bucket, [item.key], 0) as held:
+            corrupt = self._store.corrupt_among(filter(None, held))
+            self._store.remove_batch(corrupt, Reason.CORRUPT)
+        return not corrupt
 
-    def _gave_up(self, bucket: int, hash_: int, stamp: int) -> bool:
-        """Whether this node had that write, or should have, and gave it up as a backup."""
-        return self._journal.given_up.get((bucket, hash_)) == stamp
+    async def _mend_extra(self, bucket: int, copies: Copies) -> None:
+        """Objects that only other copies have. Giving one up takes it from all of them, so each
+        is tried first."""
+        extra = {m: difference(copies.note, stamps).extra for m, stamps in copies.stamps.items()}
+        kept: set[int] = set()
+        for member, hashes in extra.items():
+            for hash_ in hashes:
+                stamp = copies.stamps[member][hash_]
+                wanted = hash_ not in kept and self._has_lost(bucket, hash_, stamp)
+                if wanted and await self._restore(bucket, member, hash_, stamp, copies.tenure):
+                    kept.add(hash_)
+        for member, hashes in extra.items():
+            if useless := [h for h in hashes if h not in kept][:FETCH_KEYS]:
+                fetched, _ = await self._fetch(bucket, member, useless, values=False)
+                for entry in fetched:
+                    self._journal.repair(bucket, entry.key, None)
+
+    def _has_lost(self, bucket: int, hash_: int, stamp: int) -> bool:
+        """Whether that write was corrupt here, or this node gave it up as a backup."""
+        given_up = self._journal.given_up.get((bucket, hash_)) == stamp
+        return given_up or self._corrupt_sum(bucket, hash_, stamp) is not None
+
+    def _corrupt_sum(self, bucket: int, hash_: int, stamp: int) -> int | None:
+        """The checksum of that write (0: not known), if it was corrupt here."""
+        was = self._journal.corrupt.get((bucket, hash_))
+        return was[1] if was and was[0] == stamp else None
 
     async def _restore(
-        self, bucket: int, member: Member, hash_: int, stamp: int, checksum: int | None
-    ) -> None:
-        """Take back from a copy what this node lacks, if it still is of the same write.
+        self, bucket: int, member: Member, hash_: int, stamp: int, tenure: int
+    ) -> bool:
+        """Take back from a copy what this node has lost. False: that copy is of no use. True: it
+        is back, or may come at a later turn.
 
-        ``checksum``: of what was corrupt here (0: not known), which is not taken without one. None:
-        it was given up for want of room, and comes back only if there is room now.
+        What was corrupt is not taken without a checksum; what was given up, only if there is room.
         """
         entries, value = await self._fetch(bucket, member, [hash_], values=True)
         if len(entries) != 1 or entries[0].stamp != stamp:
-            return
-        entry = entries[0]
+            return True
+        entry, checksum = entries[0], self._corrupt_sum(bucket, hash_, stamp)
         expected = checksum or entry.checksum
         if checksum is None and extent_bytes(entry.size) > min(self._room()):
-            return
+            return False
         if checksum is not None and not expected:
-            return
+            return False
         [item] = allocate(self._store, bucket, [entry], self._now())
         if item is None:
-            return
+            return False
         item.checksum = expected
         self._store.hold_batch([item])  # the bucket may leave while the rest is fetched
         try:
             there = await self._take_rest(item, member, hash_, stamp, value)
             self._store.seal_batch([item])
             whole = there and not self._store.corrupt_among([item])
-            if whole and self._journal.repair(bucket, item.key, item):
+            # The log knows what was written since the note only if this node has led throughout.
+            led = self._replicas.by_bucket[bucket].tenure == tenure
+            if whole and led and self._journal.repair(bucket, item.key, item):
                 self._journal.given_up.pop((bucket, hash_), None)
+                self._journal.corrupt.pop((bucket, hash_), None)
                 self.restored_total += 1
             else:
                 self._store.abort_batch([item])
+            return whole or not there
         finally:
             self._store.release_batch([item])
 

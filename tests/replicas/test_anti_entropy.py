@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, cast
 
@@ -206,6 +206,27 @@ def test_what_is_corrupt_everywhere_is_not_put_back(cluster: Compared) -> None:
     assert all(K not in node.content() for node in cluster.nodes.values())
 
 
+@pytest.mark.parametrize("bad", [B, C])
+def test_one_good_copy_is_enough(cluster: Compared, bad: Member) -> None:
+    for node in cluster.nodes.values():
+        give_checksum(node, K)
+    damage(cluster[bad], K)
+    find_corrupt(cluster[A], K)
+    cluster.compare(rounds=2)
+    assert cluster[bad].content()[K][0] == VALUE
+    assert same(cluster)
+
+
+def test_what_is_corrupt_here_is_not_written_over_good_copies(cluster: Compared) -> None:
+    for node in cluster.nodes.values():
+        give_checksum(node, K)
+    damage(cluster[A], K)
+    lose(cluster[B], K)
+    cluster.compare(rounds=2)
+    assert cluster[C].content()[K][0] == VALUE
+    assert same(cluster)
+
+
 def test_what_was_corrupt_and_was_written_anew_is_not_overwritten(cluster: Compared) -> None:
     a = cluster[A]
     find_corrupt(a, K)
@@ -375,6 +396,16 @@ def test_an_object_keeps_its_time_to_live_when_it_is_written_again(cluster: Comp
     assert abs(item_of(cluster[B], K).expires_at - before) < 1_000_000_000
 
 
+def test_an_object_stays_pinned_on_all_copies_when_it_is_written_again(cluster: Compared) -> None:
+    cluster[A].ask(Kind.PIN, wire.Pin([K], 600_000))
+    cluster.settle()
+    lose(cluster[B], K)
+    cluster.compare(rounds=2)
+    for node in cluster.nodes.values():
+        node.evict(K)
+        assert K in node.content()
+
+
 def test_an_object_that_is_written_again_is_evicted_only_afterwards(
     cluster: Compared,
 ) -> None:
@@ -458,6 +489,20 @@ def wire_sum(value: bytes) -> int:
     return checksums_of([memoryview(value)])[0]
 
 
+def at_fetch(cluster: Compared, then: Callable[[], Lost | None]) -> None:
+    """K is corrupt at A. ``then`` comes between each fetch of it and the answer, or loses that."""
+    give_checksum(cluster[A], K)
+    find_corrupt(cluster[A], K)
+    exchange = cluster.peers[A].exchange
+
+    async def overtaken(requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]:
+        replies, body = await exchange(requests, deadline_ns), requests[0].body
+        lost = then() if isinstance(body, wire.Fetch) and body.values else None
+        return [lost] if lost else replies
+
+    cluster.peers[A].exchange = overtaken  # type: ignore[method-assign]
+
+
 @pytest.mark.parametrize(
     ("kind", "body", "restored"),
     [
@@ -467,19 +512,42 @@ def wire_sum(value: bytes) -> int:
     ],
 )
 def test_what_is_deleted_while_it_is_fetched_does_not_come_back(
-    cluster: Compared, monkeypatch: pytest.MonkeyPatch, kind: Kind, body: wire.Body, restored: bool
+    cluster: Compared, kind: Kind, body: wire.Body, restored: bool
 ) -> None:
-    primary, exchange = cluster[A], cluster.peers[A].exchange
-    give_checksum(primary, K)
-    primary.store.remove_batch([item_of(primary, K)], Reason.CORRUPT)
+    def delete() -> None:
+        cluster[A].ask(kind, body, [])
+        cluster.replicate()
 
-    async def overtaken(requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]:
-        replies = await exchange(requests, deadline_ns)
-        if isinstance(requests[0].body, wire.Fetch) and requests[0].body.values:
-            primary.ask(kind, body, [])
-            cluster.replicate()
-        return replies
-
-    monkeypatch.setattr(cluster.peers[A], "exchange", overtaken)
+    at_fetch(cluster, delete)
     cluster.compare()
-    assert (primary.store.find(BUCKET, K, 0) is not None) == restored
+    assert (cluster[A].store.find(BUCKET, K, 0) is not None) == restored
+
+
+@pytest.mark.parametrize("trouble", ["no answer", "another range is deleted"])
+def test_what_cannot_be_got_back_now_is_kept_for_later(cluster: Compared, trouble: str) -> None:
+    def disturb() -> Lost | None:
+        if trouble == "no answer":
+            return Lost("no answer", deadline=True)
+        cluster[A].ask(Kind.DELETE_RANGE, wire.DeleteRange(buckets=[0], prefix=b"other", limit=8))
+        cluster.replicate()
+        return None
+
+    at_fetch(cluster, disturb)
+    assert cluster.compare().restored_total == 0
+    del cluster.peers[A].exchange
+    side = cluster.compare()
+    assert (side.restored_total, side.extra_total) == (1, 0)
+    assert cluster[A].content()[K][0] == VALUE
+
+
+def test_what_another_primary_deleted_meanwhile_does_not_come_back(cluster: Compared) -> None:
+    def delete_at_b() -> None:
+        cluster.write(0, assigned=(B.node, A.node, C.node))
+        cluster.settle()
+        cluster[B].delete(K)
+        cluster.write(0, assigned=(A.node, B.node, C.node))
+        cluster.settle()
+
+    at_fetch(cluster, delete_at_b)
+    cluster.compare()
+    assert all(K not in node.content() for node in cluster.nodes.values())
