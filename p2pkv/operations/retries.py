@@ -3,6 +3,8 @@
 Rules of retrying, for each request that got no answer:
 
 * A read may be sent again, to anyone; a get also if its node is only late (``hedging``).
+* No backup is asked by a ring that was known to be old as the call began: it may name copies that
+  have missed a delete.
 * What a hot copy does not answer is asked of the owner at once.
 * A write is sent again *as the same request* to the same member: the member keeps its recent
   answers and does not run it twice. If it no longer keeps them, or has begun the session anew, the
@@ -179,7 +181,10 @@ def _rounds(
         yield from run.choose_holders(table)
     while True:
         answers: list[Answer] = []
-        if run.may_hedge and ctx.router.hedging.rests:
+        if run.lost and op.any_copy and table.backups and run.is_old(table):
+            yield from ctx.refresh(dict.fromkeys(run.lost, False))
+            table = run.follow_ring(table)
+        elif run.may_hedge and ctx.router.hedging.rests:
             table = yield from run.find_late(table)
         if sent := run.requests(table):
             began, run.brief = ctx.clock(), ctx.is_brief
@@ -226,6 +231,9 @@ class _Run:
         self.why: dict[int, str] = {}
         self.lost: dict[Peer, int] = {}
         """Who gave no answer to a read, and how often copies are still asked instead."""
+        self.declined: dict[int, set[Peer]] = {}
+        """Who has said of each item that it cannot answer."""
+        self.revision_heard = ctx.router.revision_heard
         self.freshly_lost = False
         self.at_once = True
         self.brief = False
@@ -279,15 +287,18 @@ class _Run:
 
     def _groups(self, table: Table) -> dict[int, list[int]]:
         """The pending items, by whom they are asked of."""
-        groups, hedging = self._split(table, self.pending, set()), self.ctx.router.hedging
-        detoured, self.detoured = self.detoured, False
+        hedging, detoured, self.detoured = self.ctx.router.hedging, self.detoured, False
+        if old := self.is_old(table):
+            groups = table.split(self.op.buckets, self.pending)
+        else:
+            groups = self._split(table, self.pending, set())
         if not self.may_hedge:
             if detoured:
                 hedging.in_vain(len(groups))
             return groups
         if not self.why:  # none is a repeat
             hedging.asked(len(groups))
-        if self.late and table.revision >= self.ctx.router.revision_heard:
+        if self.late and not old:
             detours = self._split(table, self.pending, self.late)
             if detours != groups and hedging.spend(len(detours) - len(groups)):
                 self.detoured = True
@@ -298,14 +309,17 @@ class _Run:
         if not ((late or self.lost) and self.op.any_copy and table.backups):
             return table.split(self.op.buckets, items)
         fit = self.ctx.router.welcomes.able
-        return table.split_around(self.op.buckets, items, self.lost, late, fit)
+        return table.split_around(self.op.buckets, items, self.lost, late, fit, self.declined)
+
+    def is_old(self, table: Table) -> bool:
+        """The router's revision is the lower one once the cluster was made anew."""
+        return table.revision < min(self.revision_heard, self.ctx.router.revision_heard)
 
     def find_late(self, table: Table) -> Operation[Table]:
-        """Returns the ring to go around them by: an old one may name copies that miss deletes."""
+        """Returns the ring to go around them by."""
         router = self.ctx.router
         self.late |= router.hedging.late(self.ctx.clock())
-        old = table.revision < router.revision_heard
-        if self.late and old and not self.unanswered and router.hedging.spend(1):
+        if self.late and self.is_old(table) and not self.unanswered and router.hedging.spend(1):
             yield from self.ctx.refresh(dict.fromkeys(self.late, False))
         return self.follow_ring(table)
 
@@ -314,7 +328,7 @@ class _Run:
         router, late = self.ctx.router, self.late | {request.to for request in overdue}
         items = [i for one in sent if one.request in overdue for i in one.items]
         others = [table.members[index] for index in self._split(table, items, late)]
-        needed = len(others) + (table.revision < router.revision_heard)
+        needed = len(others) + self.is_old(table)
         if not late.isdisjoint(others) or needed > router.hedging.credit:
             return False
         self.late = late
@@ -354,7 +368,7 @@ class _Run:
                     if self.op.hot and wire.LENT in answer.body.once:
                         self._note_lent(one, answer.body.once)
                     if statuses:
-                        self._settle(one.items, statuses)
+                        self._settle(one, statuses)
                 except ProtocolError as e:
                     self._fail(one.items, str(e))
 
@@ -439,7 +453,8 @@ class _Run:
                 indeterminate(why, name) if self.op.mutating else ProtocolError(f"{name}: {why}")
             )
 
-    def _settle(self, items: Sequence[int], statuses: bytes) -> None:
+    def _settle(self, one: Sent, statuses: bytes) -> None:
+        items = one.items
         if len(statuses) != len(items):
             raise ProtocolError(f"{len(statuses)} statuses for {len(items)} keys")
         if Status.OK not in statuses and Status.DEFERRED in statuses:
@@ -450,6 +465,7 @@ class _Run:
                 self._again((i,), DEADLINE)
             elif status in RETRY:
                 self.disturbed = True
+                self.declined.setdefault(i, set()).add(one.request.to)
                 self._again((i,), Status(status).name.lower())
             elif status == Status.DEFERRED:
                 self._again((i,), DEFERRED)

@@ -161,9 +161,19 @@ class Table:
         lost: Container[Peer],
         late: Container[Peer],
         fit: Container[Peer],
+        declined: Mapping[int, Container[Peer]],
     ) -> dict[int, list[int]]:
-        """As ``split``, by ``which_copies``."""
-        copies = [(self.owners[buckets[i]], *self.backups[buckets[i]]) for i in items]
+        """As ``split``, by ``which_copies``. Backups that have ``declined`` an item are passed
+        over while it has another."""
+
+        def backups(item: int) -> Sequence[int]:
+            known = self.backups[buckets[item]]
+            if item not in declined:
+                return known
+            left = [n for n in known if self.members[n] not in declined[item]]
+            return left if any(self.members[n] not in lost for n in left) else known
+
+        copies = [(self.owners[buckets[i]], *backups(i)) for i in items]
         nodes = {node for some in copies for node in some if node >= 0}
         among = ({n for n in nodes if self.members[n] in peers} for peers in (lost, late, fit))
         groups: dict[int, list[int]] = {}

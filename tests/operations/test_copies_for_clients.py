@@ -20,6 +20,7 @@ from clientside import (
     table,
     values,
 )
+from msgspec.structs import replace
 
 from p2pkv import Indeterminate, ProtocolError, Unreachable
 from p2pkv.clock import SECOND_NS
@@ -144,6 +145,36 @@ def test_a_backup_that_is_lost_too_leaves_the_owner(desk: Desk) -> None:
     assert asked(script) == [(A, [K0])], "there is nobody else"
     script.answer(values(b"v"))
     assert script.result == [b"v"]
+
+
+@pytest.mark.parametrize("second", [b"v", NOT_PRIMARY])
+def test_what_one_backup_lacks_is_asked_of_the_next(second: Any) -> None:
+    desk = Desk(table([A] * BUCKETS, members=[A, B, C], backups=[[B, C], [C, B]] * (BUCKETS // 2)))
+    script = desk.start(desk.ops.batch_get([K0, K1], None)).answer(LATE)
+    assert asked(script) == [(B, [K0]), (C, [K1])]
+    script.answer(values(NOT_PRIMARY), values(NOT_PRIMARY)).pause().routes()
+    assert asked(script) == [(C, [K0]), (B, [K1])]
+    script.answer(values(second), values(b"w"))
+    if second == NOT_PRIMARY:
+        assert asked(script.pause().routes()) == [(B, [K0])], "the owner is still silent"
+    else:
+        assert script.result == [b"v", b"w"]
+
+
+@pytest.mark.parametrize(("newer", "then"), [(ring(A, C, revision=2), C), (None, A)])
+def test_no_backup_stands_in_by_a_ring_older_than_a_delete(
+    desk: Desk, newer: Any, then: Any
+) -> None:
+    desk.start(desk.ops.delete(K0)).answer(replace(statuses(), revision=2))
+    script = desk.start(desk.ops.get(K0)).answer(BROKEN)
+    assert script.request.to != A
+    assert asked(script.routes(newer)) == [(then, [K0])]
+
+
+def test_a_ring_that_changes_during_a_read_does_not_hold_it_up(desk: Desk) -> None:
+    script = desk.start(desk.ops.get(K0))
+    desk.router.hear(2)
+    assert asked(script.answer(BROKEN)) == [(B, [K0])]
 
 
 def test_where_no_bucket_has_copies_the_ring_is_looked_at_first() -> None:
