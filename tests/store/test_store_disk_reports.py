@@ -6,11 +6,15 @@ from random import Random
 import pytest
 from storeside import KIB, PAGE, Keyed, S, named
 
+from p2pkv.clock import monotonic
+from p2pkv.disk.blocks import Block
+from p2pkv.disk.folders import open_disk
 from p2pkv.operations.removals import key_hash
 from p2pkv.store.curve import PRESENT
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import ALL
 from p2pkv.store.tier import TierOptions
+from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.memory_device import MemoryDevice
 
 FIT = 64
@@ -89,3 +93,15 @@ def test_a_value_from_disk_is_a_hit_only_with_more_memory(kv):
     rates = [curve.found[int(f * PRESENT)] / curve.asked for f in (0.5, 1, 1.5, 1.75, 4)]
     assert rates == pytest.approx([0, 0, 0, 0.5, 0.5], abs=0.01)
     assert curve.loaded / curve.asked == pytest.approx(0.5, abs=0.01)
+
+
+def test_a_stop_writes_what_the_disk_has_given_up_and_the_memory_kept(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with closing(open_disk([tmp_path], 256 * KIB, cluster="c", node_id="n", buckets=1)) as disk:
+        with Keyed(tier=TierOptions(disk, lambda: Lineage("", 0))) as kv:
+            kv.put(b"kept")
+            wait_for(lambda: disk.count(0), "it is written")
+            while disk.find(0, b"kept", monotonic()):
+                disk.write(Block(b"other", 0, monotonic(), 40 * KIB), bytes(40 * KIB), monotonic())
+                disk.flush()
+        assert disk.find(0, b"kept", monotonic())

@@ -358,6 +358,8 @@ bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_blo
 void tier_admit(Store *store, uint32_t id);
 /* Admits what was read, among so many objects. */
 void tier_sweep(Store *store, uint64_t steps);
+/* Admits it again if it has no block: the disk gives up segments whatever the memory keeps. */
+void tier_readmit(Store *store, uint32_t id);
 /* These two want a disk. The key has a new value, end or stamp; whether a victim stays on disk. */
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key);
 bool tier_keeps(Store *store, uint32_t id);

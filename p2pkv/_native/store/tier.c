@@ -120,6 +120,16 @@ void tier_sweep(Store *store, uint64_t steps) {
     }
 }
 
+void tier_readmit(Store *store, uint32_t id) {
+    const struct record *record = &store->records[id];
+    if (record->state != COMMITTED || !(record->flags & ADMITTED))
+        return;
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    if (!p2pkv_is_on_disk(store, &key, NULL, store->now))
+        tier_admit(store, id);
+}
+
 /* -- writing */
 
 static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_block *block,

@@ -30,9 +30,13 @@ static void *run(void *argument) {
         take_turn(store);
     tier_sweep(store, UINT64_MAX);
     int64_t end = p2pkv_now_ns() + FAREWELL_NS;
-    do
+    uint32_t id = 0;
+    do {
+        while (!has_work(tier) && id < store->numbers.used)
+            tier_readmit(store, id++);
         take_turn(store);
-    while (has_work(tier) && !tier->counts.over_budget && p2pkv_now_ns() < end);
+    } while ((has_work(tier) || id < store->numbers.used) && !tier->counts.over_budget &&
+             p2pkv_now_ns() < end);
     p2pkv_unlock(store);
     return NULL;
 }
