@@ -301,7 +301,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Clients, and threads of clients, at the same time."""
 
     view_quota_bytes: Bytes = 0
-    """What one client's threads may hold as ``zero_copy`` views; 0: 1/4 of memory_limit_bytes."""
+    """What one connection may hold as ``zero_copy`` views; a client has one for each of its threads
+    that call at once. 0: 1/4 of memory_limit_bytes."""
 
     # -- checksums
     checksums: Policy = "demand"

@@ -6,7 +6,6 @@ does: ``shared``, by id, belongs to the connection that asked.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from p2pkv.protocol import wire
@@ -20,8 +19,7 @@ from p2pkv.store.store import Store
 
 
 class Sharing:
-    """``view_quota_bytes``: what one client may look at by all its connections (0: a quarter of
-    the arena)."""
+    """``view_quota_bytes``: what one client may look at (0: a quarter of the arena)."""
 
     def __init__(
         self,
@@ -36,10 +34,6 @@ class Sharing:
         self._store = store
         self._sessions = sessions
         self._view_quota_bytes = view_quota_bytes
-        self._viewers: dict[int, bytes] = {}
-        """The client of each view, by its id."""
-        self._viewed = Counter[bytes]()
-        """Bytes, by client."""
 
     # -- to be filled
 
@@ -52,11 +46,6 @@ class Sharing:
         """The client writes to these no more."""
         ids = {id for id in ids if id in shared}
         self.quarantine.remote.difference_update(ids)
-        for id in filter(self._viewers.__contains__, ids):
-            owner = self._viewers.pop(id)
-            self._viewed[owner] -= shared[id].extent_bytes
-            if not self._viewed[owner]:
-                del self._viewed[owner]
         if ids:
             self._store.release_batch([shared.pop(id) for id in ids])
 
@@ -81,12 +70,12 @@ class Sharing:
     def view(self, session: Session, body: wire.Open, now: int) -> Response:
         """Values that a client on this host looks at in the arena, until it releases them, or its
         connection is gone."""
-        shared, owner = session.shared, session.owner
+        shared = session.shared
         assert shared is not None
         count = len(body.keys)
         tokens, sizes, offsets = [0] * count, [0] * count, [0] * count
         quota = self._view_quota_bytes or self._store.stats().size_bytes // 4
-        room = quota - self._viewed[owner]
+        room = quota - sum([o.extent_bytes for o in shared.values() if _is_view(o)])
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             nonlocal room
@@ -104,8 +93,7 @@ class Sharing:
             self._store.hold_batch([item for _, item in viewed])
             self._store.release_batch(filter(None, found))
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):
-                shared[id], self._viewers[id] = item, owner
-                self._viewed[owner] += item.extent_bytes
+                shared[id] = item
                 tokens[i], sizes[i], offsets[i] = id, item.size, item.offset
             return statuses
 
@@ -114,7 +102,13 @@ class Sharing:
 
     def release_views(self, shared: Shared, ids: Iterable[int]) -> bool:
         """Whether there were views among these."""
-        views = [id for id in ids if id in shared and id in self._viewers]
+        items = [(id, shared.get(id)) for id in ids]
+        views = [id for id, o in items if o is not None and _is_view(o)]
         if views:
             self.unshare(shared, views)
         return bool(views)
+
+
+def _is_view(item: Object) -> bool:
+    """Whether it was committed when it was shared: only that has a stamp."""
+    return item.stamp != 0

@@ -26,19 +26,14 @@ from p2pkv.host.forks import leave_memory
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
-from p2pkv.protocol.wire import Kind, Status
+from p2pkv.protocol.wire import Kind
 from p2pkv.transport.client_connection import ClientConnection
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import open_data
-from p2pkv.transport.zeromq import CLIENT_ID_BYTES
 
 WAIT_MIN_S: Final = 0.05
 RELEASE_BATCH: Final = 64
 """So many views that are gone are told of at once, fewer with the next request or the last view."""
-CONFIRM_NS: Final = SECOND_NS // 2
-"""So long a call keeps the connection of another thread, to hear that its views are given back."""
-
-_lessors: Final[set[weakref.ref[Lessor]]] = set()
 
 
 class Lessor:
@@ -72,9 +67,6 @@ class Lessor:
         """It cannot be used for more views."""
         self._opening = 0
         """The request for views that has no answer yet."""
-        self._quota = arena.path, session[:CLIENT_ID_BYTES]
-        """The same for all that count against one."""
-        _lessors.add(weakref.ref(self, _lessors.discard))
         leave_memory(self)
 
     @property
@@ -92,19 +84,6 @@ class Lessor:
 
         Raises OSError: the node has gone, or does not know the session.
         """
-        answer = self._call(keys, deadline_ns)
-        if _is_over_quota(answer) and (others := self._others()):
-            del answer  # and its views
-            for other in others:  # what is gone there may still count
-                other._flush(min(deadline_ns, monotonic() + CONFIRM_NS))
-            return self._call(keys, deadline_ns)
-        return answer
-
-    def _others(self) -> list[Lessor]:
-        alive = filter(None, [each() for each in list(_lessors)])
-        return [other for other in alive if other is not self and other._quota == self._quota]
-
-    def _call(self, keys: list[bytes], deadline_ns: int) -> Answer:
         if self.broken:  # its lock may be taken for long
             return self._lost
         try:
@@ -225,29 +204,18 @@ class Lessor:
 
         return returned
 
-    def _flush(self, confirm_ns: int = 0) -> None:
-        """Tell the node now, unless the connection is in use: then who uses it does.
-
-        Waits until ``confirm_ns`` for the node to have heard it.
-        """
+    def _flush(self) -> None:
+        """Tell the node now, unless the connection is in use: then who uses it does."""
         if not self._lock.acquire(blocking=False):
             return
         try:
             if not self._mute:
                 self._give_back(0)
-            if confirm_ns and not self.broken and self._number in self._protocol.awaited:
-                self._answer(self._number, confirm_ns)
-        except (OSError, ProtocolError):
+        except OSError:
             self.broken = True
         finally:
             self._end_if_unused()
             self._lock.release()
-
-
-def _is_over_quota(answer: Answer) -> bool:
-    if isinstance(answer, Lost) or answer.kind != Kind.OPENED:
-        return False
-    return Status.QUOTA in answer.body.statuses
 
 
 __all__ = ["Lessor"]

@@ -241,23 +241,6 @@ class TestViews:
         views.clear()
         assert kv.get("k3", zero_copy=True) == bytes(4 * MIB)
 
-    def test_the_quota_is_for_all_threads_of_a_client(self, cluster: Cluster, kv: Client) -> None:
-        publish(kv, {f"k{i}": bytes(4 * MIB) for i in range(4)})
-        views = [kv.get(f"k{i}", zero_copy=True) for i in range(3)]
-        channels = kv._driver._channels
-        busy = channels.take(1.0)  # as by another thread
-        for _ in range(2):  # until the next one has its data connection
-            kv.delete("none")
-        with pytest.raises(QuotaExceeded, match="view_quota_bytes"):
-            kv.get("k3", zero_copy=True)
-        with cluster.client() as other:
-            wait_for(lambda: shown(other, "k3"), "shared memory", 10)
-            assert other.get("k3", zero_copy=True) == bytes(4 * MIB)
-        views.pop()
-        assert kv.get("k3", zero_copy=True) == bytes(4 * MIB)
-        channels.give(busy)
-        views.clear()
-
     def test_what_a_call_asked_for_that_timed_out_goes_before_other_views(
         self, cluster: Cluster, kv: Client
     ) -> None:
