@@ -83,7 +83,7 @@ class Learning:
         return replica is not None and replica.learning == learned.session
 
     def _why_not(self, body: wire.Snapshot, session: SyncSession, sender: Member) -> Status:
-        """NOT_PRIMARY: we have not seen yet that ``sender`` is; MOVING otherwise."""
+        """NOT_PRIMARY: we have not seen yet that ``sender`` is; CONFLICT otherwise."""
         replica = self._replicas.get(body.bucket)
         record = replica.record if replica else None
         if record is None or record.epoch < session.epoch or record.primary != sender:

@@ -128,3 +128,28 @@ def test_a_fenced_node_grants_nothing(cluster: Cluster, a: Node, b: Node) -> Non
     cluster.run_until(lambda: a.get(PLAIN) == [STALLED])
     cluster.run_until(lambda: cluster.records[0].record.in_sync == (A,))
     assert a.get(PLAIN) == [b"plain"]
+
+
+def test_a_learner_tells_nothing_of_a_snapshot_that_deletes_may_have_passed(
+    cluster: Cluster, a: Node, b: Node
+) -> None:
+    for key in keys_in(0, 40, "more"):
+        a.put(key, write_once=True)
+    cluster.settle()
+    cluster.cut_off = {B}
+    cluster.run_until(lambda: cluster.records[0].record.in_sync == (A,))
+    told = []
+
+    def between() -> None:
+        if not told and (learned := b.keys() - {PLAIN, ONCE}):
+            assert not a.delete(min(learned)).pending
+            told.extend(b.get(min(learned), any_copy=True))
+
+    cluster.drive = lambda node, copy: cluster.carry_out(
+        node, copy, cluster.outgoing(node, copy), between=between
+    )
+    cluster.cut_off = set()
+    cluster.tell()
+    cluster.settle()
+    assert told == [NOT_PRIMARY]
+    assert b.get(ONCE, any_copy=True) == [b"once"]

@@ -179,7 +179,8 @@ void p2pkv_resend(struct p2pkv_logs *logs, uint32_t bucket, uint64_t sent_until)
 
 /* -- receiving, as backup */
 
-/* Whether a prepared entry changes the key's value or end. The primary may have committed it. */
+/* Whether a prepared entry changes the key's value or end. The primary may have committed it. And
+ * anything may be under way of a log that is nobody's prefix yet, as a learner's. */
 bool p2pkv_is_under_way(struct p2pkv_logs *logs, const struct p2pkv_key *key);
 
 /* A REPLICATE. It points into its body until it is staged. */

@@ -48,7 +48,7 @@ bool p2pkv_is_under_way(Logs *logs, const struct p2pkv_key *key) {
     const struct entry *entry = entry_at(log, *chain_of(log, key));
     while (entry && !(entry->op.kind == P2PKV_OP_EXPIRE && is_of(entry, key)))
         entry = entry_at(log, entry->earlier);
-    return entry || under_way(log, key, false);
+    return !log->terms.epoch || entry || under_way(log, key, false);
 }
 
 struct prospect {
