@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Protocol
 
@@ -26,6 +26,9 @@ _DISABLE_TIMING = 2
 
 Run = tuple[int, int, int]
 """A copy: address in host memory, address on the GPU, bytes."""
+
+Stream = tuple[int, int]
+"""Device, and stream."""
 
 
 class Driver(Protocol):
@@ -169,19 +172,36 @@ class _Owned:
         self._end()
 
 
-def wait_for(streams: Iterable[tuple[int, int]]) -> None:
-    """Until all is done that is on these streams (device, stream). Raises DeviceError.
+class Copies:
+    """Copies that may be under way. Whatever goes wrong, ``wait`` before their memory is left."""
 
-    All are waited for, also if one of them fails.
-    """
-    failed: DeviceError | None = None
-    for wait in [_marked(*stream) for stream in streams]:
-        try:
-            wait()
-        except DeviceError as e:
-            failed = e
-    if failed is not None:
-        raise failed
+    def __init__(self) -> None:
+        self.kept: list[Any] = []
+        """Memory that they use."""
+        self._streams: set[Stream] = set()
+        self._waits: list[Callable[[], None]] = []
+
+    def on(self, stream: Stream) -> None:
+        """Before one is begun: a call that fails may have begun some of its runs."""
+        self._streams.add(stream)
+
+    def mark(self) -> None:
+        """What is put on the streams from now on need not be waited for."""
+        while self._streams:
+            self._waits.append(_marked(*self._streams.pop()))
+
+    def wait(self) -> None:
+        """Until all are done, also if a stream fails. Raises DeviceError."""
+        self.mark()
+        failed: DeviceError | None = None
+        while self._waits:
+            try:
+                self._waits.pop(0)()
+            except DeviceError as e:
+                failed = e
+        self.kept.clear()
+        if failed is not None:
+            raise failed
 
 
 def _marked(device: int, stream: int) -> Callable[[], None]:

@@ -26,9 +26,6 @@ from p2pkv.transport.shared_memory import SHARED_PUT_MIN, SharedArena
 STAGED: Final = object()
 """The result of a get that is to be done by ``staging``."""
 
-Stream = tuple[int, int]
-"""Device, and stream."""
-
 
 # --- putting
 
@@ -75,14 +72,14 @@ class DeviceValues:
 
     def _guarded(self, items: Sequence[int], begin: Any) -> None:
         """Begin these copies, and wait for all that were begun, whatever happens."""
-        begun: set[Stream] = set()
+        copies = cuda.Copies()
         try:
             try:
                 for i in items:
-                    begun.add(self._tensors[i].stream)
+                    copies.on(self._tensors[i].stream)
                     begin(i)
             finally:
-                cuda.wait_for(begun)
+                copies.wait()
         except DeviceError as e:
             self.failures.append(e)
             raise
@@ -144,17 +141,17 @@ class DirectGets:
     def run(self) -> list[Any]:
         """The tensors, which have arrived, and STAGED. Raises DeviceError."""
         results: list[Any] = [STAGED] * len(self._keys)
-        streams: set[Stream] = set()
+        copies = cuda.Copies()
         landing: list[_Landing] = []
         try:
             for i, place in enumerate(self._places):
                 found = None if place is None else self._prepared(i, place)
                 if found is not None:
-                    streams.add((found.memory.device, found.memory.stream))
+                    copies.on((found.memory.device, found.memory.stream))
                     _begin(found)
                     landing.append(found)
         finally:  # the memory of the node must stay mapped until then
-            cuda.wait_for(streams)
+            copies.wait()
         for one in landing:
             if _unchanged(one.key, one.place):
                 results[one.item] = one.tensor

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.errors import P2PKVError, TensorMismatch
@@ -85,8 +85,7 @@ class Outgoing:
 
     def begin(self, stage: memoryview) -> None:
         """Begin to copy from the GPU, behind what is under way on the tensor's stream."""
-        self.parts = stage[: self.staged_bytes]
-        runs = self.opened(self.parts, address_of(stage))
+        runs = self.opened(stage, address_of(stage))
         cuda.driver().gather(self._memory.device, runs, self._memory.stream)
 
     def opened(self, value: memoryview, address: int) -> list[Run]:
@@ -96,7 +95,7 @@ class Outgoing:
         return runs_of(self._memory, address + start)
 
     @property
-    def stream(self) -> tuple[int, int]:
+    def stream(self) -> cuda.Stream:
         return self._memory.device, self._memory.stream
 
 
@@ -123,7 +122,9 @@ class Uploads:
         self._groups = groups(sizes, len(sizes) or 1, STAGE_BYTES)
         self._stages: list[memoryview] = []
         self._at = 0
-        self._waits: list[Callable[[], None]] = []
+        self._copies = cuda.Copies()
+        self._values: list[Parts] = []
+        """Of the group that is being copied."""
 
     def next(self) -> tuple[slice, list[Parts]] | None:
         """The next group and its values. The one before has been put then."""
@@ -133,31 +134,32 @@ class Uploads:
             return None
         if self._at == 0:
             self._begin(0)
-        for wait in self._waits:
-            wait()
-        self._waits = []
-        part = self._groups[self._at]
+        self._copies.wait()
+        group = self._groups[self._at], self._values
         self._at += 1
         if self._at < len(self._groups):
             self._begin(self._at)
-        return part, [one.parts for one in self._all[part]]
+        return group
 
     def abandon(self) -> None:
         """Wait for what is under way. The stages are not used again: bytes may still be leaving."""
+        self._copies.wait()
         self._stages = []
-        for wait in self._waits:
-            wait()
-        self._waits = []
 
     def _begin(self, group: int) -> None:
-        staged = [one for one in self._all[self._groups[group]] if one.staged_bytes]
-        if not staged:
-            return
-        room, at = self._stage(group, sum(one.staged_bytes for one in staged)), 0
-        for one in staged:
-            one.begin(room[at : at + one.staged_bytes])
-            at += one.staged_bytes
-        self._waits = [cuda.driver().mark(*stream) for stream in {one.stream for one in staged}]
+        tensors = self._all[self._groups[group]]
+        size = sum(one.staged_bytes for one in tensors)
+        room = self._stage(group, size) if size else memoryview(b"")
+        self._values = []
+        for one in tensors:
+            if not one.staged_bytes:
+                self._values.append(one.parts)
+                continue
+            value, room = room[: one.staged_bytes], room[one.staged_bytes :]
+            self._values.append(value)
+            self._copies.on(one.stream)
+            one.begin(value)
+        self._copies.mark()
 
     def _stage(self, group: int, size: int) -> memoryview:
         if size > STAGE_BYTES:
@@ -183,15 +185,16 @@ class Downloads:
         sizes = [m.layout.nbytes + 64 for m in self._targets] if self._targets else [0] * count
         self.groups = groups(sizes, count if self._targets else GROUP_KEYS, STAGE_BYTES)
         self._stages: list[memoryview] = []
-        self._busy: list[list[Callable[[], None]]] = [[], []]
+        self._copies, self._copies_before = cuda.Copies(), cuda.Copies()
+        """Of this group, and of the one before."""
         self._group = -1
         self._used = 0
-        self._large: list[memoryview] = []
 
     def begin(self) -> None:
         """Have a stage for the next group: its tensors of the time before have arrived."""
         self._group += 1
-        self._wait(self._group % 2)
+        self._copies, self._copies_before = self._copies_before, self._copies
+        self._copies.wait()
         self._used = 0
         if len(self._stages) < 2:
             self._stages.append(_take_stage())
@@ -200,62 +203,69 @@ class Downloads:
         """Memory for one value."""
         stage, at = self._stages[self._group % 2], self._used
         if at + size > len(stage):
-            self._large.append(cuda.driver().pinned(size))
-            return self._large[-1]
+            return cuda.driver().pinned(size)
         self._used = at + -(-size // 64) * 64
         return stage[at : at + size]
 
     def land(self, part: slice, names: Sequence[str], values: Sequence[Any]) -> list[Any]:
         """Begin to copy the group's values to their GPU; the tensors, None, or what went wrong."""
         results: list[Any] = []
-        streams: set[tuple[int, int]] = set()
         for i, name, value in zip(range(part.start, part.stop), names, values, strict=True):
             if not isinstance(value, memoryview):
                 results.append(value)
                 continue
             try:
-                tensor, memory = self._land_one(i, name, value)
+                results.append(self._land_one(i, name, value))
             except P2PKVError as e:
                 results.append(e)
-            else:
-                results.append(tensor)
-                streams.add((memory.device, memory.stream))
-        self._busy[self._group % 2] = [cuda.driver().mark(*stream) for stream in streams]
+        self._copies.mark()
         return results
 
-    def _land_one(self, i: int, name: str, value: memoryview) -> tuple[Any, TensorMemory]:
+    def _land_one(self, i: int, name: str, value: memoryview) -> Any:
         header = decode(value, len(value), name)
         data = value[len(value) - header.layout.nbytes :]
         if self._targets is None or self._outs is None:
-            tensor = arrays.device_array(self._framework, header, self._device)
-            memory = arrays.memory_of(tensor)
-            _copy_runs(memory, data)
-            return tensor, memory
-        tensor, memory = self._outs[i], self._targets[i]
+            return self._made(self._framework, header, data)
+        out, memory = self._outs[i], self._targets[i]
         check_same(name, header, memory)
         if memory.header == header and not scattered(memory):
-            _copy_runs(memory, data)
+            self._copy(memory, data)
+            return out
+        framework = arrays.framework_of(out)  # it copies on the GPU, from a tensor as it is stored
+        between = self._made(framework, header, data)
+        self._copies.on((memory.device, memory.stream))
+        if framework == "torch":
+            out.copy_(between)
         else:
-            _assign(tensor, header, data, memory)
-        return tensor, memory
+            out[...] = between
+        return out
+
+    def _made(self, framework: str, header: TensorHeader, data: memoryview) -> Any:
+        tensor = arrays.device_array(framework, header, self._device)
+        self._copy(arrays.memory_of(tensor), data)
+        return tensor
+
+    def _copy(self, memory: TensorMemory, data: memoryview) -> None:
+        self._copies.kept.append(data)
+        self._copies.on((memory.device, memory.stream))
+        cuda.driver().scatter(memory.device, runs_of(memory, address_of(data)), memory.stream)
 
     def finish(self) -> None:
         """Wait until all tensors have arrived."""
-        self._wait(0)
-        self._wait(1)
+        self._wait()
         _give_back(self._stages)
-        self._stages, self._large = [], []
+        self._stages = []
 
     def abandon(self) -> None:
         """Wait for what is under way. The stages are not used again: bytes may still be coming."""
-        self._stages, self._large = [], []
-        self._wait(0)
-        self._wait(1)
+        self._wait()
+        self._stages = []
 
-    def _wait(self, half: int) -> None:
-        for wait in self._busy[half]:
-            wait()
-        self._busy[half] = []
+    def _wait(self) -> None:
+        try:
+            self._copies_before.wait()
+        finally:
+            self._copies.wait()
 
 
 def check_same(name: str, header: TensorHeader, memory: TensorMemory) -> None:
@@ -270,23 +280,8 @@ def scattered(memory: TensorMemory) -> bool:
     return memory.layout.reversed or len(memory.layout.runs()[1]) > DEVICE_RUNS_MAX
 
 
-def _copy_runs(memory: TensorMemory, data: memoryview) -> None:
-    cuda.driver().scatter(memory.device, runs_of(memory, address_of(data)), memory.stream)
-
-
 def runs_of(memory: TensorMemory, address: int) -> list[Run]:
     """The copies between a GPU's tensor and its packed elements at ``address``."""
     length, starts = memory.layout.runs()
     begin = memory.address
     return [(address + i * length, begin + start, length) for i, start in enumerate(starts)]
-
-
-def _assign(out: Any, header: TensorHeader, data: memoryview, memory: TensorMemory) -> None:
-    """By way of a tensor as it is stored, from which the framework copies on the GPU."""
-    framework = arrays.framework_of(out)
-    between = arrays.device_array(framework, header, memory.device)
-    _copy_runs(arrays.memory_of(between), data)
-    if framework == "torch":
-        out.copy_(between)
-    else:
-        out[...] = between

@@ -281,8 +281,12 @@ def test_all_streams_are_waited_for_though_one_fails(gpu: FakeCuda) -> None:
         return mark(device, stream)
 
     gpu.mark = failing  # type: ignore[method-assign]
+    copies = cuda.Copies()
+    for stream in (3, 9, 4):
+        copies.on((0, stream))
+        copies.mark()
     with pytest.raises(DeviceError, match="invalid handle"):
-        cuda.wait_for([(0, 3), (0, 9), (0, 4)])
+        copies.wait()
     assert all(array.host.all() for array in arrays)
 
 

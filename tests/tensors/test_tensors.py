@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import types
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -634,6 +635,69 @@ def test_what_the_driver_refuses_is_an_error_and_leaves_nothing_behind(
     with pytest.raises(DeviceError, match="illegal address"):
         far.put_tensor("refused", array)
     assert staging._stages == []
+
+
+@pytest.mark.parametrize("error", [DeviceError, MemoryError])
+@pytest.mark.parametrize("copy", ["gather", "scatter"])
+def test_no_copy_is_under_way_after_a_call_that_failed_half_way(
+    far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, copy: str, error: type[Exception]
+) -> None:
+    far.put_tensor("half", numbers((10,)))
+    tensors = [gpu.array(numbers((10,)), stream=stream) for stream in (5, 6)]
+    begin = getattr(gpu, copy)
+
+    def failing(device: int, runs: Any, stream: int) -> None:
+        begin(device, runs, stream)
+        if stream == 6:
+            raise error("after some of the runs")
+
+    monkeypatch.setattr(gpu, copy, failing)
+    call = {
+        "gather": lambda: far.batch_put_tensor(zip("ab", tensors, strict=True)),
+        "scatter": lambda: far.batch_get_tensor(["half", "half"], outs=tensors),
+    }[copy]
+    with pytest.raises((error, BatchError)):
+        call()
+    assert gpu._copying == []
+
+
+@pytest.mark.parametrize("call", ["put", "get"])
+def test_a_wait_that_has_failed_is_not_called_again(
+    far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    """It may have destroyed its event."""
+    far.put_tensor("once", numbers((10,)))
+    array, waits = gpu.array(numbers((10,))), list[int]()
+
+    def wait() -> None:
+        waits.append(1)
+        raise DeviceError("cuEventDestroy_v2: invalid handle")
+
+    monkeypatch.setattr(gpu, "mark", lambda *_: wait)
+    with pytest.raises(DeviceError, match="invalid handle"):
+        far.put_tensor("once", array) if call == "put" else far.get_tensor("once", out=array)
+    assert waits == [1]
+
+
+def test_a_batch_of_large_tensors_is_not_pinned_all_at_once(
+    far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staging, "STAGE_BYTES", KIB)
+    pinned, blocks, alive = gpu.pinned, list[Any](), list[int]()
+
+    def counted(size: int) -> memoryview:
+        block = np.frombuffer(pinned(size), np.uint8)
+        if size > KIB:
+            blocks.append(weakref.ref(block))
+            alive.append(sum(each() is not None for each in blocks))
+        return memoryview(block)
+
+    monkeypatch.setattr(gpu, "pinned", counted)
+    tensors = {f"large{i}": gpu.array(numbers((KIB,))) for i in range(10)}
+    far.batch_put_tensor(tensors)
+    far.batch_get_tensor(list(tensors), outs=list(tensors.values()))
+    assert len(alive) == 20
+    assert max(alive) <= 3
 
 
 def test_without_a_driver_a_gpus_array_is_refused(
