@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors import dlpack
+from p2pkv.tensors import cuda, dlpack
 from p2pkv.tensors.header import ALIGNMENT, ITEMSIZES, TensorHeader
 from p2pkv.tensors.layouts import Layout, packed
 
@@ -75,11 +75,12 @@ def memory_of(tensor: Any, *, writing: bool = False) -> TensorMemory:
     elif isinstance(tensor, (numpy().ndarray, numpy().generic)):
         memory = _of_numpy(tensor)
     elif hasattr(tensor, "__cuda_array_interface__"):
-        memory = _of_interface(tensor, tensor.__cuda_array_interface__, device=True)
+        memory = _of_cuda_interface(tensor)
     elif hasattr(tensor, "__dlpack__") and hasattr(tensor, "__dlpack_device__"):
         memory = _of_dlpack(tensor)
     elif hasattr(tensor, "__array_interface__"):
-        memory = _of_interface(tensor, tensor.__array_interface__, device=False)
+        _check_unmasked(tensor.__array_interface__)
+        memory = _of_numpy(numpy().asarray(tensor))
     else:
         raise InvalidArgument(
             f"tensor: must be of numpy, torch or cupy, or have __dlpack__, "
@@ -135,19 +136,20 @@ def _of_numpy(tensor: Any) -> TensorMemory:
     )
 
 
-def _of_interface(tensor: Any, interface: dict[str, Any], device: bool) -> TensorMemory:
-    """See numpy's array interface, and numba's CUDA array interface, version 3."""
+def _check_unmasked(interface: dict[str, Any]) -> None:
     if interface.get("mask") is not None:
         raise InvalidArgument("tensor: has a mask, which is not stored")
+
+
+def _of_cuda_interface(tensor: Any) -> TensorMemory:
+    """See numba's CUDA array interface, version 3."""
+    interface = tensor.__cuda_array_interface__
+    _check_unmasked(interface)
     dtype = _dtype_of_typestr(interface["typestr"])
     shape, strides = tuple(interface["shape"]), interface.get("strides")
     size = ITEMSIZES[dtype]
     layout = packed(shape, size) if strides is None else Layout(shape, tuple(strides), size)
     address, readonly = interface["data"]
-    if not device:
-        return TensorMemory(dtype, layout, address, tensor, readonly)
-    from p2pkv.tensors import cuda
-
     number = cuda.driver().device_of(address) if layout.nbytes else 0
     stream = interface.get("stream") or cuda.LEGACY_STREAM
     if stream == cuda.PER_THREAD_STREAM:  # another one on each thread; all wait for the legacy one

@@ -379,6 +379,15 @@ def test_an_array_interface_is_enough(one: Any) -> None:
         one.put_tensor("shown", Shows(array, typestr=">f4"))
 
 
+def test_an_array_interface_may_show_a_buffer_in_the_place_of_an_address(one: Any) -> None:
+    """As images of Pillow do."""
+    shown = Shows(np.zeros((2, 3), np.uint8), data=b"-abcdef", offset=1)
+    one.put_tensor("shown", shown)
+    assert one.get_tensor("shown").tobytes() == b"abcdef"
+    with pytest.raises(InvalidArgument, match="read-only"):
+        one.get_tensor("shown", out=shown)
+
+
 class Capsule:
     """A tensor that has DLPack and nothing else."""
 
