@@ -66,9 +66,10 @@ class _Versioned(ctypes.Structure):
     )
 
 
-_is_valid: Any = ctypes.pythonapi.PyCapsule_IsValid
+# By item: an attribute is one object for the process, whose types other libraries declare too.
+_is_valid: Any = ctypes.pythonapi["PyCapsule_IsValid"]
 _is_valid.argtypes, _is_valid.restype = (ctypes.py_object, ctypes.c_char_p), ctypes.c_int
-_pointer: Any = ctypes.pythonapi.PyCapsule_GetPointer
+_pointer: Any = ctypes.pythonapi["PyCapsule_GetPointer"]
 _pointer.argtypes, _pointer.restype = (ctypes.py_object, ctypes.c_char_p), ctypes.c_void_p
 
 

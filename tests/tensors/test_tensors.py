@@ -427,6 +427,13 @@ def test_dlpack_is_written_to_only_if_it_says_that_it_may_be(one: Any) -> None:
         assert same(out, array)
 
 
+def test_what_others_declare_of_pythons_functions_does_not_matter(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ctypes.pythonapi.PyCapsule_GetPointer, "restype", None)
+    assert dlpack.read(Capsule(numbers((3,)))).shape == (3,)
+
+
 def test_a_capsule_gives_the_tensor_back_when_it_has_been_read() -> None:
     array = numbers((3,))
     before = sys.getrefcount(array)
