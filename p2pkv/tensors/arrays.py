@@ -193,27 +193,21 @@ def _known_dtype(name: str) -> str:
 
 def host_parts(memory: TensorMemory) -> tuple[TensorHeader, tuple[memoryview, ...]]:
     """The elements as they are stored, and their header; copied first only where runs are short."""
-    layout = memory.layout
-    length, starts = (0, []) if layout.reversed else layout.runs()
-    if layout.reversed or (len(starts) > 1 and length < GATHER_MIN):
-        copied = numpy().ascontiguousarray(_raw(memory))
-        layout = packed(layout.shape, layout.itemsize)
-        whole = memoryview(copied.reshape(-1).view("u1"))
-        return TensorHeader.of(memory.dtype, layout), (whole,) if layout.nbytes else ()
-    return memory.header, _runs(memory, length, starts)
+    runs = host_runs(memory)
+    if runs is not None:
+        return memory.header, runs
+    copied = numpy().ascontiguousarray(_raw(memory))
+    layout = packed(memory.layout.shape, memory.layout.itemsize)
+    whole = memoryview(copied.reshape(-1).view("u1"))
+    return TensorHeader.of(memory.dtype, layout), (whole,) if layout.nbytes else ()
 
 
-def host_targets(memory: TensorMemory) -> tuple[memoryview, ...] | None:
-    """Where stored elements go, or None if they lie too scattered: then ``assign`` them."""
-    if memory.layout.reversed:
+def host_runs(memory: TensorMemory) -> tuple[memoryview, ...] | None:
+    """Where the elements are, in the order in which they are stored. None: too scattered."""
+    layout, count = memory.layout, memory.layout.run_count
+    if layout.reversed or (count > 1 and layout.nbytes < count * GATHER_MIN):
         return None
-    length, starts = memory.layout.runs()
-    if len(starts) > 1 and length < GATHER_MIN:
-        return None
-    return _runs(memory, length, starts)
-
-
-def _runs(memory: TensorMemory, length: int, starts: list[int]) -> tuple[memoryview, ...]:
+    length, starts = layout.runs()
     if not starts:
         return ()
     whole = memory.view()

@@ -100,7 +100,7 @@ def _scattered(
     """Straight into the outs, where they are such that their runs can be filled."""
     assert wanted.outs is not None
     results: list[Any] = [_OTHERWISE] * len(keys)
-    targets = [arrays.host_targets(memory) for memory in wanted.memories]
+    targets = [arrays.host_runs(memory) for memory in wanted.memories]
     direct = [i for i, target in enumerate(targets) if target is not None]
     expected = [wanted.memories[i].header.encode() for i in direct]
     headers = [bytearray(len(header)) for header in expected]

@@ -64,13 +64,23 @@ class Layout(NamedTuple):
             return ()
         return (*large, *(i for i, n in enumerate(self.shape) if n == 1))
 
+    @property
+    def run_count(self) -> int:
+        """How many ``runs`` gives, which may be too many to be listed."""
+        return 0 if 0 in self.shape else prod(self.shape[i] for i in self._split()[1])
+
+    def _split(self) -> tuple[int, list[int]]:
+        """Bytes of a run, and the dimensions outside of it."""
+        length, outer = self.itemsize, _dimensions(self.shape, self.strides)
+        while outer and self.strides[outer[-1]] == length:
+            length *= self.shape[outer.pop()]
+        return length, outer
+
     def runs(self) -> tuple[int, list[int]]:
         """Bytes of each contiguous run, the longest there are, and where each begins, in order."""
         if 0 in self.shape:
             return 0, []
-        length, outer = self.itemsize, _dimensions(self.shape, self.strides)
-        while outer and self.strides[outer[-1]] == length:
-            length *= self.shape[outer.pop()]
+        length, outer = self._split()
         starts = [0]
         for dimension in outer:
             steps = range(

@@ -100,7 +100,7 @@ class Outgoing:
 
 
 def _with_few_runs(tensor: Any, memory: TensorMemory) -> TensorMemory:
-    if memory.layout.reversed or len(memory.layout.runs()[1]) > DEVICE_RUNS_MAX:
+    if scattered(memory):
         torch, cupy = sys.modules.get("torch"), sys.modules.get("cupy")
         if torch is not None and isinstance(tensor, torch.Tensor):
             return arrays.memory_of(tensor.contiguous())
@@ -277,7 +277,7 @@ def check_same(name: str, header: TensorHeader, memory: TensorMemory) -> None:
 
 def scattered(memory: TensorMemory) -> bool:
     """Whether it has so many runs of elements that they are not copied one by one."""
-    return memory.layout.reversed or len(memory.layout.runs()[1]) > DEVICE_RUNS_MAX
+    return memory.layout.reversed or memory.layout.run_count > DEVICE_RUNS_MAX
 
 
 def runs_of(memory: TensorMemory, address: int) -> list[Run]:

@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import threading
+import tracemalloc
 import types
 import weakref
 from collections.abc import Iterator
@@ -1015,6 +1016,7 @@ def test_the_runs_of_a_view_are_its_elements_in_the_stored_order(array: Any) -> 
     assert not layout.overlaps
     length, starts = layout.runs()
     assert length * len(starts) == array.nbytes
+    assert layout.run_count == len(starts)
     whole = arrays.TensorMemory("int32", layout, array.__array_interface__["data"][0], array)
     found = b"".join(bytes(whole.view()[s : s + length]) for s in starts) if starts else b""
     order = layout.order or range(array.ndim)
@@ -1040,6 +1042,20 @@ def test_any_view_comes_back_and_goes_into_any_other(
     out = part.transpose(np.argsort(order)) if order else part
     assert one.get_tensor("any", out=out) is out
     assert same(out, array)
+
+
+def test_short_runs_are_counted_and_not_listed(one: Any) -> None:
+    """A list takes 40 bytes for each, and seconds for some MiB."""
+    array = numbers((512, KIB), "uint8")[:, ::2]
+    one.put_tensor("short", array[:2])
+    tracemalloc.start()
+    try:
+        one.put_tensor("short", array)
+        one.get_tensor("short", out=array)
+        assert staging.scattered(arrays.memory_of(array))
+        assert tracemalloc.get_traced_memory()[1] < 16 * array.nbytes
+    finally:
+        tracemalloc.stop()
 
 
 HEADERS = st.builds(
