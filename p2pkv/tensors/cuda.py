@@ -8,7 +8,6 @@ served alike and none of them is needed. Numbers of streams are those that frame
 from __future__ import annotations
 
 import ctypes
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Protocol
@@ -74,7 +73,6 @@ class CudaDriver:
         except OSError as e:
             raise ConfigError(f"a tensor on a GPU needs NVIDIA's driver: {e}") from None
         self._contexts: dict[int, int] = {}
-        self._lock = threading.Lock()
         self._call("cuInit", ctypes.c_uint(0))
 
     def device_of(self, address: int) -> int:
@@ -145,13 +143,13 @@ class CudaDriver:
             self._call("cuCtxPopCurrent_v2", ctypes.byref(ctypes.c_void_p()))
 
     def _context(self, device: int) -> int:
-        with self._lock:
-            if device not in self._contexts:
-                number, context = ctypes.c_int(), ctypes.c_void_p()
-                self._call("cuDeviceGet", ctypes.byref(number), device)
-                self._call("cuDevicePrimaryCtxRetain", ctypes.byref(context), number)
-                self._contexts[device] = context.value or 0
-            return self._contexts[device]
+        """Without a lock, as finalizers come here too. To retain it twice does no harm."""
+        if device not in self._contexts:
+            number, context = ctypes.c_int(), ctypes.c_void_p()
+            self._call("cuDeviceGet", ctypes.byref(number), device)
+            self._call("cuDevicePrimaryCtxRetain", ctypes.byref(context), number)
+            self._contexts[device] = context.value or 0
+        return self._contexts[device]
 
     def _call(self, name: str, *arguments: Any) -> None:
         error = getattr(self._cuda, name)(*arguments)

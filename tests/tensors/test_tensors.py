@@ -974,6 +974,23 @@ def test_an_error_of_the_driver_is_raised_in_its_words(library: str) -> None:
         cuda.CudaDriver(library + ".not")
 
 
+def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
+    library: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver = cuda.CudaDriver(library)
+    garbage, call = [driver.pinned(100)], driver._call
+
+    def collecting(*arguments: Any) -> None:
+        garbage.clear()
+        call(*arguments)
+
+    monkeypatch.setattr(driver, "_call", collecting)
+    thread = threading.Thread(target=lambda: driver.mark(1, 7)(), daemon=True)
+    thread.start()
+    thread.join(10)
+    assert not thread.is_alive()
+
+
 def test_the_fake_gpu_shows_what_a_program_without_waiting_would_see(gpu: FakeCuda) -> None:
     array = gpu.array(np.zeros(3), stream=1)
     array.write_later(np.ones(3))
