@@ -142,9 +142,10 @@ def of(mapping: Mapped) -> GpuArena:
     if known is not None and known.driver is driver:
         return known
     if known is not None:
-        known.end()
+        _known.pop(mapping).end()
     mapping.allow_writes()
-    made = _known[mapping] = GpuArena(mapping.view, driver, mapping.taken)
+    # Another thread may have come first, and CUDA registers memory only once.
+    made = _known.setdefault(mapping, GpuArena(mapping.view, driver, mapping.taken))
     weakref.finalize(mapping, made.end)
     return made
 

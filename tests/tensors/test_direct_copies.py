@@ -6,8 +6,10 @@ import gc
 import logging
 import mmap
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -383,6 +385,23 @@ def test_only_pages_that_the_node_has_taken_are_registered(gpu: FakeCuda) -> Non
     assert gpu.registered_bytes == 32 * KIB
     reached.end()
     assert gpu.registered_bytes == 0
+
+
+def test_threads_that_come_to_a_mapping_at_once_share_its_registrations(gpu: FakeCuda) -> None:
+    """CUDA would refuse the second, and then all would be staged from there on."""
+    both = threading.Barrier(2)
+
+    class Mapping:
+        view = memoryview(mmap.mmap(-1, 32 * KIB))
+        taken = staticmethod(lambda: 32 * KIB)
+
+        def allow_writes(self) -> None:
+            both.wait(10)
+
+    mapping = Mapping()
+    with ThreadPoolExecutor(2) as threads:
+        reached = list(threads.map(gpu_arena.of, [mapping, mapping]))
+    assert [each.reach([(0, KIB)]) for each in reached] == [True, True]
 
 
 def test_registrations_end_before_the_memory_is_unmapped(gpu: FakeCuda) -> None:
