@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from typing import Any, TypeVar
 
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -328,7 +330,9 @@ class TensorCalls:
 async def _to_the_end(call: Callable[..., T], *arguments: Any) -> T:
     """Its result, on a thread. It is waited for also if that is cancelled: it uses memory of the
     caller's."""
-    running = asyncio.ensure_future(asyncio.to_thread(call, *arguments))
+    # Not a task, which would be among those of a program that cancels all.
+    in_context = partial(copy_context().run, call, *arguments)
+    running = asyncio.get_running_loop().run_in_executor(None, in_context)
     try:
         return await asyncio.shield(running)
     except asyncio.CancelledError:

@@ -1144,11 +1144,12 @@ def test_groups_are_neighbours_that_fit_together(sizes: list[int], keys_max: int
 
 
 async def test_a_copy_on_a_thread_is_waited_for_however_often_its_call_is_cancelled() -> None:
-    may_end = threading.Event()
+    may_end, others = threading.Event(), asyncio.all_tasks()
     call = asyncio.create_task(_to_the_end(may_end.wait, 10))
     for _ in range(3):
         await asyncio.sleep(0.001)
-        call.cancel()
+        for task in asyncio.all_tasks() - others:  # as a program does that shuts down
+            task.cancel()
     await asyncio.sleep(0.001)
     waited = not call.done()
     may_end.set()
