@@ -278,7 +278,12 @@ class Channel:
                 raise ucx_library.UcxUnavailable("this node does without (its configuration: ucx)")
             options = ucx_library.options_for(self.config.path)
             engine = engine or UcxEngine(UcxConfig(options=options), self.loop)
-            self._slots = Slots(engine, BLOCKING_SLOTS if self.blocking else SLOTS, self.loop)
+            try:
+                self._slots = Slots(engine, BLOCKING_SLOTS if self.blocking else SLOTS, self.loop)
+            except BaseException:
+                if engine is not self._shared.engine:
+                    engine.abort()
+                raise
         return self._slots
 
     def _close_ucx(self) -> None:

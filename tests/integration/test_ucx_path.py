@@ -10,14 +10,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
 
-from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
+from p2pkv import ConfigError, DeadlineExceeded, OutOfMemory, P2PKVError
 from p2pkv.drivers import ucx_transfers
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
@@ -244,6 +244,27 @@ def test_an_engine_whose_slots_are_all_lost_is_replaced(cluster: Cluster) -> Non
         assert kv.batch_put(values) == [1] * 20
         assert kv.batch_get(list(values)) == list(values.values())
         assert channel.slots().left
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_engine_that_cannot_register_memory_is_closed(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    def refuse(engine: UcxEngine, *_: Any) -> None:
+        engines.append(engine)
+        raise OutOfMemory("see the limit of locked memory")
+
+    engines: list[UcxEngine] = []
+    monkeypatch.setattr(UcxEngine, "register", refuse)
+    with client_of(kind, cluster, path="ucx") as kv:
+
+        def refused() -> bool:
+            with suppress(P2PKVError):
+                kv.put("locked", b"l", timeout=0.1)
+            return bool(engines)
+
+        wait_for(refused, "it tries to register")
+    assert all(engine._native is None for engine in engines)
 
 
 def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> list[str]:
