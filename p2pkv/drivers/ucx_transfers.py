@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import socket
 from asyncio import AbstractEventLoop, Future
-from collections import deque
 from contextlib import suppress
 from typing import Final
 
@@ -58,29 +57,42 @@ class Slots:
         self._staging = Staging(count, SLOT_BYTES)
         self.region = engine.register((self._staging.address, self._staging.size, "host"))
         self._free = list(self._staging.slots)
-        self._wanted: deque[Future[Slot | None]] = deque()
+        self._lent: dict[Slot, str] = {}
+        """For which node each is."""
+        self._wanted: list[tuple[str, Future[Slot | None]]] = []
 
-    def borrow(self) -> Steps[Slot]:
+    def borrow(self, node: str) -> Steps[Slot]:
         """One, now or when one is free. Raises Unreachable."""
-        slot = self._free.pop() if self._free else None
+        slot = self._take(node)
         if slot is None and self.left:
             wanted: Future[Slot | None] = Future(loop=self._loop)
-            self._wanted.append(wanted)
+            self._wanted.append((node, wanted))
             yield wanted
             slot = wanted.result()
         if slot is None:
             raise Unreachable("no memory is left for UCX after failures")
         return slot
 
+    def _take(self, node: str) -> Slot | None:
+        """The last is not for a node that has one: a silent node would hold up all others."""
+        if not self._free or (len(self._free) == 1 and node in self._lent.values()):
+            return None
+        slot = self._free.pop()
+        self._lent[slot] = node
+        return slot
+
     def give_back(self, slot: Slot) -> None:
+        del self._lent[slot]
         if slot.in_use:
             self.left -= 1
-            while self._wanted and not self.left:
-                self._wanted.popleft().set_result(None)
-        elif self._wanted:
-            self._wanted.popleft().set_result(slot)
         else:
             self._free.append(slot)
+        waiting, self._wanted = self._wanted, []
+        for node, wanted in waiting:
+            if (taken := self._take(node)) or not self.left:
+                wanted.set_result(taken)
+            else:
+                self._wanted.append((node, wanted))
 
     def close(self) -> None:
         """Memory that is in use goes with its engine."""
@@ -126,7 +138,7 @@ class UcxTransfers(Transfers):
         if reply.kind != Kind.VALUES or not reply.body.offsets:
             return reply
         values = RemoteValues(self._place, call.request, reply, SLOT_BYTES)
-        slot = yield from self._slots.borrow()
+        slot = yield from self._slots.borrow(self._peer.name)
         try:
             for moves in values.rounds:
                 if self._place.pull:
@@ -155,7 +167,7 @@ class UcxTransfers(Transfers):
 
     def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
         put = RemotePut(self._place, call.request, made, SLOT_BYTES)
-        slot = yield from self._slots.borrow()
+        slot = yield from self._slots.borrow(self._peer.name)
         lost = None
         for moves in put.rounds:
             if call.ended or carrier.closed:

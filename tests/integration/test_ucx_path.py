@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import signal
@@ -11,13 +12,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
 
-from p2pkv import ConfigError, DeadlineExceeded, OutOfMemory, P2PKVError
+from p2pkv import AsyncClient, ConfigError, DeadlineExceeded, OutOfMemory, P2PKVError
 from p2pkv.drivers import ucx_transfers
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
@@ -265,6 +267,39 @@ def test_an_engine_that_cannot_register_memory_is_closed(
 
         wait_for(refused, "it tries to register")
     assert all(engine._native is None for engine in engines)
+
+
+async def test_a_node_whose_transfers_stand_still_leaves_a_slot_to_the_others(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read(engine: UcxEngine, peer: Any, pieces: Any) -> Any:
+        names.append(peer.name)
+        if peer.name != names[0]:
+            return really(engine, peer, pieces)
+        stuck.append(asyncio.get_running_loop().create_future())
+        return stuck[-1]
+
+    really, names, stuck = UcxEngine.read, list[str](), list[asyncio.Future[int]]()
+    values = some_values(1, [16 * KiB] * 60)
+    config = cluster.client_config(path="ucx", ucx_reads="read", timeout_s=20.0)
+    async with AsyncClient.from_config(config) as kv:
+        await kv.batch_put(values)
+        before = {to: s.figures["ucx_values_held_total"] for to, s in (await kv.stats()).items()}
+        await kv.batch_get(list(values))
+        shares = [
+            int(s.figures["ucx_values_held_total"] - before[to])
+            for to, s in (await kv.stats()).items()
+        ]
+        monkeypatch.setattr(UcxEngine, "read", read)
+        gets = [asyncio.ensure_future(kv.get(key)) for key in values]
+        try:
+            for get in islice(asyncio.as_completed(gets), min(shares)):
+                assert await get in values.values()
+        finally:
+            monkeypatch.undo()
+            for transfer in stuck:
+                transfer.set_exception(PeerLost(names[0], "a test"))
+        assert await asyncio.gather(*gets) == list(values.values())
 
 
 def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> list[str]:
