@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, dlpack
-from p2pkv.tensors.header import ALIGNMENT, ITEMSIZES, TensorHeader
+from p2pkv.tensors.header import ALIGNMENT, ITEMSIZES, TensorHeader, known_dtype
 from p2pkv.tensors.layouts import Layout, packed
 
 GATHER_MIN = 4 << 10
@@ -102,7 +102,7 @@ def _of_torch(tensor: Any, torch: Any, writing: bool) -> TensorMemory:
         if writing:
             raise InvalidArgument("out: is a lazily conjugated or negated view")
         tensor = tensor.resolve_conj().resolve_neg()
-    dtype = _known_dtype(str(tensor.dtype).removeprefix("torch."))
+    dtype = known_dtype(str(tensor.dtype).removeprefix("torch."))
     kind = tensor.device.type
     if kind not in ("cpu", "cuda"):
         raise InvalidArgument(f"tensor: is on the device {kind}; give tensor.cpu()")
@@ -128,7 +128,7 @@ def _of_numpy(tensor: Any) -> TensorMemory:
         )
     if array.dtype.kind in "mM":
         raise InvalidArgument(f"dtype {array.dtype}: has a unit; give tensor.view('int64')")
-    dtype = _known_dtype(array.dtype.name)
+    dtype = known_dtype(array.dtype.name)
     address, readonly = array.__array_interface__["data"]
     layout = Layout(array.shape, array.strides, array.itemsize)
     return TensorMemory(
@@ -159,7 +159,7 @@ def _of_cuda_interface(tensor: Any) -> TensorMemory:
 
 def _of_dlpack(tensor: Any) -> TensorMemory:
     found = dlpack.read(tensor)
-    dtype = _known_dtype(found.dtype)
+    dtype = known_dtype(found.dtype)
     size = ITEMSIZES[dtype]
     strides = found.strides
     layout = (
@@ -179,13 +179,7 @@ def _dtype_of_typestr(text: str) -> str:
     native = "<" if sys.byteorder == "little" else ">"
     if order not in ("|", native) or not size.isdigit():
         kind = ""
-    return _known_dtype("bool" if kind == "bool" else f"{kind}{8 * int(size)}" if kind else text)
-
-
-def _known_dtype(name: str) -> str:
-    if name not in ITEMSIZES:
-        raise InvalidArgument(f"dtype {name}: must be one of {', '.join(sorted(ITEMSIZES))}")
-    return name
+    return known_dtype("bool" if kind == "bool" else f"{kind}{8 * int(size)}" if kind else text)
 
 
 # --- host memory

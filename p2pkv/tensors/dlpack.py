@@ -9,13 +9,13 @@ import ctypes
 from typing import Any, Final, NamedTuple
 
 from p2pkv.errors import InvalidArgument
+from p2pkv.tensors.cuda import LEGACY_STREAM
 from p2pkv.tensors.header import FLOAT8
 
 CPU: Final = 1
 CUDA: Final = 2
 CUDA_HOST: Final = 3
 CUDA_MANAGED: Final = 13
-LEGACY_STREAM: Final = 1
 READ_ONLY: Final = 1
 VERSION: Final = (1, 0)
 """The newest layout of a capsule that is understood."""

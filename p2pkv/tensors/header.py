@@ -38,6 +38,13 @@ ITEMSIZES: dict[str, int] = {
 """Bytes of an element of each dtype, by the names that numpy, ml_dtypes and torch share."""
 
 
+def known_dtype(name: str) -> str:
+    """The same. Raises InvalidArgument for one that cannot be stored."""
+    if name not in ITEMSIZES:
+        raise InvalidArgument(f"dtype {name}: must be one of {', '.join(sorted(ITEMSIZES))}")
+    return name
+
+
 class TensorHeader(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
 ):
@@ -56,11 +63,9 @@ class TensorHeader(
     @classmethod
     def of(cls, dtype: str, layout: Layout) -> TensorHeader:
         """Raises InvalidArgument for a dtype that cannot be stored."""
-        if dtype not in ITEMSIZES:
-            raise InvalidArgument(f"dtype {dtype}: must be one of {', '.join(sorted(ITEMSIZES))}")
         if len(layout.shape) > DIMENSIONS_MAX:
             raise InvalidArgument(f"{len(layout.shape)} dimensions, limit {DIMENSIONS_MAX}")
-        return cls(dtype, layout.shape, layout.order)
+        return cls(known_dtype(dtype), layout.shape, layout.order)
 
     @property
     def layout(self) -> Layout:

@@ -52,13 +52,7 @@ class Regions:
         self._all: set[Region] = set()
 
     def register(self, memory: Buffer | tuple[int, int, str]) -> Region:
-        """Make memory reachable for peers and usable in batches. Any thread.
-
-        ``memory`` is a writable contiguous buffer, kept until the region is closed, or
-        ``(address, length, device)`` of memory that the caller keeps; device is "host", "cuda",
-        "rocm" or "" (UCX finds out). Regions do not overlap. Raises InvalidArgument, TooLarge,
-        Conflict (overlap), OutOfMemory (it cannot be pinned).
-        """
+        """See ``UcxEngine.register``."""
         address, length, device, keep = self._place(memory)
         with self._lock:
             if self._native is None:

@@ -750,7 +750,7 @@ def test_dlpack_on_a_gpu_is_ordered_before_the_stream_that_is_read_on(
     capsule = GpuCapsule(data)
     far.put_tensor("gpu-capsule", capsule)
     assert same(far.get_tensor("gpu-capsule"), data)
-    assert capsule.asked == dlpack.LEGACY_STREAM
+    assert capsule.asked == cuda.LEGACY_STREAM
     assert "to_host 4800 on 1" in gpu.log
 
 
