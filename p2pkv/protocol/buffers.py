@@ -142,10 +142,10 @@ class _PyBuffer(ctypes.Structure):
     )
 
 
-_get_buffer: Any = ctypes.pythonapi.PyObject_GetBuffer
+_get_buffer: Any = ctypes.pythonapi["PyObject_GetBuffer"]
 _get_buffer.argtypes = (ctypes.py_object, ctypes.POINTER(_PyBuffer), ctypes.c_int)
 _get_buffer.restype = ctypes.c_int
-_release_buffer: Any = ctypes.pythonapi.PyBuffer_Release
+_release_buffer: Any = ctypes.pythonapi["PyBuffer_Release"]
 _release_buffer.argtypes = (ctypes.POINTER(_PyBuffer),)
 _release_buffer.restype = None
 
