@@ -144,8 +144,21 @@ static void entry_end(Logs *logs, struct log *log, struct entry *entry, bool com
     free(entry);
 }
 
+/* So that the cache misses of the next entries overlap. Returns the last of them. */
+static uint64_t prefetch(Logs *logs, const struct log *log, uint64_t end) {
+    const struct p2pkv_key *keys[P2PKV_PREFETCHED];
+    size_t count = least(end - log->applied, P2PKV_PREFETCHED);
+    for (size_t i = 0; i < count; i++)
+        keys[i] = &entry_at(log, log->applied + 1 + i)->op.key;
+    if (count > 1)
+        p2pkv_prefetch_removals(logs->store, keys, count);
+    return log->applied + count;
+}
+
 void log_commit(Logs *logs, struct log *log, uint64_t end, uint64_t now) {
-    while (log->applied < least(end, log->last)) {
+    for (uint64_t fetched = 0; log->applied < least(end, log->last);) {
+        if (fetched <= log->applied)
+            fetched = prefetch(logs, log, least(end, log->last));
         struct entry *entry = entry_at(log, log->applied + 1);
         log->applied++;
         apply(logs, log, entry, now);

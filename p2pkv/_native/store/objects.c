@@ -144,19 +144,50 @@ static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
     return retire(store, id);
 }
 
+/* GCC drops the calls of a function that only prefetches, unless it is inlined first. */
+#define PREFETCHING static inline __attribute__((always_inline)) void
+
+PREFETCHING prefetch_extent(const Store *store, uint32_t id) {
+    __builtin_prefetch(&store->records[id].links);
+    __builtin_prefetch(&store->records[id].written);
+    __builtin_prefetch(&store->entries[id]);
+}
+
+PREFETCHING prefetch_around(const Store *store, uint32_t id) {
+    prefetch_extent(store, beside(store, id, BEFORE));
+    prefetch_extent(store, beside(store, id, AFTER));
+    __builtin_prefetch(&p2pkv_cells(store->index)[store->entries[id].cell]);
+    __builtin_prefetch(header_of(store, id));
+}
+
 void object_prefetch_next(const Store *store, uint32_t id, enum link by) {
     if (!(id = store->records[id].links[by][AFTER]))
         return;
-    const uint32_t others[] = {store->records[id].links[by][AFTER], beside(store, id, BEFORE),
-                               beside(store, id, AFTER)};
-    for (int i = 0; i < 3; i++) {
-        __builtin_prefetch(&store->records[others[i]].links);
-        __builtin_prefetch(&store->records[others[i]].written);
-        __builtin_prefetch(&store->entries[others[i]]);
-    }
+    prefetch_extent(store, store->records[id].links[by][AFTER]);
+    prefetch_around(store, id);
     __builtin_prefetch(p2pkv_chain_of(store->index, store->entries[id].hash));
-    __builtin_prefetch(&p2pkv_cells(store->index)[store->entries[id].cell]);
-    __builtin_prefetch(header_of(store, id));
+}
+
+void p2pkv_prefetch_removals(const Store *store, const struct p2pkv_key *const *keys,
+                             size_t count) {
+    uint32_t ids[P2PKV_PREFETCHED];
+    for (size_t i = 0; i < count; i++)
+        p2pkv_prefetch(store, keys[i]);
+    for (int depth = 0; depth < P2PKV_PREFETCH_DEPTH; depth++)
+        for (size_t i = 0; i < count; i++)
+            p2pkv_prefetch_entry(store, keys[i], depth);
+    for (size_t i = 0; i < count; i++)
+        prefetch_extent(store, ids[i] = table_guess(store, keys[i], P2PKV_PREFETCH_DEPTH));
+    for (size_t i = 0; i < count; i++)
+        if (ids[i])
+            prefetch_around(store, ids[i]);
+    for (size_t i = 0; i < count; i++)
+        for (int side = BEFORE; side <= AFTER; side++) { /* holes that it joins leave their bins */
+            const struct record *next = &store->records[beside(store, ids[i], side)];
+            if (next->state == FREE)
+                for (int end = BEFORE; end <= AFTER; end++)
+                    __builtin_prefetch(&store->records[next->links[QUEUE][end]].links);
+        }
 }
 
 static uint32_t remove_hot_copy(Store *store, uint32_t id) {

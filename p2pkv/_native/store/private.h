@@ -271,6 +271,8 @@ void key_write(Store *store, uint32_t id, const struct p2pkv_key *key);
 void key_erase(Store *store, uint32_t id);
 struct p2pkv_key key_read(const Store *store, uint32_t id, uint8_t bytes[P2PKV_KEY_MAX]);
 uint32_t table_find(const Store *store, const struct p2pkv_key *key);
+/* The key's entry as a rule, if no more than `depth` others are before it. */
+uint32_t table_guess(const Store *store, const struct p2pkv_key *key, int depth);
 /* One step for readers; either may be 0. */
 void table_replace(Store *store, uint32_t old, uint32_t new);
 /* Around a change of an entry that is in the table. */

@@ -115,6 +115,10 @@ void p2pkv_yield(struct p2pkv_store *store);
 /* The steps after `p2pkv_prefetch`, each for all keys of a batch: `depth` counts up from 0. */
 enum { P2PKV_PREFETCH_DEPTH = 3 };
 void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key, int depth);
+/* All steps, and what taking their objects away will touch, for up to so many keys. */
+enum { P2PKV_PREFETCHED = 32 };
+void p2pkv_prefetch_removals(const struct p2pkv_store *store, const struct p2pkv_key *const *keys,
+                             size_t count);
 
 /* The arena's first `bytes` have pages. `growing`: more will come, so nothing is evicted. */
 void p2pkv_extend(struct p2pkv_store *store, uint64_t bytes, bool growing);

@@ -228,11 +228,15 @@ uint32_t table_find(const Store *store, const struct p2pkv_key *key) {
     return p2pkv_chain_search(store->index, chain, chain->seq, key);
 }
 
-void p2pkv_prefetch_entry(const Store *store, const struct p2pkv_key *key, int depth) {
+uint32_t table_guess(const Store *store, const struct p2pkv_key *key, int depth) {
     uint32_t hash = p2pkv_chain_hash(key), id = p2pkv_chain_of(store->index, hash)->first;
     while (depth-- > 0 && store->entries[id].hash != hash)
         id = store->entries[id].next;
-    __builtin_prefetch(&store->entries[id]);
+    return id;
+}
+
+void p2pkv_prefetch_entry(const Store *store, const struct p2pkv_key *key, int depth) {
+    __builtin_prefetch(&store->entries[table_guess(store, key, depth)]);
 }
 
 void p2pkv_prefetch(const Store *store, const struct p2pkv_key *key) {
