@@ -162,10 +162,11 @@ uint64_t p2pkv_server_poll(Server *server) {
     return served;
 }
 
-static int spin(struct poller *poller, struct epoll_event *ready, int64_t ns) {
-    int count = 0;
-    for (int64_t until = p2pkv_now_ns() + ns; count <= 0 && p2pkv_now_ns() < until;)
-        count = epoll_wait(poller->epoll, ready, READY_MAX, 0);
+/* It leaves the core to who wants it: often the very process whose message is waited for. */
+static int spin(struct poller *poller, struct epoll_event *ready, int64_t until) {
+    int count;
+    while ((count = epoll_wait(poller->epoll, ready, READY_MAX, 0)) <= 0 && p2pkv_now_ns() < until)
+        sched_yield();
     return count;
 }
 
@@ -175,11 +176,13 @@ static void *run(void *argument) {
     int64_t soon = 0;
     for (unsigned in_vain = 0; !poller->server->stopping;) {
         bool hopes = in_vain < SPIN_HOPE || in_vain % SPIN_RETRY == 0;
-        int count = soon && hopes ? spin(poller, ready, soon) : 0;
-        in_vain = count > 0 ? 0 : in_vain + (soon > 0);
-        if (count <= 0)
+        int64_t until = p2pkv_now_ns() + soon;
+        int count = soon && hopes ? spin(poller, ready, until) : 0;
+        bool spun = count > 0;
+        if (!spun)
             count = epoll_wait(poller->epoll, ready, READY_MAX, -1);
         int64_t began = p2pkv_now_ns();
+        in_vain = spun && began < until ? 0 : in_vain + (soon > 0);
         for (int i = 0; i < count; i++)
             soon = serve(poller, ready[i]);
         flush(poller);
