@@ -47,12 +47,29 @@ static enum p2pkv_status allocate(Logs *logs, const struct p2pkv_op *op,
     return made.status;
 }
 
+/* A batch has few entries of each of many buckets, and commits those of an earlier one. */
+static void prefetch_logs(Logs *logs, const struct prepare *first, size_t count) {
+    const struct p2pkv_key *keys[P2PKV_PREFETCHED];
+    size_t waiting = 0;
+    for (int depth = 0; depth < P2PKV_PREFETCH_DEPTH; depth++)
+        for (size_t i = 0; i < count; i++)
+            p2pkv_prefetch_log(logs, first[i].bucket, depth);
+    for (size_t i = 0; i < count; i++) {
+        const struct log *log = log_of(logs, first[i].bucket);
+        if (log && log->applied < log->last)
+            keys[waiting++] = &entry_at(log, log->applied + 1)->op.key;
+    }
+    p2pkv_prefetch_removals(logs->store, keys, waiting);
+}
+
 bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now) {
     struct prepare *end = arrival->prepares + arrival->prepare_count;
     for (const struct prepare *prepare = arrival->prepares; prepare < end; prepare++)
         for (const struct entry *entry = prepare->entries; entry; entry = entry->next)
             p2pkv_prefetch(logs->store, &entry->op.key);
     for (struct prepare *prepare = arrival->prepares; prepare < end; prepare++) {
+        if ((prepare - arrival->prepares) % P2PKV_PREFETCHED == 0)
+            prefetch_logs(logs, prepare, least(P2PKV_PREFETCHED, (size_t)(end - prepare)));
         struct log *log = following(logs, arrival->from, prepare);
         if (log)
             make_way(logs, log, prepare, now);

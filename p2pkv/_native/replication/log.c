@@ -78,6 +78,21 @@ void p2pkv_abandon(Logs *logs, uint32_t bucket) {
 
 /* -- coming */
 
+void p2pkv_prefetch_log(Logs *logs, uint64_t bucket, int depth) {
+    const struct log *log = log_of(logs, bucket);
+    if (log == NULL)
+        return;
+    if (depth == 0) {
+        p2pkv_prefetch_bytes(log, sizeof *log);
+    } else if (depth == 1) {
+        if (log->followers)
+            p2pkv_prefetch_bytes(log->followers, sizeof *log->followers);
+        __builtin_prefetch(log->ring);
+    } else if (log->applied < log->last) {
+        p2pkv_prefetch_bytes(entry_at(log, log->applied + 1), sizeof(struct entry));
+    }
+}
+
 struct entry *entry_new(const struct p2pkv_op *op) {
     struct entry *entry = malloc(sizeof *entry + op->key.length + op->extra_length);
     if (entry == NULL)

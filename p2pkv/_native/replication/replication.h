@@ -125,6 +125,9 @@ void p2pkv_outcome_end(struct p2pkv_logs *logs, struct p2pkv_outcome *outcome);
 /* To be freed; NULL: there is none. */
 struct p2pkv_outcome *p2pkv_take_finished(struct p2pkv_logs *logs);
 
+/* Begins to fetch what a write will touch of a bucket's log, in steps as `p2pkv_prefetch_entry`. */
+void p2pkv_prefetch_log(struct p2pkv_logs *logs, uint64_t bucket, int depth);
+
 /* Why the bucket takes no write now, or OK. Worth asking before room is made for a value. */
 enum p2pkv_status p2pkv_refusal(struct p2pkv_logs *logs, uint32_t bucket, uint64_t min_replicas);
 /* How many members in sync have all that is committed. */

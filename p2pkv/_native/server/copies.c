@@ -44,6 +44,8 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
     struct p2pkv_outcome *outcome = p2pkv_outcome_begin(request->count, request->min_replicas, 0);
     if (outcome == NULL)
         return false;
+    for (int depth = 0; depth < 2 && request->count > 1; depth++)
+        P2PKV_EACH(item, request) p2pkv_prefetch_log(service->logs, item->key.bucket, depth);
     P2PKV_EACH(item, request) {
         struct p2pkv_result *result = &outcome->results[item - request->items];
         const struct p2pkv_op delete = {P2PKV_OP_DELETE, item->key};

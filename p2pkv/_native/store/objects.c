@@ -144,16 +144,12 @@ static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
     return retire(store, id);
 }
 
-/* GCC drops the calls of a function that only prefetches, unless it is inlined first. */
-#define PREFETCHING static inline __attribute__((always_inline)) void
-
-PREFETCHING prefetch_extent(const Store *store, uint32_t id) {
-    __builtin_prefetch(&store->records[id].links);
-    __builtin_prefetch(&store->records[id].written);
+static void prefetch_extent(const Store *store, uint32_t id) {
+    p2pkv_prefetch_bytes(&store->records[id], sizeof(struct record));
     __builtin_prefetch(&store->entries[id]);
 }
 
-PREFETCHING prefetch_around(const Store *store, uint32_t id) {
+static void prefetch_around(const Store *store, uint32_t id) {
     prefetch_extent(store, beside(store, id, BEFORE));
     prefetch_extent(store, beside(store, id, AFTER));
     __builtin_prefetch(&p2pkv_cells(store->index)[store->entries[id].cell]);

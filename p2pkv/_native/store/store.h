@@ -104,6 +104,13 @@ void p2pkv_store_close(struct p2pkv_store *store);
 
 uint8_t *p2pkv_arena(const struct p2pkv_store *store);
 
+static inline void p2pkv_prefetch_bytes(const void *start, size_t bytes) {
+    for (size_t at = 0; at < bytes; at += 64)
+        __builtin_prefetch((const char *)start + at);
+    __builtin_prefetch((const char *)start + bytes - 1);
+    __asm__ volatile(""); /* or GCC drops the calls of functions that do nothing else */
+}
+
 /* Begins to fetch what finding or putting this key will look at. */
 void p2pkv_prefetch(const struct p2pkv_store *store, const struct p2pkv_key *key);
 
