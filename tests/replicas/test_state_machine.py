@@ -329,6 +329,30 @@ def test_the_turns_of_a_range_count_each_key_once_and_end_with_what_only_a_copy_
     assert a.keys() == b.keys() == set(others)
 
 
+@pytest.mark.parametrize("sent", [False, True])
+def test_a_range_goes_on_with_the_next_primary(
+    cluster: Cluster, a: Node, b: Node, sent: bool
+) -> None:
+    """One turn is answered, and the next is under way as the primary is lost."""
+    keys, other = keys_in(0, 10, "range"), keys_in(0, 1, "other")[0]
+    for key in (*keys, other):
+        a.put(key, value=b"kept")
+    cluster.replicate()
+    first = delete_range(a, b"range", limit=4)
+    cluster.replicate()
+    assert first.answer.count == 4
+    left = a.keys()
+    delete_range(a, b"range", limit=4)
+    if sent:
+        cluster.replicate()
+    cluster.cut_off = {A}
+    cluster.run_until(lambda: b.get(other) == [b"kept"])
+    assert b.keys() == (a.keys() if sent else left)
+    rest = delete_range(b, b"range")
+    assert (rest.answer.count, rest.answer.finished) == (2 if sent else 6, 1)
+    assert b.keys() == {other}
+
+
 @pytest.mark.parametrize("bucket", [0, 1])
 def test_a_range_ends_though_it_is_written_as_fast_as_its_turns_delete(
     cluster: Cluster, a: Node, bucket: int
