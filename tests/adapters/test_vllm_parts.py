@@ -217,6 +217,10 @@ def test_short_hits_can_be_left_to_the_engine() -> None:
     assert bench.matched(request(20)) == 0
 
 
+def test_nothing_is_loaded_for_a_request_that_needs_all_its_tokens_computed() -> None:
+    assert Bench(stored=3).matched(request(20, skip_reading_prefix_cache=True)) == 0
+
+
 def test_a_lookup_is_asked_for_again_until_it_is_answered() -> None:
     bench = Bench(stored=3)
     bench.store.late = []

@@ -26,6 +26,7 @@ class Request:
     num_prompt_tokens: int = 0
     block_hashes: list[bytes] = field(default_factory=list)
     kv_transfer_params: dict[str, Any] | None = None
+    skip_reading_prefix_cache: bool = False
 
 
 def request(tokens: int, **changes: Any) -> Request:

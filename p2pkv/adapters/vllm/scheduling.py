@@ -187,6 +187,8 @@ class Scheduling:
     def _may_load(self, request: Request) -> bool:
         if not self._reads or not self._keys:
             return False
+        if getattr(request, "skip_reading_prefix_cache", False):
+            return False  # prompt_logprobs and pooling need each token's output, which no block has
         tracked = self._tracked.get(request.request_id)
         if tracked is not None and tracked.loaded_at == request.num_preemptions:
             return False
