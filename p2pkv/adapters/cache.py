@@ -61,6 +61,9 @@ from p2pkv.protocol.wire import COST_US_MAX
 log = logs.logger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
+LOOKUP_KEYS_MAX = 4096
+"""So many share one ``lookup_timeout_s``. All keys of a long prompt on several ranks take healthy
+nodes longer than that, which would open their breakers."""
 
 Done = Callable[[list[Any]], None]
 """Gets the outcome of each key, on a thread of the cache."""
@@ -145,7 +148,7 @@ class Cache:
     # -- whether keys are there
 
     def exists(self, keys: Sequence[Key], *, request: Hashable = None) -> list[bool]:
-        """Whether each key is there, for sure; within ``lookup_timeout_s``.
+        """Whether each key is there, for sure; within ``lookup_timeout_s`` for each 4,096.
 
         ``request``: who asks; hits are counted at its first call. Of the consecutive hits from the
         start, that is, which is what an engine can use.
@@ -180,9 +183,18 @@ class Cache:
         return [False] * len(keys)
 
     def _look_up(self, keys: Sequence[Key], within: float | None = None) -> list[Any]:
-        timeout = self.config.lookup_timeout_s
-        exists = partial(self.client.batch_exists, prefetch=True, within=within, timeout=timeout)
-        return self.ask(keys, lambda items: exists(_of(keys, items)))
+        return self._present(keys, prefetch=True, within=within)
+
+    def _present(self, keys: Sequence[Key], **hints: Any) -> list[Any]:
+        exists, timeout = self.client.batch_exists, self.config.lookup_timeout_s
+
+        def ask(part: Sequence[Key]) -> list[Any]:
+            return self.ask(part, lambda items: exists(_of(part, items), timeout=timeout, **hints))
+
+        outcomes = ask(keys[:LOOKUP_KEYS_MAX])
+        while (done := len(outcomes)) < len(keys):
+            outcomes += ask(keys[done : done + LOOKUP_KEYS_MAX])
+        return outcomes
 
     def count(
         self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = ()
@@ -290,9 +302,7 @@ class Cache:
     def _store_missing(
         self, keys: Sequence[Key], values: Sequence[Any], ttl: float | None, options: dict[str, Any]
     ) -> list[Any]:
-        timeout = self.config.lookup_timeout_s
-        known = self.ask(keys, lambda i: self.client.batch_exists(_of(keys, i), timeout=timeout))
-        missing = [i for i, there in enumerate(known) if there is not True]
+        missing = [i for i, there in enumerate(self._present(keys)) if there is not True]
         outcomes: list[Any] = [0] * len(keys)
         if missing:
             stored = self.store(_of(keys, missing), _of(values, missing), ttl=ttl, **options)

@@ -155,6 +155,20 @@ def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
         assert "the cluster" in why.text
 
 
+def test_the_length_of_a_prompt_is_no_trouble_with_its_nodes(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def batch_exists(_: Client, keys: list[str], *, timeout: float, **hints: Any) -> list[bool]:
+        """Nodes that answer for 8,192 keys within a lookup's deadline."""
+        if len(keys) / 8192 > timeout / LOOKUP_S:
+            raise DeadlineExceeded("no answer before the deadline")
+        return [key != "gone" for key in keys]
+
+    monkeypatch.setattr(Client, "batch_exists", batch_exists)
+    assert cache.match([*KEYS * 70, "gone", *KEYS]) == 70 * len(KEYS)
+    assert cache.figures()["misses_unavailable_total"] == 0
+
+
 def test_sizes_are_told_without_the_values(cache: Cache) -> None:
     big = bytes(3 << 20)
     assert cache.store(["big"], [big]) == [1]
