@@ -120,7 +120,9 @@ class Cache:
         self._loads = Workers("p2pkv-loads", config.threads, backlog_limits(config))
         self._lookups = Workers("p2pkv-lookups", config.threads, backlog_limits(config))
         """Not those of loads: an answer of a few bytes must not wait behind gigabytes."""
-        workers = self._stores, self._loads, self._lookups
+        self._prefetches = Workers("p2pkv-prefetches", config.threads, backlog_limits(config))
+        """Not those of lookups: a request that is due must not wait behind all that are queued."""
+        workers = self._stores, self._loads, self._lookups, self._prefetches
         self._parts = (*workers, self._guard, self._announcer, self.usage)
         end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
@@ -374,7 +376,7 @@ class Cache:
     def submit_prefetch(self, keys: Sequence[Key]) -> bool:
         """Have keys marked and brought up from disk. False: too much waits already."""
         keys = list(keys)
-        return self._submit(self._lookups, keys, 0, partial(self._look_up, keys), lambda _: None)
+        return self._submit(self._prefetches, keys, 0, partial(self._look_up, keys), lambda _: None)
 
     def submit_ask(
         self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]], done: Done
@@ -495,6 +497,7 @@ class Cache:
             **{f"stores_{name}": n for name, n in self._stores.figures().items()},
             **{f"loads_{name}": n for name, n in self._loads.figures().items()},
             **{f"lookups_{name}": n for name, n in self._lookups.figures().items()},
+            **{f"prefetches_{name}": n for name, n in self._prefetches.figures().items()},
         }
 
     # -- life

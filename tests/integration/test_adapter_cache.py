@@ -217,6 +217,24 @@ def test_stores_and_loads_are_done_by_threads_of_the_cache(cache: Cache) -> None
     assert found.calls == [[True, False]]
 
 
+def test_prefetches_take_neither_the_room_nor_the_turn_of_a_lookup(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    over, done = threading.Event(), Outcomes()
+
+    def batch_exists(_: Client, keys: list[str], **options: Any) -> list[bool]:
+        return [keys == ["now"] or over.wait(30)]
+
+    monkeypatch.setattr(Client, "batch_exists", batch_exists)
+    try:
+        for _ in range(CONFIG.jobs_max):
+            cache.submit_prefetch(["later"])
+        assert cache.submit_exists(["now"], done)
+        assert wait_for(lambda: done.calls, "the lookup has not ended") == [[True]]
+    finally:
+        over.set()
+
+
 def test_puts_are_dropped_before_anybody_waits(cluster: Cluster, cache: Cache) -> None:
     """A slow store: each put takes its whole deadline, and the queue has room for three."""
     config = CacheConfig(transfer_timeout_s=1.0, failures_max=1000, jobs_max=3, threads=1)
