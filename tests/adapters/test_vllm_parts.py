@@ -400,6 +400,17 @@ def test_a_producer_tells_what_its_consumer_will_find() -> None:
     assert Bench().scheduling.finished(request(10)) is None
 
 
+def test_a_producer_promises_nothing_behind_a_block_that_it_had_no_room_to_save() -> None:
+    bench = Bench(pool=20, hands_over=True)  # of which 10 may be held
+    r = request(60)
+    bench.admit(r)
+    bench.table = lambda _: list(range(15))  # type: ignore[method-assign]
+    (save,) = bench.compute(r, 48)
+    bench.scheduling.arrived((), {save.job: 1})
+    assert hashes(bench.compute(r, 12)) == chain(15)[12:]
+    assert bench.scheduling.finished(r) == handed_over(10)
+
+
 def handed_over(blocks: Any, digest: str = "") -> dict[str, Any]:
     return {FINGERPRINT_PARAM: digest or FINGERPRINT.digest(), BLOCKS_PARAM: blocks}
 

@@ -56,12 +56,14 @@ class Stored(NamedTuple):
 class Tracked:
     """What is known of a request that was scheduled."""
 
-    __slots__ = ("load_blocks", "load_start", "loaded_at", "request", "saved")
+    __slots__ = ("gap", "load_blocks", "load_start", "loaded_at", "request", "saved")
 
     def __init__(self, request: Request) -> None:
         self.request = request
         self.saved = 0
-        """Blocks from the start that are in the store, or on their way to it."""
+        """Blocks from the start that are in the store, on their way to it, or dropped."""
+        self.gap: int | None = None
+        """The first that was dropped: a consumer would wait for it in vain."""
         self.loaded_at = -1
         """How often it had been preempted when it was loaded; -1: never."""
         self.load_start = 0
@@ -315,16 +317,19 @@ class Scheduling:
             return None
         blocks = blocks_of(name) or ()
         tracked.saved = full
-        return self._hold(request, blocks, start, min(full, len(blocks)))
+        return self._hold(tracked, blocks, start, min(full, len(blocks)))
 
     def _hold(
-        self, request: Request, blocks: Sequence[int], start: int, full: int
+        self, tracked: Tracked, blocks: Sequence[int], start: int, full: int
     ) -> Transfer | None:
         assert self._pins is not None
+        request = tracked.request
         while start < full and blocks[start] in self._pins:
             start += 1  # on behalf of another request that begins alike
         stop = min(full, start + self._pins.room)
-        self.saves_dropped_blocks += max(0, full - stop)
+        self.saves_dropped_blocks += full - stop
+        if stop < full and tracked.gap is None:
+            tracked.gap = stop
         if stop <= start:
             return None
         group = self._options.blocks_per_group
@@ -392,4 +397,5 @@ class Scheduling:
         self._lookups.finished(name)
         if not self._hands_over or tracked is None or not self._keys:
             return None
-        return {FINGERPRINT_PARAM: self._keys[0].digest, BLOCKS_PARAM: tracked.saved}
+        blocks = tracked.saved if tracked.gap is None else tracked.gap
+        return {FINGERPRINT_PARAM: self._keys[0].digest, BLOCKS_PARAM: blocks}
