@@ -64,9 +64,10 @@ class Workers:
                 _guarded(job.drop, "it had waited too long")
             if entry is not None:
                 _guarded(entry.job.run)
-                with self._changed:
+            with self._changed:
+                if entry is not None:
                     self._backlog.done(entry)
-                    self._changed.notify_all()
+                self._changed.notify_all()  # also if all were dropped: ``idle`` may be waiting
 
     def idle(self, timeout_s: float) -> bool:
         """Wait until nothing waits or runs; whether that was reached."""

@@ -1,9 +1,12 @@
 from __future__ import annotations
 
+import threading
+
 from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv.adapters.backlog import Backlog, BacklogLimits
+from p2pkv.adapters.workers import Job, Workers
 
 LIMITS = BacklogLimits(jobs_max=3, bytes_max=100, age_max_ns=10)
 
@@ -51,6 +54,22 @@ def test_what_waited_too_long_is_dropped_and_counted() -> None:
     assert backlog.expire(10) == []
     assert backlog.expire(12) == ["job0", "job1"]
     assert (backlog.dropped_old_total, backlog.jobs, backlog.bytes) == (2, 1, 1)
+
+
+def test_who_waits_for_the_last_job_is_woken_if_that_is_dropped() -> None:
+    workers = Workers("w", 1, LIMITS._replace(age_max_ns=-1))
+
+    def wait() -> None:
+        with workers._changed:  # so that the job is dropped only once this waits
+            workers.submit(Job(lambda: None, lambda _: None), 0)
+            workers.idle(60)
+
+    waiter = threading.Thread(target=wait)
+    waiter.start()
+    waiter.join(10)
+    woken = not waiter.is_alive()
+    workers.close(10)
+    assert woken
 
 
 def test_closed_it_gives_back_what_waits_and_takes_nothing_in() -> None:
