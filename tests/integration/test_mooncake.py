@@ -497,6 +497,13 @@ def test_addresses_that_are_not_registered_are_refused(store: MooncakeDistribute
     assert store.is_exist("k") == 0
 
 
+def test_addresses_may_be_integers_of_numpy(store: MooncakeDistributedStore) -> None:
+    pool = Pool(store, 100)
+    addresses: Any = np.array([pool.ptr, pool.ptr + 50])
+    assert store.batch_put_from(["a", "b"], addresses, [8, 9]) == [0, 0]
+    assert store.batch_get_into(["a", "b"], addresses, [50, 50]) == [8, 9]
+
+
 def test_memory_that_is_none_cannot_be_registered(store: MooncakeDistributedStore) -> None:
     pool = Pool(store, 1 << 20)
     assert store.register_buffer(4096, 4096) == INVALID

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
+from numbers import Integral
 from typing import Any
 
 from p2pkv.adapters.mooncake.codes import codes, put_codes, sizes
@@ -169,8 +170,8 @@ class PointerCalls(ValueCalls):
 
     def _target(self, address: Any, size: Any) -> memoryview | list[memoryview]:
         """One address and size, or several. Raises InvalidArgument."""
-        if isinstance(address, int):
-            return self._memory.view(address, size)
+        if isinstance(address, (int, Integral)):  # int first: it is the faster check
+            return self._memory.view(int(address), size)
         if len(address) != len(size):
             raise InvalidArgument(f"{len(address)} addresses for {len(size)} sizes")
         return [self._memory.view(a, s) for a, s in zip(address, size, strict=True)]
