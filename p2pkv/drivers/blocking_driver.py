@@ -8,11 +8,13 @@ import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
+from weakref import WeakSet
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import Call, Countdown, outcomes
 from p2pkv.drivers.channel import Channel, Shared
+from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import Direct, Outcome
 from p2pkv.drivers.pool import Loan, Pool
 from p2pkv.drivers.reactor import Reactor
@@ -50,7 +52,20 @@ class BlockingChannel(Channel):
 
     def __init__(self, shared: Shared) -> None:
         self._reactor = Reactor()
+        self._connections: WeakSet[DataConnection] = WeakSet()
+        """Also those that are lost, and wait for UCX."""
         super().__init__(shared, self._reactor)
+
+    def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:
+        if connection is not None:
+            self._connections.add(connection)
+        super().connection_changed(to, connection)
+
+    def close(self) -> None:
+        """Its engine is gone then, which no turn of the reactor will tell the connections."""
+        super().close()
+        for connection in self._connections:
+            connection.let_go()
 
     def exchange(
         self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None
@@ -81,7 +96,10 @@ class SocketDriver:
         self._config = config
         self._shared = shared = Shared(config, router, Published(config))
         self._channels: Pool[BlockingChannel] = Pool(
-            config.connections_max, partial(BlockingChannel, shared), Channel.close, self._end
+            config.connections_max,
+            partial(BlockingChannel, shared),
+            BlockingChannel.close,
+            self._end,
         )
         self._searching = threading.RLock()
         self._table = router.table

@@ -222,8 +222,8 @@ class DataConnection(Stream):
     def _settle(self) -> None:
         """Something is no longer under way."""
         if self.closed:
-            if not self._working:  # until then the node must not take its memory back
-                self._sock.close()
+            if not self._working:
+                self.let_go()
         elif self.ready:
             self.native.busy = bool(self._working or self._outgoing) or not self._protocol.idle
             self._owner.connection_freed()
@@ -407,6 +407,10 @@ class DataConnection(Stream):
         for call in calls.values():
             self._finish(call, Lost(reason))
         self._owner.connection_lost(self)
+
+    def let_go(self) -> None:
+        """Of one that is lost, once nothing uses the node's memory: the node takes that back."""
+        self._sock.close()
 
 
 def _has_no_session(reply: Reply) -> bool:

@@ -21,6 +21,7 @@ from support import KINDS, Traffic, client_of, embedded_node, figure, new_seed
 
 from p2pkv import AsyncClient, ConfigError, DeadlineExceeded, OutOfMemory, P2PKVError
 from p2pkv.drivers import ucx_transfers
+from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
 from p2pkv.transport import paths, ucx_library
@@ -267,6 +268,31 @@ def test_an_engine_that_cannot_register_memory_is_closed(
 
         wait_for(refused, "it tries to register")
     assert all(engine._native is None for engine in engines)
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_an_interrupted_put_tells_the_node_that_nothing_is_written_any_more(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, lost: bool
+) -> None:
+    """By the end of its connection, also of one that was given up just before."""
+
+    def interrupt(connection: DataConnection) -> None:
+        if lost:
+            connection.lose("a test")
+        raise KeyboardInterrupt
+
+    def fill(transfers: Any, connection: DataConnection, *arguments: Any) -> Any:
+        sockets.append(connection._sock)
+        connection._loop.call_soon(interrupt, connection)
+        return really(transfers, connection, *arguments)
+
+    really, sockets = ucx_transfers.UcxTransfers._fill, list[Any]()
+    with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
+        connected(kv, cluster)
+        monkeypatch.setattr(ucx_transfers.UcxTransfers, "_fill", fill)
+        with pytest.raises(KeyboardInterrupt):
+            kv.put("interrupted", bytes(256 * KiB))
+        assert [sock.fileno() for sock in sockets] == [-1]
 
 
 async def test_a_node_whose_transfers_stand_still_leaves_a_slot_to_the_others(
