@@ -607,7 +607,6 @@ class Node:
         async with aclosing(self._authority_of().follow(view)) as deltas:  # type: ignore[type-var]
             async for delta in deltas:
                 self._cluster_view.take_delta(delta)
-                self._handlers.core.tell_revision(self._cluster_view.revision)
                 if self._cluster_view.is_refounded:
                     self._stopping.set()
                 if delta.nodes or delta.links:
@@ -652,13 +651,14 @@ class Node:
 
     def _adopt(self, news: News) -> None:
         """Records of buckets that the cluster does not have were written by hand."""
+        # First, as a smaller in-sync set lets threads answer writes at once.
+        self._handlers.core.tell_revision(self._cluster_view.revision)
         count = self._cluster_view.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
         self._monitor.hear(ours)
         self._replicas.adopt(ours, clock.monotonic())
 
     def _on_ring_change(self) -> None:
-        self._handlers.core.tell_revision(self._cluster_view.revision)
         self._router.install(self._cluster_view.table(), trusted=True)
         self._rhythm.stir()
         self._planner.wake()

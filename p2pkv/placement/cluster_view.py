@@ -99,6 +99,8 @@ class ClusterView:
         self._proposed = proposed
         self._fingerprint = fingerprint
         self._addresses: dict[Member, NodeRecord] = {}
+        self._transacted = Revision(0)
+        """The newest that a transaction of ours has told of."""
         self._table: wire.Table | None = None
         self._ring = _Ring(self.bucket_count, view.buckets)
         self._endpoints: list[tuple[str, ...]] = []
@@ -158,6 +160,7 @@ class ClusterView:
             if found is None or (known and self._knows_better(bucket, known, found, history)):
                 continue
             new[bucket] = current[bucket] = found
+            self._transacted = max(self._transacted, found.mod_revision)
         if new:
             self._tell(new)
 
@@ -298,4 +301,8 @@ class ClusterView:
 
     @property
     def revision(self) -> Revision:
-        return self.view.revision
+        """What answers carry: a ring below it may name copies that they did not wait for.
+
+        The table's own stays that of the watch, as it may lack changes of other buckets.
+        """
+        return max(self.view.revision, self._transacted)

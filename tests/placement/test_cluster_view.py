@@ -90,7 +90,18 @@ def test_older_news_than_our_own_transaction_do_not_bring_the_old_record_back(
     owner.delta(15, {K: at(15, record(B, A))})
     assert owner.cluster_view.view.buckets[K] == ours
     assert owner.news == [{K: ours}, {K: ours}]
-    assert owner.cluster_view.revision == 15
+    assert owner.cluster_view.table().revision == 15
+
+
+def test_answers_tell_of_our_own_transaction_before_the_watch_does(owner: Host) -> None:
+    """Else who deletes after a backup has left would go on reading from that."""
+    view, told = owner.cluster_view, []
+    view._on_news = lambda _: told.append(view.revision)
+    view.take_records([(K, at(20, record(B)))])
+    assert view.table().revision == 10, "it lacks what came between"
+    owner.delta(15)
+    owner.delta(25)
+    assert told == [20, 20, 25]
 
 
 def test_the_result_of_a_transaction_that_is_older_than_the_news_is_passed_over(
