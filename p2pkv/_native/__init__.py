@@ -39,12 +39,8 @@ STREAMING_MIN: Final = 4 << 20
 """From here on a copy goes around the caches, which halves its traffic. Source and target together
 are then more than a core's own cache holds, so that memory is what a plain copy waits for."""
 
-_ANYWHERE: Final = ctypes.c_size_t(-1).value
-
-
 _of_buffers = builtin("p2pkv_pieces_of_buffers")
 _of_places = builtin("p2pkv_pieces_of_places")
-_of_part = function("p2pkv_pieces_of_part", ctypes.c_size_t, ctypes.c_ssize_t, ctypes.c_ssize_t)
 _free = builtin("p2pkv_pieces_free")
 _buckets = function("p2pkv_py_buckets", ctypes.py_object, ctypes.c_ulonglong)
 
@@ -58,7 +54,7 @@ def buckets_of(keys: list[bytes], bucket_count: int) -> list[int]:
 class Pieces:
     """Memory in parts, taken as one run of ``nbytes`` bytes. Not changed once made.
 
-    Make it by ``sources``, ``targets``, ``raw`` or ``Region.pieces``.
+    Make it by ``sources``, ``targets`` or ``Region.pieces``.
     """
 
     __slots__ = ("_address", "_count", "_keep", "nbytes", "writable")
@@ -78,27 +74,6 @@ class Pieces:
     def targets(cls, buffers: Sequence[Buffer]) -> Pieces:
         """Buffers to write to. Raises InvalidArgument also where one is read-only."""
         return cls(_acquired(buffers, True), len(buffers), True, None)
-
-    @classmethod
-    def raw(
-        cls,
-        addresses: Sequence[int],
-        lengths: Sequence[int],
-        *,
-        writable: bool = True,
-        keep: object = None,
-    ) -> Pieces:
-        """Memory by address, of which nothing is checked but that no address is 0.
-
-        ``keep`` is held as long as the pieces are: whatever keeps the memory in place.
-        """
-        return cls(_placed(0, _ANYWHERE, addresses, lengths), len(addresses), writable, keep)
-
-    def part(self, first: int, last: int) -> Pieces:
-        """Pieces ``first`` up to, not including, ``last``; indices as in a slice."""
-        first, last, _ = slice(first, last).indices(self._count)
-        last = max(first, last)
-        return Pieces(_of_part(self._address, first, last), last - first, self.writable, self)
 
     def __len__(self) -> int:
         return self._count
@@ -220,16 +195,6 @@ def recv_all(
     """Receives until the pieces are full; as ``send_all``."""
     pieces = _targets(batch)
     return _to_the_end(_lib.p2pkv_recv_all, fd, pieces, start, deadline_ns, spin_ns)
-
-
-def send_some(fd: int, batch: Batch, start: int = 0) -> int:
-    """One system call that does not wait: bytes sent, or the error, negative (``-EAGAIN``).
-
-    At most 1,024 pieces are taken, so that less than the rest may be no sign of a full socket.
-    """
-    pieces = _sources(batch)  # held by its name until the call is over
-    sent: int = _lib.p2pkv_send_some(fd, pieces._address, start)
-    return sent
 
 
 def recv_some(fd: int, batch: Batch, start: int = 0) -> int:

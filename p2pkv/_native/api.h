@@ -53,8 +53,6 @@ p2pkv_transfer p2pkv_recv_all(int fd, uintptr_t pieces, uint64_t start, int64_t 
 /* Whether something may be received within so long, during which the core is not left. */
 int p2pkv_poll_readable(int fd, int64_t spin_ns);
 
-/* One system call that does not wait: bytes sent, or the negative of an error. */
-int64_t p2pkv_send_some(int fd, uintptr_t pieces, uint64_t start);
 /* What is there, or the first MiB of it: bytes received, or the negative of an error. */
 int64_t p2pkv_recv_some(int fd, uintptr_t pieces, uint64_t start);
 

@@ -58,6 +58,9 @@ uint64_t p2pkv_hash(const uint8_t *bytes, size_t n);
 /* The same with a seed, for keys. */
 uint64_t p2pkv_hash_seeded(const uint8_t *bytes, size_t n, uint64_t seed);
 
+/* One system call that does not wait: bytes sent, or the negative of an error. */
+int64_t p2pkv_send_some(int fd, uintptr_t pieces, uint64_t start);
+
 /* Until the socket is ready: 0, ETIMEDOUT, or the errno of poll. It polls for `spin_ns` first. */
 int p2pkv_wait(int fd, short events, int64_t deadline_ns, int64_t spin_ns);
 

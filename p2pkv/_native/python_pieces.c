@@ -129,20 +129,6 @@ P2PKV_EXPORT PyObject *p2pkv_pieces_of_places(PyObject *self, PyObject *const *a
     return described(pieces);
 }
 
-/* (address, bytes) of a copy of pieces `first` to `last`; the original must outlive it. */
-P2PKV_EXPORT PyObject *p2pkv_pieces_of_part(size_t whole, Py_ssize_t first, Py_ssize_t last) {
-    const struct p2pkv_pieces *all = (const void *)whole;
-    struct p2pkv_pieces *pieces = pieces_new(last - first, 0);
-    if (pieces == NULL)
-        return NULL;
-    for (Py_ssize_t i = first; i < last; i++)
-        if (add(pieces, (size_t)(i - first), all->iov[i].iov_base, all->iov[i].iov_len)) {
-            PyMem_Free(pieces);
-            return NULL;
-        }
-    return described(pieces);
-}
-
 P2PKV_EXPORT PyObject *p2pkv_pieces_free(PyObject *self, PyObject *const *args, Py_ssize_t n) {
     struct p2pkv_pieces *pieces = PyLong_AsVoidPtr(args[0]);
     if (pieces->owner)

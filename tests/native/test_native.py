@@ -203,25 +203,8 @@ def test_read_only_pieces_are_no_targets() -> None:
         native.recv_some(0, sources)
 
 
-@given(runs, st.integers(-70, 70), st.integers(-70, 70))
-def test_a_part_is_what_a_slice_is(buffers: list[bytes], first: int, last: int) -> None:
-    part = native.Pieces.sources(buffers).part(first, last)
-    target = bytearray(part.nbytes)
-    native.copy([target], part)
-    assert target == b"".join(buffers[first:last])
-    assert len(part) == len(buffers[first:last])
-
-
-def test_raw_addresses_are_taken_as_they_are() -> None:
-    memory = (native._ffi.new("char[]", 8), bytearray(8))
-    address = int(native._ffi.cast("uintptr_t", memory[0]))
-    native.copy(native.Pieces.raw([address + 4, address], [4, 4]), [b"efghabcd"])
-    native.copy([memory[1]], native.Pieces.raw([address], [8], writable=False))
-    assert memory[1] == b"abcdefgh"
-
-
 @pytest.mark.parametrize(
-    ("addresses", "lengths", "message"),
+    ("offsets", "lengths", "message"),
     [
         ([0], [1], "address is 0"),
         ([8, 8], [1], "2 addresses but 1 lengths"),
@@ -232,11 +215,12 @@ def test_raw_addresses_are_taken_as_they_are() -> None:
         ([1 << 63], [1 << 63], "not within"),
     ],
 )
-def test_impossible_addresses_are_refused(
-    addresses: list[int], lengths: list[int], message: str
+def test_impossible_places_are_refused(
+    offsets: list[int], lengths: list[int], message: str
 ) -> None:
+    everywhere = native.Region(native._ffi.buffer(native._ffi.cast("char *", 0), sys.maxsize))
     with pytest.raises(InvalidArgument, match=message):
-        native.Pieces.raw(addresses, lengths)
+        everywhere.pieces(offsets, lengths)
 
 
 def test_a_region_gives_parts_by_offset() -> None:
@@ -267,7 +251,7 @@ def test_parts_hold_the_region() -> None:
 def test_making_pieces_leaks_nothing() -> None:
     def make() -> None:
         for _ in range(1000):
-            native.Pieces.sources([memory] * 16).part(3, 9)
+            native.Pieces.sources([memory] * 16)
             region.pieces([1, 2], [3, 4])
             with pytest.raises(InvalidArgument):
                 region.pieces([1, 200], [3, 4])
@@ -353,7 +337,6 @@ def test_the_standard_library_understands_what_is_sent_and_the_other_way_round(
 def test_nothing_to_move_needs_no_socket() -> None:
     assert native.send_all(-1, [b"", b""], 0) == (0, 0)
     assert native.recv_all(-1, [], 0) == (0, 0)
-    assert native.send_some(-1, []) == 0
     assert native.recv_some(-1, [bytearray()]) == 0
 
 
@@ -436,7 +419,7 @@ def test_sending_to_a_closed_peer_is_an_error_and_no_signal(plain: Pair) -> None
 
 def test_a_bad_descriptor_is_an_error() -> None:
     assert native.recv_all(-1, [bytearray(1)], within(1)) == (0, EBADF)
-    assert native.send_some(-1, [b"x"]) == -EBADF
+    assert native.send_all(-1, [b"x"], within(1)) == (0, EBADF)
 
 
 DYING = """
@@ -458,7 +441,7 @@ def test_a_peer_killed_in_the_middle_ends_the_receive_at_once(blocking: bool) ->
     target = native.Pieces.targets([bytearray(4096)] * 100)
     with sock:
         sock.setblocking(blocking)
-        first = native.recv_all(sock.fileno(), target.part(0, 20), within(60))
+        first = native.recv_all(sock.fileno(), [bytearray(4096)] * 20, within(60))
         thread = beside(peer.kill)
         start = time.monotonic()
         got, error = native.recv_all(sock.fileno(), target, within(60), start=first[0])
@@ -599,12 +582,10 @@ def test_some_takes_what_fits_and_does_not_wait(pair: Pair) -> None:
     target = bytearray(len(source))
     sources = native.Pieces.sources(cut(source, 3000, 10))
     targets = native.Pieces.targets(cut(target, 2000, 11))
-    sent = got = fulls = 0
+    sent = got = 0
     until = time.monotonic() + 30
     while got < len(source) and time.monotonic() < until:
-        n = native.send_some(a.fileno(), sources, sent)
-        fulls += n == -EAGAIN
-        sent += max(n, 0)
+        sent, _ = native.send_all(a.fileno(), sources, 0, start=sent)
         n = native.recv_some(b.fileno(), targets, got)
         assert n > 0 or n == -EAGAIN
         got += max(n, 0)
