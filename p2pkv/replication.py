@@ -77,8 +77,6 @@ class Role(Enum):
     GRACE = "grace"
     """Primary, while an older one may still be serving on what we granted."""
     ACTIVE = "active"
-    STALLED = "stalled"
-    """Primary without a grant of every other member: it cannot answer reads."""
     HANDING = "handing"
     """Primary on its way to somebody else: clients ask again in a moment."""
 

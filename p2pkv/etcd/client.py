@@ -288,8 +288,6 @@ class EtcdClient:
         guards: Sequence[pb.Compare],
         success: Sequence[pb.RequestOp],
         failure: Sequence[pb.RequestOp] = (),
-        *,
-        total_s: float | None = None,
     ) -> Txn:
         """Carry out ``success`` if all guards hold, else ``failure``; at most 128 of each.
 
@@ -297,7 +295,7 @@ class EtcdClient:
         guards. Raises LeaseLost if a put names a lease that is gone.
         """
         request = pb.TxnRequest(compare=guards, success=success, failure=failure)
-        answer, repeated = await self._unary(_TXN, request, total_s)
+        answer, repeated = await self._unary(_TXN, request)
         reads = [list(r.response_range.kvs) for r in answer.responses]
         return Txn(answer.succeeded, answer.header.revision, reads, repeated)
 
@@ -432,10 +430,8 @@ class EtcdClient:
 
     # -- one call, over several endpoints
 
-    async def _unary(
-        self, rpc: Rpc[Answer], request: object, total_s: float | None = None
-    ) -> tuple[Answer, bool]:
-        return await self._retry(rpc.path, _unary_attempt(rpc, request), total_s)
+    async def _unary(self, rpc: Rpc[Answer], request: object) -> tuple[Answer, bool]:
+        return await self._retry(rpc.path, _unary_attempt(rpc, request))
 
     async def _retry(
         self,

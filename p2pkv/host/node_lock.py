@@ -149,14 +149,8 @@ def _holder(path: Path) -> str:
         return "unknown"
 
 
-def remove_stale(directory: Path = DIRECTORY) -> list[Path]:
-    """Removes lock files that no process holds, as far as permissions allow; answers which."""
-    with _guard:
-        return _remove_stale(directory)
-
-
-def _remove_stale(directory: Path) -> list[Path]:
-    removed = []
+def _remove_stale(directory: Path) -> None:
+    """Removes lock files that no process holds, as far as permissions allow."""
     for path in directory.glob(".p2pkv.*.lock"):
         with contextlib.suppress(OSError):
             if _held_here(path):
@@ -165,10 +159,8 @@ def _remove_stale(directory: Path) -> list[Path]:
             try:
                 if _lock(fd) != _TAKEN and _is_at(path, fd):
                     path.unlink()
-                    removed.append(path)
             finally:
                 os.close(fd)
-    return removed
 
 
 def _held_here(path: Path) -> bool:

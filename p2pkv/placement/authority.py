@@ -160,7 +160,6 @@ class EtcdAuthority:
         cluster: str,
         *,
         clock: Clock = monotonic,
-        rng: random.Random | None = None,
         on_superseded: Callable[[], None] = lambda: None,
         on_renewed: Callable[[], None] = lambda: None,
         contact_every_s: float = math.inf,
@@ -169,7 +168,7 @@ class EtcdAuthority:
         self._cluster = cluster
         self._keys = etcd_view.Keys(cluster)
         self._decoder = etcd_view.Decoder(self._keys)
-        self._rng = rng or random.Random()
+        self._rng = random.Random()
         self._clock = clock
         self._total_timeout_s = config.total_timeout_s
         self._client = EtcdClient(config, clock, self._rng)

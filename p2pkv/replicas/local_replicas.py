@@ -40,7 +40,6 @@ from p2pkv.replication import (
     Instruction,
     Propose,
     Replica,
-    Role,
     Settings,
     Tell,
 )
@@ -193,21 +192,6 @@ class Replicas:
         """Whether other members hold copies that could be promoted."""
         replica = self.by_bucket.get(bucket)
         return replica is not None and bool(replica.grantors)
-
-    def roles(self, bucket: int, now: int) -> Role:
-        """What this node is to the bucket, for people to look at."""
-        replica = self.by_bucket.get(bucket)
-        if replica is None:
-            return Role.ABSENT
-        role = replica.role
-        return Role.STALLED if role is Role.ACTIVE and replica.serve_until() <= now else role
-
-    @property
-    def holding(self) -> int:
-        """Buckets that this node is primary of, or a member in sync of."""
-        return sum(
-            1 for r in self.by_bucket.values() if r.tenure or r.role in (Role.BACKUP, Role.LEARNER)
-        )
 
     def lacking(self, wanted: int) -> int:
         """Buckets that are served here and have fewer copies than that, as far as we know."""

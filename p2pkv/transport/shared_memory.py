@@ -65,9 +65,6 @@ _mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 class Memory(Protocol):
     """A node's memory that is reached without its help: mapped, or on another host."""
 
-    @property
-    def size(self) -> int: ...
-
     def holds(self, offset: int, size: int) -> bool: ...
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import ConfigError
-from p2pkv.host.node_lock import HostLock, remove_stale
+from p2pkv.host.node_lock import HostLock
 
 HOLD = """
 import ctypes, os, sys, time
@@ -114,7 +114,7 @@ def test_children_of_a_killed_holder_do_not_keep_it(tmp_path: Path, fork: str) -
     try:
         with pytest.raises(ConfigError, match=f"process {holder.pid} "):
             HostLock.acquire("c", "n", tmp_path)
-        assert remove_stale(tmp_path) == []
+        assert (tmp_path / ".p2pkv.c.n.lock").exists()
         holder.kill()
         holder.wait()
         lock = HostLock.acquire("c", "n", tmp_path)
@@ -136,7 +136,7 @@ def test_a_holder_of_the_version_before_has_one_lock_and_is_respected(tmp_path: 
         file.flush()
         with pytest.raises(ConfigError, match="process 123 "):
             HostLock.acquire("c", "n", tmp_path)
-        assert remove_stale(tmp_path) == []
+        assert (tmp_path / ".p2pkv.c.n.lock").exists()
     lock = HostLock.acquire("c", "n", tmp_path)
     with path.open("w") as file, pytest.raises(BlockingIOError):
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -52,7 +52,8 @@ class Learner:
 
     @property
     def role(self) -> Role:
-        return self.node.replicas.roles(K, self.cluster.now)
+        replica = self.node.replicas.by_bucket.get(K)
+        return Role.ABSENT if replica is None else replica.role
 
     @property
     def keys(self) -> set[bytes]:

@@ -212,14 +212,10 @@ def test_two_beacons_of_one_moment_have_two_names(pair: Cluster) -> None:
 # -- roles
 
 
-def test_roles_are_told_to_people(pair: Cluster) -> None:
-    a, b = pair["a"], pair["b"]
-    now = pair.now
-    assert a.replicas.roles(BUCKET, now) is Role.ACTIVE
-    assert a.replicas.roles(BUCKET, now + 2 * LEASE_NS) is Role.STALLED
-    assert b.replicas.roles(BUCKET, now) is Role.BACKUP
-    assert b.replicas.roles(BUCKET + 1, now) is Role.ABSENT
-    assert (a.replicas.holding, b.replicas.holding) == (1, 1)
+def test_one_of_a_pair_is_primary_and_the_other_its_backup(pair: Cluster) -> None:
+    a, b = pair["a"].replicas.by_bucket, pair["b"].replicas.by_bucket
+    assert (a[BUCKET].role, b[BUCKET].role) == (Role.ACTIVE, Role.BACKUP)
+    assert BUCKET + 1 not in b
 
 
 # -- asking

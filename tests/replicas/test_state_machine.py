@@ -557,7 +557,7 @@ def test_while_the_bucket_is_handed_over_writers_are_asked_to_wait(
     put = a.put(K)
     cluster.write(0, assigned=(B.node, A.node))
     a.replicas.tick(cluster.now + 1)
-    assert a.replicas.roles(0, cluster.now) is Role.HANDING
+    assert a.replicas.by_bucket[0].role is Role.HANDING
     assert a.put(L).statuses == [Status.MOVING]
     cluster.settle()
     assert put.statuses == []
