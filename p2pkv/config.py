@@ -456,7 +456,7 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     through shared memory compare nothing. ``demand``, ``never``: neither; the nodes make and
     compare checksums when they are asked to (``p2pkv scrub``)."""
     connections_max: Annotated[int, Limit(ge=1, le=1024)] = 64
-    """Threads that may use one Client at the same time; more wait for their turn."""
+    """Threads that may use one Client at the same time; more wait, in no order."""
     lanes: Annotated[int, Limit(ge=1, le=16)] = 1
     """Connections by which a Client receives one ``batch_get_into`` from another host, 4 MiB or
     more by each. More than one pays where a single connection does not fill the network and the
@@ -500,7 +500,7 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     job_age_max_s: Positive = 30.0
     """What waited longer is dropped."""
     threads: Annotated[int, Limit(ge=1, le=64)] = 2
-    """For stores, as many for loads, and as many for lookups."""
+    """For stores, and as many each for loads, lookups and prefetches."""
     history_keys_max: Annotated[int, Limit(ge=0)] = 32768
     """Keys that ``why_miss`` knows something of."""
     requests_max: Annotated[int, Limit(ge=1)] = 8192

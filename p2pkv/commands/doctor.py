@@ -8,7 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from p2pkv.commands.output import FAILED, Failure, print_json, print_table, progress
-from p2pkv.commands.parameters import CONNECTION, Json, with_parameters
+from p2pkv.commands.parameters import CONNECTION, Json, is_given, with_parameters
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_size
 from p2pkv.errors import ClusterMismatch, P2PKVError
 
@@ -23,14 +23,15 @@ NODE_MEMORY = f"{default(NodeConfig, 'memory_limit_bytes') / GiB:g}GiB"
 def doctor(
     given: dict[str, Any],
     *,
+    context: typer.Context,
     memory: Annotated[
-        str | None,
+        str,
         typer.Option(
             metavar="SIZE",
-            help="What one more node here is to hold. Default: memory_limit_bytes from the "
-            f"environment or the file, else {NODE_MEMORY}.",
+            help="What one more node here is to hold. Without it, memory_limit_bytes from the "
+            "environment or the file counts.",
         ),
-    ] = None,
+    ] = NODE_MEMORY,
     measure: Annotated[
         bool, typer.Option(help="Measure each path to each node, with values of 16 MiB in all.")
     ] = True,
@@ -51,12 +52,12 @@ def doctor(
     from p2pkv.commands.connection import client_config
 
     config = client_config(given)
-    if memory is None:
-        memory_bytes = load(NodeConfig, {}, given["config"]).memory_limit_bytes
-    else:
+    if one_more := is_given(context, "memory"):
         memory_bytes = parse_size(memory, "memory")
+    else:
+        memory_bytes = load(NodeConfig, {}, given["config"]).memory_limit_bytes
     with progress("checking"):
-        checks = [*look.machine(memory_bytes, one_more=memory is not None), *look.etcd(config)]
+        checks = [*look.machine(memory_bytes, one_more=one_more), *look.etcd(config)]
         seeds = _check_cluster(config, checks)
         paths = (
             _measure(replace(config, etcd=None, seeds=seeds), checks) if measure and seeds else []

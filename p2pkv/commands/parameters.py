@@ -65,6 +65,12 @@ def option(name: str, kind: Any, *flags: str, **more: Any) -> inspect.Parameter:
     )
 
 
+def is_given(context: typer.Context, option: str) -> bool:
+    """An option's default is weaker than the environment and the file."""
+    source = context.get_parameter_source(option)
+    return source is not None and source.name != "DEFAULT"
+
+
 # -- numbers, read here so that a refusal shows field, value and range -----------------------------
 
 

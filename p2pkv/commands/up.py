@@ -15,7 +15,7 @@ import typer
 from p2pkv import config_sources
 from p2pkv.commands.local_cluster import READY_TIMEOUT_S, LocalCluster, tail
 from p2pkv.commands.output import FAILED, MISS, OK, USAGE, Failure, print_json, progress, say, size
-from p2pkv.commands.parameters import File, Json, LocalName, whole
+from p2pkv.commands.parameters import File, Json, LocalName, is_given, whole
 from p2pkv.config import (
     DEFAULT_CLUSTER,
     TRIAL_MEMORY,
@@ -92,8 +92,8 @@ def up(
     count = whole("nodes", nodes, 1, 64)
     flags = {
         "cluster": cluster,
-        "memory_limit_bytes": memory if _is_given(context, "memory") else None,
-        "bucket_count": bucket_count if _is_given(context, "bucket_count") else None,
+        "memory_limit_bytes": memory if is_given(context, "memory") else None,
+        "bucket_count": bucket_count if is_given(context, "bucket_count") else None,
         "replication_factor": replicas or None,
         "etcd.endpoints": etcd,
     }
@@ -113,12 +113,6 @@ def up(
         _detach(local, file, as_json)
     else:
         _run(local, as_json)
-
-
-def _is_given(context: typer.Context, option: str) -> bool:
-    """An option's default is weaker than the environment and the file."""
-    source = context.get_parameter_source(option)
-    return source is not None and source.name != "DEFAULT"
 
 
 def _check_fit(config: NodeConfig, nodes: int) -> None:

@@ -249,7 +249,7 @@ class TestViews:
         cluster["n0"].pause()
         try:
             with pytest.raises(DeadlineExceeded):
-                kv.get("large", zero_copy=True, timeout=0.1)
+                kv.get("large", zero_copy=True, timeout=1)
         finally:
             cluster["n0"].resume()
         wait_for(lambda: figure(kv, "requests_open_total") > opened, "the late request", 10)
