@@ -30,7 +30,7 @@ _OURS = re.compile(r"^p2p[_-]?kv", re.IGNORECASE)
 """The prefix, also where it is nearly right."""
 NO_FIELDS = frozenset(
     {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
-    | {"UCX_PREFIX", "MUTATED", "SCHEDULES"}
+    | {"UCX_PREFIX", "MUTATED", "SCHEDULES", "UNTESTED_ENGINES"}
 )
 """Variables with our prefix that stand for no field: of commands, scripts and tests."""
 OF_SCRIPTS = ("TEST_", "RDMA_", "BENCH_")

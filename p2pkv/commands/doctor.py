@@ -50,6 +50,7 @@ def doctor(
     """
     from p2pkv.commands import checks as look
     from p2pkv.commands.connection import client_config
+    from p2pkv.commands.engine_checks import engines
 
     config = client_config(given)
     if one_more := is_given(context, "memory"):
@@ -57,7 +58,7 @@ def doctor(
     else:
         memory_bytes = load(NodeConfig, {}, given["config"]).memory_limit_bytes
     with progress("checking"):
-        checks = [*look.machine(memory_bytes, one_more=one_more), *look.etcd(config)]
+        checks = [*look.machine(memory_bytes, one_more=one_more), *engines(), *look.etcd(config)]
         seeds = _check_cluster(config, checks)
         paths = (
             _measure(replace(config, etcd=None, seeds=seeds), checks) if measure and seeds else []
