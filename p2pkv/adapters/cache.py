@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -141,11 +141,21 @@ class Cache:
             self._guard.await_cluster(e)
             raise
 
-    def announce(self, fingerprint: Fingerprint) -> None:
+    def announce(
+        self, fingerprint: Fingerprint, *, settings: Mapping[str, str] | None = None
+    ) -> None:
         """Keep a record of this engine's fingerprint in the cluster, and log in what those of other
-        engines with its model differ. Raises ConfigError if its digest stands for another one."""
+        engines with its model differ. Raises ConfigError if its digest stands for another one.
+
+        ``settings``: those whose digest is in the fingerprint, so that the log can name them.
+        """
         self.usage.count_as(fingerprint)
-        self._announcer.announce(fingerprint)
+        self._announcer.announce(fingerprint, settings or {})
+
+    def announce_update(self, fingerprint: Fingerprint) -> None:
+        """The engine's weights have changed, and with them its fingerprint. Does not wait."""
+        self.usage.count_as(fingerprint)
+        self._announcer.announce_update(fingerprint)
 
     # -- whether keys are there
 

@@ -44,7 +44,7 @@ class Fingerprint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """What two engines must have in common for one to read the other's blocks."""
 
     model: Text
-    """Its name with its revision."""
+    """Its name with its revision, or its architecture if ``extra`` has a digest of its weights."""
     dtype: Text
     """Of the cache's elements."""
     block_tokens: Count
@@ -69,7 +69,8 @@ class Fingerprint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     def differences(self, other: Fingerprint) -> list[str]:
         """The fields in which another differs, for people: why nothing of it is found."""
         mine, theirs = msgspec.structs.asdict(self), msgspec.structs.asdict(other)
-        mine["extra"], theirs["extra"] = sorted(self.extra), sorted(other.extra)
+        mine["extra"] = sorted(set(self.extra) - set(other.extra))
+        theirs["extra"] = sorted(set(other.extra) - set(self.extra))
         return [f"{n}: {mine[n]!r}, not {theirs[n]!r}" for n in mine if mine[n] != theirs[n]]
 
 

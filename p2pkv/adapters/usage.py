@@ -23,6 +23,8 @@ class Reporter:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        self.model = ""
+        """The name under which metrics show the model, if not that in its fingerprint."""
         self._names = "none", ""
         self._first_rank = b""
         self._block_tokens = 0
@@ -33,7 +35,7 @@ class Reporter:
 
     def count_as(self, fingerprint: Fingerprint, *, tokens: bool = True) -> None:
         """``tokens``: not where another process of the engine handles the very same keys."""
-        self._names = fingerprint.digest(), fingerprint.model[-256:]
+        self._names = fingerprint.digest(), (self.model or fingerprint.model)[-256:]
         self._first_rank = f"{BlockKeys(fingerprint).prefix}0.".encode()
         self._block_tokens = fingerprint.block_tokens if tokens else 0
 

@@ -1,0 +1,58 @@
+"""Which bytes of a tensor go into its digest. Pure.
+
+Reading all weights of a large model a second time would take minutes. So each tensor has a quota of
+bytes. A tensor within its quota is read whole; of a larger one, evenly spread pieces are read.
+The rule is the same for a tensor in a file and for one in memory, so both have the same digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import xxhash
+
+PIECES_MAX = 16
+"""More pieces would mean more seeks on a drive that does not have the file in its cache."""
+PIECE_BYTES_MIN = 4096
+
+
+class Pieces(NamedTuple):
+    """``number`` pieces of ``size`` bytes, which begin ``step`` bytes apart from byte 0 on."""
+
+    number: int
+    size: int
+    step: int
+
+
+def quota(sizes: Iterable[int], budget: int) -> int:
+    """Returns the most bytes to read of each tensor, so that all together stay within the budget.
+
+    What small tensors do not use goes to the larger ones.
+    """
+    ascending = sorted(sizes)
+    left = budget
+    for done, size in enumerate(ascending):
+        share = left // (len(ascending) - done)
+        if size > share:
+            return max(share, PIECE_BYTES_MIN)
+        left -= size
+    return budget
+
+
+def pieces(size: int, quota: int) -> Pieces:
+    """Returns the pieces to read of a tensor. They reach to its end, where rows of added tokens
+    lie, but for fewer than ``PIECES_MAX`` bytes."""
+    if size <= quota:
+        return Pieces(1, size, 0)
+    number = max(2, min(PIECES_MAX, quota // PIECE_BYTES_MIN))
+    each = quota // number
+    return Pieces(number, each, (size - each) // (number - 1))
+
+
+def tensor_digest(dtype: str, shape: Iterable[int], sample: Iterable[bytes | memoryview]) -> str:
+    """Returns the digest of a tensor, given its pieces in order."""
+    digest = xxhash.xxh3_128(f"{dtype}{list(shape)}".encode())
+    for piece in sample:
+        digest.update(piece)
+    return digest.hexdigest()

@@ -1,0 +1,106 @@
+"""An engine's configuration as flat names and texts, for its fingerprint. Pure.
+
+Every field counts unless it is known to be harmless. A field that the next release of an engine
+adds then causes a miss between engines that differ in it, and not a wrong hit.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from fnmatch import translate
+from typing import Any
+
+import msgspec
+import xxhash
+
+SHOWN_CHARACTERS_MAX = 60
+SECRET = re.compile(r"key|token|secret|passw|credential|auth|://", re.IGNORECASE)
+ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+
+HARMLESS_IN_HF_CONFIG = ("*_name_or_path", "*transformers_version", "*_commit_hash", "*use_cache")
+"""These fields of a model's configuration say where it came from, and not what it computes."""
+
+
+def flatten(roots: Mapping[str, Any], harmless: Iterable[str]) -> dict[str, str]:
+    """Returns every value below the roots by its dotted name, such as ``cache.block_size``.
+
+    ``harmless``: shell patterns of the names to leave out, each with all that lies below it.
+    The result is stored and logged, so texts that may be secret are replaced by their digests.
+    """
+    patterns = "|".join(map(translate, harmless))
+    left_out = re.compile(patterns or "(?!)").match
+    return {
+        name: text
+        for root, value in roots.items()
+        for name, text in _walk(root, value, left_out, ())
+    }
+
+
+def _walk(
+    name: str, value: Any, left_out: Callable[[str], object], above: tuple[int, ...]
+) -> Iterator[tuple[str, str]]:
+    if left_out(name) or id(value) in above:
+        return
+    parts = _parts(value)
+    if not parts:
+        yield name, _text(name, value)
+        return
+    for key, part in parts.items():
+        yield from _walk(f"{name}.{key}", part, left_out, (*above, id(value)))
+
+
+def _parts(value: Any) -> Mapping[Any, Any] | None:
+    """Returns the fields of a value that has some, and None for a value that is one text."""
+    if isinstance(value, enum.Enum) or callable(value):
+        return None
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple):
+        plain = not any(map(_parts, value))
+        return None if plain else dict(enumerate(value))
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
+    # Engines keep what they derive beside the declared fields, so all attributes count.
+    fields = dict(getattr(value, "__dict__", {}))
+    if dataclasses.is_dataclass(value):
+        fields |= {f.name: getattr(value, f.name, None) for f in dataclasses.fields(value)}
+    return fields or None
+
+
+def _text(name: str, value: Any) -> str:
+    text = _plain(value)
+    if value is None or isinstance(value, int | float):
+        return text
+    if len(text) > SHOWN_CHARACTERS_MAX or SECRET.search(f"{name} {text}"):
+        return f"#{xxhash.xxh3_64_hexdigest(text.encode(errors='backslashreplace'))}"
+    return text
+
+
+def _plain(value: Any) -> str:
+    """Returns a text that is the same in every process."""
+    if isinstance(value, enum.Enum):
+        return value.name
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_plain, value))}]"
+    if isinstance(value, set | frozenset):
+        return f"[{', '.join(sorted(map(_plain, value)))}]"
+    if hasattr(value, "tolist") and not callable(value):  # the text of an array leaves values out
+        return repr(value.tolist())
+    return repr(value) if isinstance(value, str) else ADDRESS.sub("", repr(value))
+
+
+def digest_of(settings: Mapping[str, str]) -> str:
+    """Returns 32 hexadecimal digits that do not depend on the order of the names."""
+    return xxhash.xxh3_128_hexdigest(ascii(sorted(settings.items())).encode())
+
+
+def differences(mine: Mapping[str, str], theirs: Mapping[str, str]) -> list[str]:
+    """Returns a line for each name whose values differ."""
+    return [
+        f"{name}: {mine.get(name, 'not set')}, not {theirs.get(name, 'not set')}"
+        for name in sorted({*mine, *theirs})
+        if mine.get(name) != theirs.get(name)
+    ]
