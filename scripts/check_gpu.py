@@ -1,26 +1,32 @@
 #!/usr/bin/env python3
-"""Tensors of this machine's GPU through p2pkv: right bytes, in the right order, and how fast.
+"""Tensors of this machine's GPUs through p2pkv: right bytes, in the right order, and how fast.
 
-    scripts/check_gpu.py                 some minutes on one GPU; torch or cupy is needed
+    scripts/check_gpu.py                 some minutes; torch or cupy is needed
     scripts/check_gpu.py --json          the same as JSON
-    scripts/check_gpu.py --fake          a GPU that is not there, to test this script itself
+    scripts/check_gpu.py --fake          GPUs that are not there, to test this script itself
 
-Starts an etcd server and a node in this process. Exits with 1 if any byte is wrong.
+Starts an etcd server and a node in this process. It works as a rank does on the last visible GPU,
+checks that no other GPU has got a context, and then uses all of them at once from several threads.
+Exits with 1 if any byte is wrong, or if another GPU was touched.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import ctypes
 import json
 import mmap
 import os
 import platform
 import shutil
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -40,6 +46,8 @@ TIMES = 5
 ROUNDS = 10
 WAYS = [("direct", "auto"), ("staged", "tcp")]
 """Straight from and to the node's memory, or by pinned memory and a connection; and their paths."""
+THREADS_PER_GPU = 2
+FAKE_GPUS = 3
 BUDGET_S = 10.0
 """A measurement that has taken this long is not repeated."""
 
@@ -48,10 +56,31 @@ class Gpu(Protocol):
     """What a framework does for the checks."""
 
     name: str
+    count: int
+    """The number of visible GPUs."""
+
+    def choose(self, device: int) -> None:
+        """Makes a GPU the current one of this thread. The other methods work on that."""
+        ...
+
+    def contexts(self) -> set[int]:
+        """Returns the GPUs on which this process has a context."""
+        driver, flags, active = ctypes.CDLL("libcuda.so.1"), ctypes.c_uint(), ctypes.c_int()
+        found = set()
+        for device in range(self.count):
+            if driver.cuDevicePrimaryCtxGetState(device, ctypes.byref(flags), ctypes.byref(active)):
+                raise p2pkv.DeviceError(f"the state of GPU {device} cannot be read")
+            if active.value:
+                found.add(device)
+        return found
 
     def zeros(self, shape: tuple[int, ...]) -> Any: ...
 
     def random(self, shape: tuple[int, ...]) -> Any: ...
+
+    def upload(self, array: Any) -> Any:
+        """Returns a tensor on the GPU with the content of a numpy array."""
+        ...
 
     def part(self, tensor: Any, block: int) -> Any:
         """``tensor[:, :, block]``."""
@@ -83,14 +112,23 @@ class TorchGpu(Gpu):
         if not torch.cuda.is_available():
             raise p2pkv.ConfigError("torch sees no GPU")
         self.torch = torch
+        self.framework = "torch"
+        self.count = torch.cuda.device_count()
+        self.choose(self.count - 1)
         self.name = f"{torch.cuda.get_device_name()}, torch {torch.__version__}"
         self.side = torch.cuda.Stream()
+
+    def choose(self, device: int) -> None:
+        self.torch.cuda.set_device(device)
 
     def zeros(self, shape: tuple[int, ...]) -> Any:
         return self.torch.zeros(shape, dtype=self.torch.uint8, device="cuda")
 
     def random(self, shape: tuple[int, ...]) -> Any:
         return self.torch.randint(0, 256, shape, dtype=self.torch.uint8, device="cuda")
+
+    def upload(self, array: Any) -> Any:
+        return self.torch.from_numpy(array).to("cuda")
 
     def part(self, tensor: Any, block: int) -> Any:
         return tensor[:, :, block]
@@ -129,16 +167,25 @@ class CupyGpu(Gpu):
         import cupy
 
         self.cupy = cupy
-        properties = cupy.cuda.runtime.getDeviceProperties(0)
+        self.framework = "cupy"
+        self.count = cupy.cuda.runtime.getDeviceCount()
+        self.choose(self.count - 1)
+        properties = cupy.cuda.runtime.getDeviceProperties(self.count - 1)
         self.name = f"{properties['name'].decode()}, cupy {cupy.__version__}"
         self.side = cupy.cuda.Stream(non_blocking=True)
         self.ballast = cupy.ones((4096, 4096), cupy.float32)
+
+    def choose(self, device: int) -> None:
+        self.cupy.cuda.Device(device).use()
 
     def zeros(self, shape: tuple[int, ...]) -> Any:
         return self.cupy.zeros(shape, "uint8")
 
     def random(self, shape: tuple[int, ...]) -> Any:
         return self.cupy.random.randint(0, 256, shape, "uint8")
+
+    def upload(self, array: Any) -> Any:
+        return self.cupy.asarray(array)
 
     def part(self, tensor: Any, block: int) -> Any:
         return tensor[:, :, block]
@@ -172,22 +219,36 @@ class FakeGpu(Gpu):
         self.name = "none (--fake)"
         self.fake = fake
         self.chance = np.random.default_rng(1)
+        self.count = FAKE_GPUS
+        self.choose(self.count - 1)
+
+    def choose(self, device: int) -> None:
+        self.fake.thread.device = device
+
+    def contexts(self) -> set[int]:
+        return set(self.fake.contexts)
+
+    def _array(self, data: Any, stream: int = 1) -> Any:
+        return self.fake.array(data, self.fake.thread.device, stream)
 
     def zeros(self, shape: tuple[int, ...]) -> Any:
-        return self.fake.array(np.zeros(shape, np.uint8), stream=1)
+        return self._array(np.zeros(shape, np.uint8))
 
     def random(self, shape: tuple[int, ...]) -> Any:
-        return self.fake.array(self.chance.integers(0, 256, shape, np.uint8), stream=1)
+        return self._array(self.chance.integers(0, 256, shape, np.uint8))
+
+    def upload(self, array: Any) -> Any:
+        return self._array(array)
 
     def part(self, tensor: Any, block: int) -> Any:
-        return self.fake.array(tensor.host[:, :, block], stream=1)
+        return self._array(tensor.host[:, :, block])
 
     def same(self, a: Any, b: Any) -> bool:
         self.synchronize()
         return bool(np.array_equal(a.host, b.host))
 
     def late_copy(self, target: Any, source: Any) -> Any:
-        seen = self.fake.array(target.host, stream=7)
+        seen = self._array(target.host, stream=7)
         seen.write_later(source.host)
         return seen
 
@@ -195,18 +256,18 @@ class FakeGpu(Gpu):
         return call()
 
     def place(self, tensor: Any) -> tuple[int, int, int]:
-        return 0, tensor.address, 1
+        return self.fake.device_of(tensor.address), tensor.address, 1
 
     def synchronize(self) -> None:
         for stream in (1, 7):
-            self.fake.mark(0, stream)()
+            self.fake.mark(self.fake.thread.device, stream)()
 
     def plain_memory(self) -> AbstractContextManager[None]:
         return self.fake.plain_memory()
 
 
 class Report:
-    """Rows of the table, and whether all bytes were right."""
+    """Rows of the table, and whether all checks were right."""
 
     def __init__(self, quiet: bool) -> None:
         self.rows: list[dict[str, Any]] = []
@@ -268,25 +329,25 @@ def check_copies(gpu: Gpu, size: int, report: Report) -> tuple[float, float]:
             rate(size, lambda: up(memory), gpu.synchronize),
         )
 
-    limits = both(driver.pinned(size))
+    limits = both(driver.pinned(size, device))
     report.add("copy, pinned memory", size, to_host=limits[0], to_device=limits[1])
     with gpu.plain_memory():
         to_host, to_device = both(memoryview(bytearray(size)))
     report.add("copy, plain memory", size, to_host=to_host, to_device=to_device)
     with mmap.mmap(-1, size) as shared, memoryview(shared) as view:
-        end = driver.register_host(view)
+        end = driver.register_host(view, device)
         to_host, to_device = both(view)
         end()
     report.add("copy, registered shared", size, to_host=to_host, to_device=to_device)
     return limits
 
 
-def check_registration(kv: Any, report: Report) -> None:
+def check_registration(kv: Any, device: int, report: Report) -> None:
     """How fast the node's memory is registered, which is done once; or why it is not."""
     (memory,) = kv._ops.memories([b"any"])
     size = len(memory.view)
     reached, start = gpu_arena.of(memory), time.perf_counter()
-    reached.reach([(0, size)])
+    reached.reach([(0, size)], device)
     figures = {"rate": size / (time.perf_counter() - start) / 1e9}
     report.add("node's memory, registered", size, **figures, refused=reached.refused or "no")
 
@@ -355,18 +416,86 @@ def check_awaited(config: ClientConfig, gpu: Any, way: str, report: Report) -> N
 
 
 def check_pages(gpu: Any, report: Report) -> None:
-    """vLLM's connector: blocks of all layers to pinned rows, and from there to other blocks."""
+    """vLLM's connector: blocks of all layers to pinned rows, and from there to other blocks.
+
+    As in the connector, the copies are made by a thread that has chosen no GPU.
+    """
     if not hasattr(gpu, "torch"):
         return
     layers = [gpu.random((32, 64 * KIB)) for _ in range(32)]
     pages, even, odd = TorchPages(layers), list(range(0, 32, 2)), list(range(1, 32, 2))
     rows, size = pages.staging(len(even)), len(even) * pages.block_bytes
-    to_host = rate(size, lambda: pages.gather(even, rows, pages.now()), gpu.synchronize)
+    to_host = rate(
+        size, lambda: on_new_thread(pages.gather, even, rows, pages.now()), gpu.synchronize
+    )
     if rows.on_device is not rows.tensor:
         rows.on_device.zero_()
-    to_device = rate(size, lambda: pages.scatter(rows, odd, pages.now()), gpu.synchronize)
+    to_device = rate(
+        size, lambda: on_new_thread(pages.scatter, rows, odd, pages.now()), gpu.synchronize
+    )
     right = all(gpu.same(layer[even], layer[odd]) for layer in layers)
     report.add("vLLM's pages", size, to_host=to_host, to_device=to_device, right=right)
+
+
+def on_new_thread(call: Callable[..., Any], *arguments: Any) -> Any:
+    """A new thread is on GPU 0, whatever its parent has chosen."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(call, *arguments).result()
+
+
+def check_new_thread(kv: Any, gpu: Gpu, way: str, report: Report) -> None:
+    """A thread that has chosen no GPU puts and gets tensors of this one."""
+    tensor, out = gpu.random((MIB,)), gpu.zeros((MIB,))
+    gpu.synchronize()
+    on_new_thread(kv.put_tensor, "thread", tensor)
+    on_new_thread(partial(kv.get_tensor, "thread", out=out))
+    report.add(f"new thread, {way}", MIB, right=gpu.same(tensor, out))
+
+
+def check_current_device(kv: Any, gpu: Any, way: str, report: Report) -> None:
+    """``device="cuda"`` is the GPU that the framework has chosen."""
+    if not hasattr(gpu, "framework"):
+        return
+    tensor = gpu.random((MIB,))
+    kv.put_tensor("current", tensor)
+    found = kv.get_tensor("current", framework=gpu.framework, device="cuda")
+    right = gpu.place(found)[0] == gpu.place(tensor)[0] and gpu.same(found, tensor)
+    report.add(f"current device, {way}", MIB, right=right)
+
+
+def check_contexts(gpu: Gpu, report: Report) -> None:
+    """All checks before this one have worked on the last GPU. With one GPU it proves nothing."""
+    others = sorted(gpu.contexts() - {gpu.count - 1})
+    report.add("contexts on other GPUs", 0, gpus=gpu.count, touched=others, right=not others)
+
+
+def check_all_gpus(kv: Any, gpu: Gpu, way: str, report: Report) -> None:
+    """Threads on all GPUs use one client at once. Each gets what one of the next GPU has put."""
+    threads = THREADS_PER_GPU * gpu.count
+    together = threading.Barrier(threads)
+
+    def content(rank: int, turn: int) -> Any:
+        return np.random.default_rng([rank, turn]).integers(0, 256, MIB, np.uint8)
+
+    def work(rank: int) -> bool:
+        gpu.choose(rank % gpu.count)
+        right, other = True, (rank + 1) % threads
+        for turn in range(ROUNDS):
+            kv.put_tensor(f"rank{rank}", gpu.upload(content(rank, turn)))
+            together.wait()
+            out = kv.get_tensor(f"rank{other}", out=gpu.zeros((MIB,)))
+            right = right and out is not None and gpu.same(out, gpu.upload(content(other, turn)))
+            together.wait()
+        return right
+
+    with ThreadPoolExecutor(threads) as pool:
+        running = [pool.submit(work, rank) for rank in range(threads)]
+        try:
+            results = [each.result() for each in as_completed(running)]
+        finally:
+            together.abort()  # after an error the others would wait for ever
+    report.add(f"all GPUs at once, {way}", MIB, gpus=gpu.count, threads=threads, right=all(results))
+    kv.batch_delete([f"rank{rank}" for rank in range(threads)])
 
 
 def check_dtypes(kv: Any, gpu: Any, report: Report) -> None:
@@ -413,7 +542,7 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
         stack.enter_context(node)
         seeds = (node.node.endpoint,)
         ways = {way: stack.enter_context(client(seeds, limits, path)) for way, path in WAYS}
-        check_registration(ways["direct"], report)
+        check_registration(ways["direct"], gpu.count - 1, report)
         for size in sizes:
             copied = check_copies(gpu, size, report)
             for way, kv in ways.items():
@@ -424,9 +553,14 @@ def run(gpu: Gpu, largest: int, report: Report) -> None:
                     check_blocks(kv, gpu, block_bytes, way, report)
             check_order(kv, gpu, sizes[min(1, len(sizes) - 1)], way, report)
             check_dtypes(kv, gpu, report)
+            check_new_thread(kv, gpu, way, report)
+            check_current_device(kv, gpu, way, report)
         for way, path in WAYS:
             check_awaited(ClientConfig(seeds=seeds, limits=limits, path=path), gpu, way, report)
         check_pages(gpu, report)
+        check_contexts(gpu, report)
+        for way, kv in ways.items():
+            check_all_gpus(kv, gpu, way, report)
     staging.forget_stages()
     gpu_arena.forget()
 
@@ -452,7 +586,7 @@ def main(arguments: list[str] | None = None, fake: FakeCuda | None = None) -> in
         machine = {"gpu": gpu.name, "host": platform.platform(), "cpus": os.cpu_count()}
         print(json.dumps({**machine, "right": report.right, "rows": report.rows}, indent=1))
     elif not report.right:
-        print("\nSOME BYTES WERE WRONG", file=sys.stderr)
+        print("\nSOME CHECKS FAILED", file=sys.stderr)
     return 0 if report.right else 1
 
 

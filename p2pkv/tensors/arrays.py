@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import ctypes
 import sys
-from collections.abc import Callable, Collection
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from p2pkv.errors import ConfigError, InvalidArgument
+from p2pkv.errors import ConfigError, DeviceError, InvalidArgument
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, dlpack
 from p2pkv.tensors.header import ALIGNMENT, ITEMSIZES, TensorHeader, known_dtype
@@ -150,7 +150,12 @@ def _of_cuda_interface(tensor: Any) -> TensorMemory:
     size = ITEMSIZES[dtype]
     layout = packed(shape, size) if strides is None else Layout(shape, tuple(strides), size)
     address, readonly = interface["data"]
-    number = cuda.driver().device_of(address) if layout.nbytes else 0
+    if not layout.nbytes:  # it has no address by which to find its GPU, and needs none
+        return TensorMemory(dtype, layout, address, tensor, readonly)
+    number = cuda.driver().device_of(address)
+    if (cupy := sys.modules.get("cupy")) and isinstance(tensor, cupy.ndarray):
+        with cupy_on(number):  # cupy shows the stream of the current GPU, not of the array's
+            interface = tensor.__cuda_array_interface__
     stream = interface.get("stream") or cuda.LEGACY_STREAM
     if stream == cuda.PER_THREAD_STREAM:  # another one on each thread; all wait for the legacy one
         stream = cuda.LEGACY_STREAM
@@ -304,9 +309,20 @@ def device_array(framework: str, header: TensorHeader, device: int) -> Any:
     cupy = imported("cupy")
     if header.dtype == "bfloat16" or header.dtype.startswith("float8"):
         raise InvalidArgument(f"dtype {header.dtype}: cupy has none; give framework='torch'")
-    with cupy.cuda.Device(device):
+    with cupy_on(device):
         memory = cupy.cuda.alloc(max(1, header.layout.nbytes))
         return cupy.ndarray(shape, header.dtype, memory, strides)
+
+
+@contextmanager
+def cupy_on(device: int) -> Iterator[None]:
+    """Has cupy work on this GPU for a while.
+
+    The driver changes to it first. By itself cupy would end by choosing the thread's former GPU,
+    which is GPU 0 on a new thread, and since CUDA 12 choosing a GPU makes a context there.
+    """
+    with cuda.driver().on(device), imported("cupy").cuda.Device(device):
+        yield
 
 
 class Caller:
@@ -324,9 +340,9 @@ class Caller:
             self._contexts.append(partial(torch.cuda.stream, torch.cuda.current_stream(device)))
             self._contexts.append(partial(torch.inference_mode, torch.is_inference_mode_enabled()))
         if "cupy" in frameworks and (cupy := sys.modules.get("cupy")):
-            with cupy.cuda.Device(device):
+            with cupy_on(device):
                 stream = cupy.cuda.get_current_stream()
-            self._contexts += [partial(cupy.cuda.Device, device), lambda: stream]
+            self._contexts += [partial(cupy_on, device), lambda: stream]
 
     def run(self, call: Callable[..., T], *arguments: Any) -> T:
         """On any thread, as if it were the caller's."""
@@ -354,18 +370,35 @@ def place_of(device: Any, like: Any, framework: str | None) -> tuple[str, int]:
     if device is not None:
         number = _device_number(device)
     elif like is not None and framework == framework_of(like):
-        number = memory_of(like).device
+        number = _device_like(like)
     else:
-        number = 0 if framework == "cupy" else HOST
+        number = None if framework == "cupy" else HOST
     if framework == "numpy" and number != HOST:
         raise InvalidArgument(f"device = {device!r}: give framework='torch' or 'cupy' with it")
     if framework == "cupy" and number == HOST:
         raise InvalidArgument(f"device = {device!r}: cupy has arrays on GPUs only")
-    return framework, number
+    return framework, _current_device(framework) if number is None else number
 
 
-def _device_number(device: Any) -> int:
-    """HOST for "cpu", the number for 1, "cuda" (0), "cuda:1", or a device of torch or cupy."""
+def _device_like(like: Any) -> int | None:
+    """The device of a tensor. Returns None for an empty array on a GPU that it does not name."""
+    number = memory_of(like).device
+    if number != HOST or framework_of(like) != "cupy":
+        return number
+    return _device_number(like.device) if isinstance(like, imported("cupy").ndarray) else None
+
+
+def _current_device(framework: str) -> int:
+    """The GPU that torch or cupy has chosen for this thread. Raises DeviceError, ConfigError."""
+    gpus = imported(framework).cuda
+    try:
+        return int(gpus.current_device() if framework == "torch" else gpus.Device().id)
+    except (AssertionError, RuntimeError) as e:  # torch asserts that it was built with CUDA
+        raise DeviceError(f"{framework} has no current GPU: {e}") from e
+
+
+def _device_number(device: Any) -> int | None:
+    """The number for 1, "cuda:1", or a device of torch or cupy; HOST for "cpu", None for "cuda"."""
     if isinstance(device, int) and device >= 0:
         return device
     text = f"cuda:{device.id}" if hasattr(device, "id") else str(device)
@@ -373,5 +406,5 @@ def _device_number(device: Any) -> int:
     if kind == "cpu":
         return HOST
     if kind == "cuda" and (number.isdigit() or not number):
-        return int(number or 0)
+        return int(number) if number else None
     raise InvalidArgument(f"device = {device!r}: must be 'cpu', 'cuda', 'cuda:N' or a number")

@@ -59,7 +59,7 @@ class Wanted:
         if len(outs) != count:
             raise InvalidArgument(f"outs: {len(outs)} for {count} keys")
         self.memories = [arrays.memory_of(out, writing=True) for out in outs]
-        devices = {memory.device for memory in self.memories}
+        devices = {memory.device for memory in self.memories if memory.layout.nbytes}
         if len(devices) > 1:
             raise InvalidArgument("outs: must all be on the host, or all on one GPU")
         self.framework, self.device = "numpy", devices.pop() if devices else HOST
@@ -174,11 +174,13 @@ class _Puts:
     def put_direct(self, options: PutOptions, timeout: float | None) -> Operation[list[Any]]:
         tensors = [self._tensors[i] for i in self.direct]
         sizes, source = [tensor.staged_bytes for tensor in tensors], DeviceValues(tensors)
-        return _outcomes(
-            self._ops.batch_put_source(
-                [self._keys[i] for i in self.direct], sizes, source, options, timeout
-            )
+        keys = [self._keys[i] for i in self.direct]
+        results = yield from _outcomes(
+            self._ops.batch_put_source(keys, sizes, source, options, timeout)
         )
+        if source.failures:  # the deadline came before the next attempt, which would have raised it
+            raise source.failures[0]
+        return results
 
     def put_staged(
         self, items: list[int], values: list[Parts], options: PutOptions, timeout: float | None
@@ -278,10 +280,10 @@ class TensorCalls:
 
         ``out``: the tensor into which it goes, and which is returned; contiguous or not. Else a new
         one is made, with the strides it was put with, by ``framework`` ("numpy", the default,
-        "torch" or "cupy") on ``device`` ("cpu", "cuda", "cuda:1", a number); or as ``like`` is.
-        It has arrived when the call returns. Raises TensorMismatch if ``out`` has another dtype or
-        shape (it may have been written to then), or if the value is no tensor; CorruptValue,
-        ConfigError for a framework that is missing, DeviceError.
+        "torch" or "cupy") on ``device`` ("cpu", "cuda:1", a number, or "cuda" for the framework's
+        current GPU); or as ``like`` is. It has arrived when the call returns. Raises TensorMismatch
+        if ``out`` has another dtype or shape (it may have been written to then), or if the value is
+        no tensor; CorruptValue, ConfigError for a framework that is missing, DeviceError.
         """
         outs = None if out is None else [out]
         return only(self._get_tensors([key], outs, device, like, framework, timeout))

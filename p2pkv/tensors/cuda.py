@@ -3,13 +3,16 @@
 The driver's own interface (``libcuda``), called by ctypes, so that torch, cupy and others are
 served alike and none of them is needed. Numbers of streams are those that frameworks hand out;
 0 and 1 are the legacy default stream, 2 the per-thread one.
+
+Every call names the GPU that it is for. A context costs hundreds of MiB of a GPU's memory, and the
+other GPUs of a host belong to other processes.
 """
 
 from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Protocol
 
 from p2pkv.errors import ConfigError, DeviceError
@@ -20,6 +23,8 @@ PER_THREAD_STREAM = 2
 _DEVICE_ORDINAL = 9
 _PORTABLE = 1
 _MAPPED = 2
+_BLOCKING_SYNC = 1
+"""Without this flag a thread that waits for an event spins on its core."""
 _DISABLE_TIMING = 2
 
 
@@ -37,8 +42,15 @@ class Driver(Protocol):
         """The number of the GPU on which this address is."""
         ...
 
-    def pinned(self, size: int) -> memoryview:
-        """Host memory that GPUs reach without a detour. It is given back with its last view."""
+    def on(self, device: int) -> AbstractContextManager[None]:
+        """Makes this GPU the thread's current one for a while, and touches no other at the end."""
+        ...
+
+    def pinned(self, size: int, device: int) -> memoryview:
+        """Host memory that all GPUs reach without a detour. It is given back with its last view.
+
+        The context of ``device`` allocates it.
+        """
         ...
 
     def gather(self, device: int, runs: Sequence[Run], stream: int) -> None:
@@ -56,8 +68,8 @@ class Driver(Protocol):
         """What waits until all is done that was put on the stream before this. Call it once."""
         ...
 
-    def register_host(self, view: memoryview) -> Callable[[], None]:
-        """Let GPUs reach host memory without a detour. Returns what ends that.
+    def register_host(self, view: memoryview, device: int) -> Callable[[], None]:
+        """Let all GPUs reach host memory, by the context of ``device``. Returns what ends that.
 
         That is to be done before the memory is unmapped. No copy may go beyond the view.
         """
@@ -82,59 +94,59 @@ class CudaDriver:
         )
         return number.value
 
-    def pinned(self, size: int) -> memoryview:
+    def pinned(self, size: int, device: int) -> memoryview:
         place = ctypes.c_void_p()
-        with self._on(0):
+        with self.on(device):
             self._call("cuMemHostAlloc", ctypes.byref(place), ctypes.c_size_t(size), _PORTABLE)
         block: Any = (ctypes.c_char * size).from_address(place.value or 0)
-        block.keep = _Owned(lambda: self._free(place))
+        block.keep = _Owned(lambda: self._free(place, device))
         return memoryview(block).cast("B")
 
-    def _free(self, place: ctypes.c_void_p) -> None:
-        with suppress(DeviceError), self._on(0):  # at the end of the program it may be gone
+    def _free(self, place: ctypes.c_void_p, device: int) -> None:
+        with suppress(DeviceError), self.on(device):  # at the end of the program it may be gone
             self._call("cuMemFreeHost", place)
 
     def gather(self, device: int, runs: Sequence[Run], stream: int) -> None:
         on, size, number = ctypes.c_void_p(stream), ctypes.c_size_t, ctypes.c_uint64
-        with self._on(device):
+        with self.on(device):
             for host, address, n in runs:
                 place = ctypes.c_void_p(host)
                 self._call("cuMemcpyDtoHAsync_v2", place, number(address), size(n), on)
 
     def scatter(self, device: int, runs: Sequence[Run], stream: int) -> None:
         on, size, number = ctypes.c_void_p(stream), ctypes.c_size_t, ctypes.c_uint64
-        with self._on(device):
+        with self.on(device):
             for host, address, n in runs:
                 place = ctypes.c_void_p(host)
                 self._call("cuMemcpyHtoDAsync_v2", number(address), place, size(n), on)
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
         event = ctypes.c_void_p()
-        with self._on(device):
-            self._call("cuEventCreate", ctypes.byref(event), _DISABLE_TIMING)
+        with self.on(device):
+            self._call("cuEventCreate", ctypes.byref(event), _BLOCKING_SYNC | _DISABLE_TIMING)
             self._call("cuEventRecord", event, ctypes.c_void_p(stream))
 
         def wait() -> None:
-            with self._on(device):
+            with self.on(device):
                 self._call("cuEventSynchronize", event)
                 self._call("cuEventDestroy_v2", event)
 
         return wait
 
-    def register_host(self, view: memoryview) -> Callable[[], None]:
+    def register_host(self, view: memoryview, device: int) -> Callable[[], None]:
         place = ctypes.c_void_p(address_of(view))
-        with self._on(0):
+        with self.on(device):
             size = ctypes.c_size_t(len(view))
             self._call("cuMemHostRegister_v2", place, size, ctypes.c_uint(_PORTABLE | _MAPPED))
 
         def end() -> None:
-            with self._on(0):
+            with self.on(device):
                 self._call("cuMemHostUnregister", place)
 
         return end
 
     @contextmanager
-    def _on(self, device: int) -> Iterator[None]:
+    def on(self, device: int) -> Iterator[None]:
         """With the context of this GPU that frameworks use, too."""
         self._call("cuCtxPushCurrent_v2", ctypes.c_void_p(self._context(device)))
         try:

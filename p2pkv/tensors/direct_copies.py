@@ -11,7 +11,8 @@ Whatever goes wrong in a put, all copies that were begun are waited for before t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from p2pkv.errors import DeviceError, P2PKVError
@@ -45,18 +46,20 @@ class DeviceValues:
 
     def staged(self) -> list[memoryview]:
         """In pinned memory of their own."""
-        room = cuda.driver().pinned(sum(tensor.staged_bytes for tensor in self._tensors))
+        size = sum(tensor.staged_bytes for tensor in self._tensors)
+        with self._noting_failure():
+            room = cuda.driver().pinned(size, self._tensors[0].device)
         values: list[memoryview] = []
         for tensor in self._tensors:
             values.append(room[: tensor.staged_bytes])
             room = room[tensor.staged_bytes :]
-        self._guarded(range(len(values)), lambda i: self._tensors[i].begin(values[i]))
+        self._copy(range(len(values)), lambda i: self._tensors[i].begin(values[i]))
         return values
 
     def write(self, memory: SharedArena, made: Sequence[int], offsets: Sequence[int]) -> None:
         reached = gpu_arena.of(memory)
         sizes = [self._tensors[i].staged_bytes for i in made]
-        if not reached.reach(zip(offsets, sizes, strict=True)):
+        if not reached.reach(zip(offsets, sizes, strict=True), self._tensors[0].device):
             values = self.staged()
             memory.write(offsets, sizes, [values[i] for i in made], False)
             return
@@ -66,20 +69,26 @@ class DeviceValues:
             tensor, at = self._tensors[i], rooms[i]
             value = memory.view[at : at + tensor.staged_bytes]
             runs = tensor.opened(value, reached.address + at)
-            cuda.driver().gather(tensor.stream[0], reached.cut(runs), tensor.stream[1])
+            cuda.driver().gather(tensor.device, reached.cut(runs), tensor.stream[1])
 
-        self._guarded(made, begin)
+        self._copy(made, begin)
 
-    def _guarded(self, items: Sequence[int], begin: Any) -> None:
+    def _copy(self, items: Sequence[int], begin: Callable[[int], None]) -> None:
         """Begin these copies, and wait for all that were begun, whatever happens."""
         copies = cuda.Copies()
-        try:
+        with self._noting_failure():
             try:
                 for i in items:
                     copies.on(self._tensors[i].stream)
                     begin(i)
             finally:
                 copies.wait()
+
+    @contextmanager
+    def _noting_failure(self) -> Iterator[None]:
+        """The client's driver takes any error here for a lost message, and would send it again."""
+        try:
+            yield
         except DeviceError as e:
             self.failures.append(e)
             raise
@@ -159,17 +168,19 @@ class DirectGets:
 
     def _prepared(self, i: int, place: Place) -> _Landing | None:
         """None: what is there is to be had otherwise, or is wrong, which staging then tells."""
-        if not gpu_arena.of(place.memory).reach([(place.offset, place.size)]):
+        if not gpu_arena.of(place.memory).reach([(place.offset, place.size)], self._device):
             return None
         if self._outs is not None:
             memory = self._memories[i]
+            if not memory.layout.nbytes:
+                return None
             wanted = memory.header.encode()
             same = place.size == len(wanted) + memory.layout.nbytes
             if not same or scattered(memory) or _start(place, len(wanted)) != wanted:
                 return None
             return _Landing(i, self._keys[i], place, self._outs[i], memory)
         header = self._header(i, place)
-        if header is None:
+        if header is None or not header.layout.nbytes:
             return None
         try:
             tensor = arrays.device_array(self._framework, header, self._device)

@@ -1,9 +1,10 @@
 """The memory of a node on this host, as GPUs reach it: a copy between both is one DMA.
 
-CUDA does that with memory that is registered, which pins its pages. So a mapping is registered in
-chunks, each when the first copy touches it, once in a process, and only as far as the node has
-taken the pages: others would be taken by this process, and be charged to it. Where CUDA refuses
-(some containers and hypervisors let nobody pin shared memory) everything goes through ``staging``.
+CUDA does that with memory that is registered, which pins its pages unless the GPU uses the host's
+page tables, as GH200 does. So a mapping is registered in chunks, each when the first copy touches
+it, once in a process for all its GPUs, and only as far as the node has taken the pages: others
+would be taken by this process, and be charged to it. Where CUDA refuses (some containers and
+hypervisors let nobody pin shared memory) everything goes through ``staging``.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Mapped(Protocol):
         """Tells how many bytes from the start have pages. Does not refer to the mapping."""
 
     def allow_writes(self) -> None:
-        """CUDA registers only what may be written, also for reading."""
+        """Makes the mapping writable, since one registration serves both gets and puts."""
 
 
 class GpuArena:
@@ -65,19 +66,19 @@ class GpuArena:
         """What ends each registration, by where it begins."""
         self._starts: list[int] = []
 
-    def reach(self, places: Iterable[tuple[int, int]]) -> bool:
-        """Register what lies at these (offset, bytes). False: CUDA refuses."""
+    def reach(self, places: Iterable[tuple[int, int]], device: int) -> bool:
+        """Register what lies at these (offset, bytes), by way of this GPU. False: CUDA refuses."""
         wanted: dict[int, int] = {}
         for offset, size in places:
             for chunk in _chunks_of(offset, size):
                 wanted[chunk] = max(wanted.get(chunk, 0), offset + size)
         with self._lock:
             for chunk, end in sorted(wanted.items()):
-                if self.refused or not self._register(chunk, end):
+                if self.refused or not self._register(chunk, end, device):
                     return False
         return not self.refused
 
-    def _register(self, chunk: int, needed: int) -> bool:
+    def _register(self, chunk: int, needed: int, device: int) -> bool:
         """Have a chunk registered up to ``needed``, and further as far as there are pages."""
         limit = min((chunk + 1) * CHUNK_BYTES, len(self._view))
         start = self._ends.get(chunk, chunk * CHUNK_BYTES)
@@ -86,7 +87,7 @@ class GpuArena:
         taken = self._taken()  # less than needed: this node takes pages in no order
         end = min(taken, limit) if taken >= min(needed, limit) else limit
         try:
-            self._parts[start] = self.driver.register_host(self._view[start:end])
+            self._parts[start] = self.driver.register_host(self._view[start:end], device)
         except DeviceError as e:
             self.refused = str(e)
             log.warning(
@@ -151,7 +152,7 @@ def of(mapping: Mapped) -> GpuArena:
 
 
 def trial() -> None:
-    """Registers a little shared memory, as the memory of nodes is, and ends that.
+    """Registers a little shared memory by the first visible GPU, and ends that.
 
     Raises ConfigError where there is no driver, DeviceError where it refuses.
     """
@@ -159,7 +160,7 @@ def trial() -> None:
     with TemporaryFile(dir=SHM_DIRECTORY) as file:
         file.truncate(TRIAL_BYTES)
         with mmap.mmap(file.fileno(), TRIAL_BYTES) as memory, memoryview(memory) as view:
-            driver.register_host(view)()
+            driver.register_host(view, 0)()
 
 
 def forget() -> None:

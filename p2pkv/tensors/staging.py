@@ -11,7 +11,7 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
-from p2pkv.errors import P2PKVError, TensorMismatch
+from p2pkv.errors import DeviceError, P2PKVError, TensorMismatch
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.tensors import arrays, cuda
@@ -33,11 +33,11 @@ _stages: list[memoryview] = []
 _lock = threading.Lock()
 
 
-def _take_stage() -> memoryview:
+def _take_stage(device: int) -> memoryview:
     with _lock:
         if _stages:
             return _stages.pop()
-    return cuda.driver().pinned(STAGE_BYTES)
+    return cuda.driver().pinned(STAGE_BYTES, device)
 
 
 def _give_back(stages: Sequence[memoryview]) -> None:
@@ -74,6 +74,7 @@ class Outgoing:
 
     def __init__(self, tensor: Any) -> None:
         memory = arrays.memory_of(tensor)
+        self.device = memory.device
         self.staged_bytes = 0
         if memory.device == HOST:
             header, parts = arrays.host_parts(memory)
@@ -105,7 +106,8 @@ def _with_few_runs(tensor: Any, memory: TensorMemory) -> TensorMemory:
         if torch is not None and isinstance(tensor, torch.Tensor):
             return arrays.memory_of(tensor.contiguous())
         if cupy is not None and isinstance(tensor, cupy.ndarray):
-            return arrays.memory_of(cupy.ascontiguousarray(tensor))
+            with arrays.cupy_on(memory.device):
+                return arrays.memory_of(cupy.ascontiguousarray(tensor))
     return memory
 
 
@@ -149,7 +151,8 @@ class Uploads:
     def _begin(self, group: int) -> None:
         tensors = self._all[self._groups[group]]
         size = sum(one.staged_bytes for one in tensors)
-        room = self._stage(group, size) if size else memoryview(b"")
+        device = next((one.device for one in tensors if one.staged_bytes), HOST)
+        room = self._stage(group, size, device) if size else memoryview(b"")
         self._values = []
         for one in tensors:
             if not one.staged_bytes:
@@ -161,11 +164,11 @@ class Uploads:
             one.begin(value)
         self._copies.mark()
 
-    def _stage(self, group: int, size: int) -> memoryview:
+    def _stage(self, group: int, size: int, device: int) -> memoryview:
         if size > STAGE_BYTES:
-            return cuda.driver().pinned(size)
+            return cuda.driver().pinned(size, device)
         while len(self._stages) <= group % 2:
-            self._stages.append(_take_stage())
+            self._stages.append(_take_stage(device))
         return self._stages[group % 2]
 
 
@@ -189,6 +192,8 @@ class Downloads:
         """Of this group, and of the one before."""
         self._group = -1
         self._used = 0
+        self._refusal: DeviceError | None = None
+        """Why ``make`` got no pinned memory."""
 
     def begin(self) -> None:
         """Have a stage for the next group: its tensors of the time before have arrived."""
@@ -197,18 +202,32 @@ class Downloads:
         self._copies.wait()
         self._used = 0
         if len(self._stages) < 2:
-            self._stages.append(_take_stage())
+            self._stages.append(_take_stage(self._device))
 
     def make(self, size: int) -> memoryview:
         """Memory for one value."""
         stage, at = self._stages[self._group % 2], self._used
         if at + size > len(stage):
-            return cuda.driver().pinned(size)
+            return self._pinned(size)
         self._used = at + -(-size // 64) * 64
         return stage[at : at + size]
 
+    def _pinned(self, size: int) -> memoryview:
+        """If CUDA pins nothing, the value is read into plain memory, and ``land`` raises.
+
+        An error in the middle of an answer would be taken for the node's.
+        """
+        if self._refusal is None:
+            try:
+                return cuda.driver().pinned(size, self._device)
+            except DeviceError as e:
+                self._refusal = e
+        return arrays.fresh_bytes(size)
+
     def land(self, part: slice, names: Sequence[str], values: Sequence[Any]) -> list[Any]:
         """Begin to copy the group's values to their GPU; the tensors, None, or what went wrong."""
+        if self._refusal is not None:
+            raise self._refusal
         results: list[Any] = []
         for i, name, value in zip(range(part.start, part.stop), names, values, strict=True):
             if not isinstance(value, memoryview):
@@ -228,6 +247,8 @@ class Downloads:
             return self._made(self._framework, header, data)
         out, memory = self._outs[i], self._targets[i]
         check_same(name, header, memory)
+        if not memory.layout.nbytes:
+            return out
         if memory.header == header and not scattered(memory):
             self._copy(memory, data)
             return out
@@ -237,12 +258,14 @@ class Downloads:
         if framework == "torch":
             out.copy_(between)
         else:
-            out[...] = between
+            with arrays.cupy_on(memory.device):
+                out[...] = between
         return out
 
     def _made(self, framework: str, header: TensorHeader, data: memoryview) -> Any:
         tensor = arrays.device_array(framework, header, self._device)
-        self._copy(arrays.memory_of(tensor), data)
+        if header.layout.nbytes:
+            self._copy(arrays.memory_of(tensor), data)
         return tensor
 
     def _copy(self, memory: TensorMemory, data: memoryview) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import bisect
 import ctypes
 import mmap
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -23,6 +24,11 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors.cuda import Run
 
 
+class _Thread(threading.local):
+    device = 0
+    """The current GPU, which is the first on a new thread."""
+
+
 class FakeCuda:
     """A ``cuda.Driver``. ``log`` has what was asked for, in order.
 
@@ -31,6 +37,9 @@ class FakeCuda:
 
     def __init__(self, registers: bool = True) -> None:
         self.log: list[str] = []
+        self.contexts: set[int] = set()
+        """The GPUs on which a real driver would have made a context."""
+        self.thread = _Thread()
         self.pinned_bytes = 0
         self.registers = registers
         self.faults: list[str] = []
@@ -44,6 +53,8 @@ class FakeCuda:
         self._plain = False
         self._copying: list[tuple[int, int]] = []
         """Begin and end of host memory that copies are under way from or to."""
+        self._lock = threading.RLock()
+        """Held to replace ``_devices``, and to do a stream's work, which must stay in order."""
         self._streams: dict[int, deque[Callable[[], object]]] = {}
         self._devices: dict[int, tuple[int, int]] = {}
 
@@ -55,7 +66,10 @@ class FakeCuda:
 
     def has(self, array: FakeArray, device: int = 0) -> None:
         """The memory of an array is a GPU's."""
-        self._devices[array.address] = (device, array.address + array.nbytes)
+        begin, end = array.address, array.address + array.nbytes
+        with self._lock:  # what lay there before has been freed, and may have been another GPU's
+            others = {b: e for b, e in self._devices.items() if b >= end or e[1] <= begin}
+            self._devices = others | {begin: (device, end)}
 
     @property
     def registered_bytes(self) -> int:
@@ -80,7 +94,17 @@ class FakeCuda:
                 return device
         raise DeviceError(f"cuPointerGetAttribute: {address:#x} is not on a GPU")
 
-    def pinned(self, size: int) -> memoryview:
+    @contextmanager
+    def on(self, device: int) -> Iterator[None]:
+        self.contexts.add(device)
+        before, self.thread.device = self.thread.device, device
+        try:
+            yield
+        finally:
+            self.thread.device = before
+
+    def pinned(self, size: int, device: int) -> memoryview:
+        self.contexts.add(device)
         self.log.append(f"pinned {size}")
         self.pinned_bytes += size
         memory = bytearray(size)
@@ -113,18 +137,21 @@ class FakeCuda:
         self.put_on(stream, move)
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
+        self.contexts.add(device)
         queue = self._streams.setdefault(stream, deque())
         done: list[bool] = []
         queue.append(lambda: done.append(True))
 
         def wait() -> None:
             self.log.append(f"wait for {stream}")
-            while not done:
-                queue.popleft()()
+            with self._lock:
+                while not done:
+                    queue.popleft()()
 
         return wait
 
-    def register_host(self, view: memoryview) -> Callable[[], None]:
+    def register_host(self, view: memoryview, device: int) -> Callable[[], None]:
+        self.contexts.add(device)
         begin, size = address_of(view), len(view)
         self.log.append(f"register {size}")
         if not self.registers:
@@ -144,9 +171,11 @@ class FakeCuda:
         return end
 
     def _check(self, device: int, host: int, address: int, size: int) -> None:
+        self.contexts.add(device)
         if size and self.device_of(address) != device:
             raise DeviceError(f"{address:#x} is not on GPU {device}")
-        if self._plain or any(b <= host and host + size <= e for b, e in self._registered.items()):
+        registered = list(self._registered.items())
+        if self._plain or any(b <= host and host + size <= e for b, e in registered):
             return
         near = bisect.bisect_right(self._pinned, (host, 1 << 62)) - 1
         if near < 0 or host + size > sum(self._pinned[near]):

@@ -19,6 +19,7 @@ enum {
     DEVICE_ORDINAL = 9,
     PORTABLE = 1,
     MAPPED = 2,
+    BLOCKING_SYNC = 1,
     DISABLE_TIMING = 2,
     DEVICES = 2,
     FIRST_CONTEXT = 0x100
@@ -29,11 +30,18 @@ enum {
     if (pushed == 0)                                                                               \
     return INVALID_CONTEXT
 
-static int pushed, events;
+static int pushed, events, contexts;
 static size_t registered;
 
 /* What was begun and not ended. */
 int left(void) { return pushed + events + (int)registered; }
+
+/* Returns a bit for each GPU whose context was asked for since the last call. */
+int take_contexts(void) {
+    int taken = contexts;
+    contexts = 0;
+    return taken;
+}
 
 int cuInit(unsigned flags) { return flags == 0 ? OK : INVALID_VALUE; }
 
@@ -43,6 +51,7 @@ int cuDeviceGet(int *device, int ordinal) {
 }
 
 int cuDevicePrimaryCtxRetain(handle *context, int device) {
+    contexts |= 1 << device;
     *context = (handle)(intptr_t)(FIRST_CONTEXT + device);
     return OK;
 }
@@ -95,7 +104,7 @@ int cuEventCreate(handle *event, unsigned flags) {
     IN_CONTEXT;
     events++;
     *event = &events;
-    return flags == DISABLE_TIMING ? OK : INVALID_VALUE;
+    return flags == (BLOCKING_SYNC | DISABLE_TIMING) ? OK : INVALID_VALUE;
 }
 
 int cuEventRecord(handle event, handle stream) {

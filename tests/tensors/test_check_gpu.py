@@ -49,9 +49,10 @@ def test_every_check_is_in_the_report(
     ]  # fmt: skip
     assert checks == [
         "node's memory, registered", *of_a_size, *of_a_size,
-        "KV blocks of 4 KiB, direct", "stream order, direct",
-        "KV blocks of 4 KiB, staged", "stream order, staged",
+        "KV blocks of 4 KiB, direct", "stream order, direct", "new thread, direct",
+        "KV blocks of 4 KiB, staged", "stream order, staged", "new thread, staged",
         "asyncio order, direct", "asyncio order, staged",
+        "contexts on other GPUs", "all GPUs at once, direct", "all GPUs at once, staged",
     ]  # fmt: skip
     assert report["rows"][0]["refused"] == "no"
     rates = [row[k] for row in report["rows"] for k in ("put", "get", "to_host") if k in row]
@@ -81,7 +82,22 @@ def test_wrong_bytes_are_found(
     rows: list[dict[str, Any]] = json.loads(capsys.readouterr().out)["rows"]
     assert {row["check"] for row in rows if not row.get("right", True)} >= {
         f"{check}, {way}"
-        for check in ("round trip", "stream order", "asyncio order")
+        for check in ("round trip", "stream order", "asyncio order", "all GPUs at once")
         for way in ("direct", "staged")
     }
     staging.forget_stages()
+
+
+class Trespassing(FakeCuda):
+    """Pins memory by the context of GPU 0."""
+
+    def pinned(self, size: int, device: int) -> memoryview:
+        return super().pinned(size, 0)
+
+
+def test_a_context_on_another_gpu_is_found(
+    check: Callable[..., int], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert check(SMALL, Trespassing()) == 1
+    rows: list[dict[str, Any]] = json.loads(capsys.readouterr().out)["rows"]
+    assert [row["touched"] for row in rows if not row.get("right", True)] == [[0]]

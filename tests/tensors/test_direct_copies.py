@@ -292,6 +292,46 @@ def test_all_streams_are_waited_for_though_one_fails(gpu: FakeCuda) -> None:
     assert all(array.host.all() for array in arrays)
 
 
+# --- several GPUs
+
+
+@pytest.mark.parametrize("registers", [True, False])
+def test_no_other_gpu_than_the_tensors_is_touched(kv: Any, registers: bool) -> None:
+    data = numbers(MIB)
+    for gpu in a_gpu(FakeCuda(registers)):
+        out = gpu.array(np.zeros_like(data), device=3)
+        kv.put_tensor("own", gpu.array(data, device=3))
+        gpu_arena.forget()  # so that the get registers, too
+        kv.get_tensor("own", out=out)
+        assert np.array_equal(out.host, data)
+        assert gpu.contexts == {3}
+
+
+def test_one_registration_serves_all_gpus(kv: Any, gpu: FakeCuda) -> None:
+    data = {device: numbers(300 * KIB) for device in (2, 5)}
+    kv.batch_put_tensor({f"gpu{n}": gpu.array(each, device=n) for n, each in data.items()})
+    out = gpu.array(np.zeros_like(data[2]), device=5)
+    assert np.array_equal(kv.get_tensor("gpu2", out=out).host, data[2])
+    assert (kinds(gpu).count("register"), gpu.contexts) == (1, {2, 5})
+
+
+def test_a_put_for_which_cuda_pins_nothing_is_not_tried_again(
+    kv: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked = []
+
+    def refuse(size: int, device: int) -> memoryview:
+        asked.append(size)
+        raise DeviceError("cuMemHostAlloc: out of memory")
+
+    for gpu in a_gpu(FakeCuda(registers=False)):
+        monkeypatch.setattr(gpu, "pinned", refuse)
+        with pytest.raises(DeviceError, match="out of memory"):
+            kv.put_tensor("unpinned", gpu.array(numbers(MIB)))
+    assert len(asked) == 1
+    assert not kv.exists("unpinned")
+
+
 # --- other ways
 
 
@@ -371,17 +411,17 @@ def test_only_pages_that_the_node_has_taken_are_registered(gpu: FakeCuda) -> Non
     """Others would be taken by the client, and be charged to it."""
     view, taken = memoryview(mmap.mmap(-1, 32 * KIB)), [16 * KIB]
     reached = gpu_arena.GpuArena(view, gpu, lambda: taken[0])
-    assert reached.reach([(100, KIB), (8 * KIB, KIB)])
+    assert reached.reach([(100, KIB), (8 * KIB, KIB)], 0)
     assert gpu.log == [f"register {16 * KIB}"]
     taken[0] = 24 * KIB
-    assert reached.reach([(15 * KIB, 2 * KIB)])
+    assert reached.reach([(15 * KIB, 2 * KIB)], 0)
     assert gpu.log[1:] == [f"register {8 * KIB}"]
     start = reached.address
     assert reached.cut([(start + 15 * KIB, 7, 2 * KIB)]) == [
         (start + 15 * KIB, 7, KIB),
         (start + 16 * KIB, 7 + KIB, KIB),
     ], "no copy goes beyond the end of a registration"
-    assert reached.reach([(25 * KIB, KIB)]), "a node that takes its pages in no order"
+    assert reached.reach([(25 * KIB, KIB)], 0), "a node that takes its pages in no order"
     assert gpu.registered_bytes == 32 * KIB
     reached.end()
     assert gpu.registered_bytes == 0
@@ -401,7 +441,7 @@ def test_threads_that_come_to_a_mapping_at_once_share_its_registrations(gpu: Fak
     mapping = Mapping()
     with ThreadPoolExecutor(2) as threads:
         reached = list(threads.map(gpu_arena.of, [mapping, mapping]))
-    assert [each.reach([(0, KIB)]) for each in reached] == [True, True]
+    assert [each.reach([(0, KIB)], 0) for each in reached] == [True, True]
 
 
 def test_registrations_end_before_the_memory_is_unmapped(gpu: FakeCuda) -> None:

@@ -702,8 +702,8 @@ def test_a_batch_of_large_tensors_is_not_pinned_all_at_once(
     monkeypatch.setattr(staging, "STAGE_BYTES", KIB)
     pinned, blocks, alive = gpu.pinned, list[Any](), list[int]()
 
-    def counted(size: int) -> memoryview:
-        block = np.frombuffer(pinned(size), np.uint8)
+    def counted(size: int, device: int) -> memoryview:
+        block = np.frombuffer(pinned(size, device), np.uint8)
         if size > KIB:
             blocks.append(weakref.ref(block))
             alive.append(sum(each() is not None for each in blocks))
@@ -780,6 +780,9 @@ class PerThread(threading.local):
         self.stack.pop()
 
 
+STREAM_OF_ANOTHER_GPU = 99
+
+
 class FakeCupy(types.ModuleType):
     """As much of cupy as is used, on the GPU that is not there."""
 
@@ -794,16 +797,37 @@ class FakeCupy(types.ModuleType):
             def __exit__(self, *_: object) -> None:
                 current.stack.pop()
 
+        class Device:
+            """As in cupy with CUDA 12, to choose a GPU makes a context there, also on leaving."""
+
+            def __init__(self, number: int | None = None) -> None:
+                self.id = gpu.thread.device if number is None else number
+
+            def use(self) -> None:
+                gpu.thread.device = self.id
+                gpu.contexts.add(self.id)
+
+            def __enter__(self) -> None:
+                self._before = Device()
+                self.use()
+
+            def __exit__(self, *_: object) -> None:
+                self._before.use()
+
         class ndarray(FakeArray):
             def __init__(self, shape: Any, dtype: Any, memory: Any, strides: Any) -> None:
                 super().__init__(gpu, np.ndarray(shape, dtype, memory, 0, strides), 9)
-                gpu.has(self)
+                self.device = Device()
+                gpu.has(self, self.device.id)
 
             @property
             def __cuda_array_interface__(self) -> dict[str, Any]:
-                return super().__cuda_array_interface__ | {"stream": current.now()}
+                here = gpu.thread.device == self.device.id
+                stream = current.now() if here else STREAM_OF_ANOTHER_GPU
+                return super().__cuda_array_interface__ | {"stream": stream}
 
             def __setitem__(self, index: Any, source: FakeArray) -> None:
+                Device().use()  # its kernel runs on the current GPU
                 gpu.put_on(current.now(), lambda: self.host.__setitem__(index, source.host))
 
         def ascontiguousarray(array: FakeArray) -> FakeArray:
@@ -816,7 +840,7 @@ class FakeCupy(types.ModuleType):
         self.ndarray = ndarray
         self.ascontiguousarray = ascontiguousarray
         self.cuda = types.SimpleNamespace(
-            Device=lambda number: contextlib.nullcontext(),
+            Device=Device,
             Stream=Stream,
             get_current_stream=lambda: Stream(current.now()),
             alloc=lambda size: np.zeros(size, np.uint8),
@@ -892,6 +916,80 @@ def test_a_get_is_on_the_callers_stream_and_has_arrived(
     assert {line.split()[-1] for line in gpu.log if line.startswith(("to_", "wait"))} == {"4"}
 
 
+def test_cuda_without_a_number_is_cupys_current_gpu(kv: Any, cupy: FakeCupy, gpu: FakeCuda) -> None:
+    kv.put_tensor("current", numbers((20, 30)))
+    with gpu.on(3):
+        empty = cupy.array(np.zeros(0))
+        for options in ({}, {"device": "cuda"}, {"like": gpu.array(np.zeros(0))}):
+            assert kv.get_tensor("current", framework="cupy", **options).device.id == 3
+    assert kv.get_tensor("current", like=empty).device.id == 3
+    assert gpu.contexts == {3}
+
+
+def test_cuda_without_a_number_is_torchs_current_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    gpus = types.SimpleNamespace(current_device=lambda: 3)
+    monkeypatch.setitem(sys.modules, "torch", types.SimpleNamespace(cuda=gpus))
+    asked = ("cuda", "cuda:0", 0, "cpu")
+    assert [arrays.place_of(each, None, "torch")[1] for each in asked] == [3, 0, 0, arrays.HOST]
+
+    def refuse() -> int:
+        raise RuntimeError("No CUDA GPUs are available")
+
+    gpus.current_device = refuse
+    with pytest.raises(DeviceError, match="No CUDA GPUs"):
+        arrays.place_of("cuda", None, "torch")
+
+
+def test_cupy_works_on_the_gpu_of_the_array_whichever_is_current(
+    kv: Any, cupy: FakeCupy, gpu: FakeCuda
+) -> None:
+    with gpu.on(3):
+        array, out = cupy.array(numbers((600, 10, 3))), cupy.array(numbers((600, 10, 3)))
+    array.host, out.host = array.host[:, 2:8], out.host[:, 2:8]
+    kv.put_tensor("elsewhere", array)
+    assert same(kv.get_tensor("elsewhere", out=out).host, array.host)
+    assert gpu.contexts == {3}
+    assert not [line for line in gpu.log if line.endswith(f" {STREAM_OF_ANOTHER_GPU}")]
+
+
+@pytest.mark.parametrize("size", [0, 100, 3 * KIB])
+def test_a_staged_tensor_touches_no_other_gpu(
+    kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    monkeypatch.setattr(staging, "STAGE_BYTES", KIB)
+    data = [numbers((size,)), numbers((10,))]
+    kv.batch_put_tensor({"host": data[1], "own": gpu.array(data[0], device=3)})
+    staging.forget_stages()
+    outs = [gpu.array(np.zeros_like(each), device=3) for each in data]
+    kv.batch_get_tensor(["own", "host"], outs=outs)
+    assert all(same(out.host, each) for out, each in zip(outs, data, strict=True))
+    assert gpu.contexts == {3}
+
+
+@pytest.mark.parametrize("size", [100, 300 * KIB, 3 * MIB])
+@pytest.mark.parametrize("call", ["put", "get"])
+def test_a_refusal_of_pinned_memory_is_a_device_error_at_the_first_try(
+    kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, call: str, size: int
+) -> None:
+    """A get has its stage, so a larger value is refused while the node's answer is being read."""
+    monkeypatch.setattr(staging, "STAGE_BYTES", 64)
+    gpu.registers = False
+    array, pinned, refused = gpu.array(np.ones(size, np.uint8)), gpu.pinned, list[int]()
+    kv.put_tensor("unpinned", array.host)
+
+    def refuse(size: int, device: int) -> memoryview:
+        if size <= staging.STAGE_BYTES:
+            return pinned(size, device)
+        refused.append(size)
+        raise DeviceError("cuMemHostAlloc: out of memory")
+
+    monkeypatch.setattr(gpu, "pinned", refuse)
+    with pytest.raises(DeviceError, match="out of memory"):
+        kv.put_tensor("unpinned", array) if call == "put" else kv.get_tensor("unpinned", out=array)
+    assert len(refused) == 1
+    assert same(kv.get_tensor("unpinned"), array.host)
+
+
 def test_what_torch_keeps_for_a_thread_is_taken_along(monkeypatch: pytest.MonkeyPatch) -> None:
     device, stream, inference = kept = PerThread(0), PerThread("default"), PerThread(False)
     fake = types.SimpleNamespace(
@@ -946,7 +1044,7 @@ def test_the_driver_is_called_with_what_it_expects(library: str) -> None:
     driver = cuda.CudaDriver(library)
     device = (ctypes.c_char * 100)()
     address = ctypes.addressof(device)
-    pinned = driver.pinned(100)
+    pinned = driver.pinned(100, 0)
     pinned[:] = bytes(range(100))
     place = address_of(pinned)
     driver.scatter(1, [(place, address, 60), (place + 60, address + 60, 40)], 7)
@@ -955,10 +1053,20 @@ def test_the_driver_is_called_with_what_it_expects(library: str) -> None:
     assert bytes(back) == bytes(range(50, 100))
     assert driver.device_of((1 << 60) + address) == 1
     driver.mark(0, 7)()
-    end = driver.register_host(pinned)
+    end = driver.register_host(pinned, 0)
     end()
     del pinned
     assert ctypes.CDLL(library).left() == 0
+
+
+def test_the_driver_takes_a_context_only_on_the_gpu_that_is_named(library: str) -> None:
+    driver, take_contexts = cuda.CudaDriver(library), ctypes.CDLL(library).take_contexts
+    take_contexts()
+    pinned = driver.pinned(100, 1)
+    driver.register_host(pinned, 1)()
+    driver.mark(1, 7)()
+    del pinned
+    assert take_contexts() == 1 << 1
 
 
 def test_an_error_of_the_driver_is_raised_in_its_words(library: str) -> None:
@@ -978,7 +1086,7 @@ def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
     library: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     driver = cuda.CudaDriver(library)
-    garbage, call = [driver.pinned(100)], driver._call
+    garbage, call = [driver.pinned(100, 0)], driver._call
 
     def collecting(*arguments: Any) -> None:
         garbage.clear()
@@ -994,7 +1102,7 @@ def test_pinned_memory_may_be_collected_in_the_middle_of_the_drivers_work(
 def test_the_fake_gpu_shows_what_a_program_without_waiting_would_see(gpu: FakeCuda) -> None:
     array = gpu.array(np.zeros(3), stream=1)
     array.write_later(np.ones(3))
-    target = gpu.pinned(24)
+    target = gpu.pinned(24, 0)
     gpu.gather(0, [(address_of(target), array.address, 24)], 1)
     assert bytes(target) == bytes(24)
     synchronize([array])
