@@ -11,7 +11,7 @@ copy them through pageable memory and wait for each (``aten/src/ATen/native/cuda
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Protocol
 
 from p2pkv.errors import ConfigError
@@ -91,7 +91,10 @@ class TorchPages:
         return event
 
     def staging(self, rows: int) -> TorchStaging:
-        return TorchStaging(rows, self.block_bytes, self.device)
+        import torch
+
+        with torch.cuda.device(self.device) if self._cuda else nullcontext():
+            return TorchStaging(rows, self.block_bytes, self.device)
 
     def gather(self, blocks: Sequence[int], into: TorchStaging, after: Any) -> None:
         with self._copying(blocks, after) as index:
@@ -111,17 +114,32 @@ class TorchPages:
 
     @contextmanager
     def _copying(self, blocks: Sequence[int], after: Any) -> Iterator[Any]:
-        """On our stream, which is waited for in the end. Gives the blocks as an index."""
+        """Gives the blocks as an index, for copies that are done at the end."""
         import torch
 
-        with torch.inference_mode(), torch.cuda.stream(self._stream):
-            if self._stream is not None and after is not None:
+        with torch.inference_mode(), self._on_stream(after) if self._cuda else nullcontext():
+            yield torch.tensor(blocks, dtype=torch.int64, device=self.device)
+
+    @contextmanager
+    def _on_stream(self, after: Any) -> Iterator[None]:
+        """Puts the thread's work on our stream, and sleeps at the end until it is done.
+
+        The thread stays on our GPU. A new thread is on GPU 0, and to leave a stream is to choose
+        the former GPU again, which would make a context in the memory of another rank.
+        """
+        import torch
+
+        assert self._stream is not None
+        torch.cuda.set_device(self.device)
+        with torch.cuda.stream(self._stream):
+            if after is not None:
                 self._stream.wait_event(after)
             try:
-                yield torch.tensor(blocks, dtype=torch.int64, device=self.device)
+                yield
             finally:
-                if self._stream is not None:
-                    self._stream.synchronize()
+                done = torch.cuda.Event(blocking=True)  # waiting for the stream itself would spin
+                done.record(self._stream)
+                done.synchronize()
 
 
 def pages_of(
@@ -150,7 +168,8 @@ def _bytes_of(name: str, cache: Any, blocks: int, page: int) -> Any:
     if rest or not parts or _extent(cache[:parts]) > page:
         raise ConfigError(
             f"layer {name}: {tuple(cache.shape)} with strides {cache.stride()} is not {blocks} "
-            f"blocks of {page} bytes each"
+            f"blocks of {page} bytes each; start vLLM with VLLM_KV_CACHE_LAYOUT=LBHNC (or LBNHC), "
+            "in which a block lies whole in each layer"
         )
     size = cache.element_size()
     stride = cache.stride(0) * parts * size
