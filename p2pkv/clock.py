@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
@@ -30,16 +31,48 @@ monotonic: Clock = (
 fencing relies on: others may have taken over meanwhile. Not so CLOCK_MONOTONIC on Linux."""
 
 
+_OF_THE_HOST = "boottime time:[4026531834]"
+"""The name of the clock outside of all containers. Linux fixes that number (PROC_TIME_INIT_INO)."""
+
+
 def namespace() -> str:
     """Names the clock, and whose it is: processes of one host may have different ones (containers).
 
-    Who reads times of others takes only those of the clock that it has itself.
+    Earlier versions read the times of another process only if this name equals their own.
     """
     try:
         whose = os.readlink("/proc/self/ns/time")
     except OSError:
         whose = ""
     return whose if _BOOTTIME is None else f"boottime {whose}"
+
+
+def offset_ns() -> int | None:
+    """Returns how far this process's clock is ahead of the host's, or None if Linux does not tell.
+
+    A time namespace fixes that offset before its first process enters it.
+    """
+    with suppress(OSError, ValueError):
+        # The file describes the namespace of the children, which ``unshare`` makes another one.
+        if os.readlink("/proc/self/ns/time") == os.readlink("/proc/self/ns/time_for_children"):
+            with open("/proc/self/timens_offsets", encoding="ascii") as file:
+                for name, whole, nanoseconds in map(str.split, file):
+                    if name in ("boottime", str(_BOOTTIME)):  # Linux 5.6 numbers the clocks
+                        return int(whole) * SECOND_NS + int(nanoseconds)
+    return None
+
+
+def ahead_ns(name: str, offset: int | None) -> int | None:
+    """Returns how far the clock of another process on this host is ahead of ours; None if unknown.
+
+    The arguments are what ``namespace`` and ``offset_ns`` return there.
+    """
+    ours = namespace()
+    if name == ours:
+        return 0
+    here = 0 if ours == _OF_THE_HOST else offset_ns()
+    there = 0 if name == _OF_THE_HOST else offset
+    return None if here is None or there is None else there - here
 
 
 def seconds(value: float) -> int:

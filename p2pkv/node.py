@@ -81,6 +81,7 @@ from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions, disk_of
 from p2pkv.transport.guard import Guard
 from p2pkv.transport.paths import Ability
+from p2pkv.transport.shared_memory import host_facts
 from p2pkv.transport.zeromq import open_key_file
 from p2pkv.types import Member, NodeId
 
@@ -538,6 +539,7 @@ class Node:
                 "batch_keys_max": limits.batch_keys_max,
                 "message_bytes_max": limits.message_bytes_max,
                 "inflight_max": limits.inflight_max,
+                **host_facts(),
             },
             (self._listeners.data_endpoint, *self._listeners.data.local_endpoints),
             arena=(str(arena.path), arena.size, arena.proof),

@@ -48,6 +48,32 @@ def test_who_knows_another_clock_does_not_take_our_times() -> None:
     assert clock.namespace() == f"boottime {os.readlink('/proc/self/ns/time')}"
 
 
+HOST, ONE, OTHER = (f"boottime time:[{n}]" for n in (4026531834, 4026532001, 4026532002))
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "ahead"),
+    [
+        ((ONE, None), (ONE, None), 0),
+        ((ONE, 5), (OTHER, -2), -7),
+        ((ONE, 5), (HOST, None), -5),  # earlier versions tell no offset
+        ((HOST, None), (ONE, 5), 5),
+        ((HOST, 0), (ONE, None), None),
+        ((ONE, None), (HOST, 0), None),
+        ((HOST, 0), ("time:[4026531834]", None), None),  # that is CLOCK_MONOTONIC
+    ],
+)
+def test_clocks_of_two_namespaces_are_compared_only_if_both_offsets_are_known(
+    monkeypatch: pytest.MonkeyPatch,
+    ours: tuple[str, int | None],
+    theirs: tuple[str, int | None],
+    ahead: int | None,
+) -> None:
+    monkeypatch.setattr(clock, "namespace", lambda: ours[0])
+    monkeypatch.setattr(clock, "offset_ns", lambda: ours[1])
+    assert clock.ahead_ns(*theirs) == ahead
+
+
 READ = """
 import socket, sys, time
 from p2pkv import _native, clock

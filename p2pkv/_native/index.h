@@ -20,7 +20,8 @@
  * - This is the store's only index, so that was the key's committed state, unless another node had
  *   taken over. None does before t, when fence or read leases end if the node hears nothing more.
  *   The clock is read later and is before t, so that moment was, too. It is that of clock.h, which
- *   runs while the host is suspended; a client in another time namespace asks the node.
+ *   runs while the host is suspended. Time namespaces shift it by a constant, which the reader adds;
+ *   a reader that does not know the constant asks the node.
  * - A hand-over closes the gate before the new owner is proposed, and a gate opens only when the
  *   store has all of the bucket.
  * - A killed node may be replaced by its next boot before t. But the kernel marks `mutex` before it
@@ -171,8 +172,8 @@ struct p2pkv_sight {
 bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *key,
                       struct p2pkv_sight *sight);
 
-/* The clock; UINT64_MAX if the node is not alive any more. */
-uint64_t p2pkv_index_now(const struct p2pkv_index *index);
+/* Returns the node's clock, which is `ahead_ns` ahead of ours; UINT64_MAX if the node has ended. */
+uint64_t p2pkv_index_now(const struct p2pkv_index *index, int64_t ahead_ns);
 
 /* Whether the bytes that were copied from the arena were this value all the time. */
 bool p2pkv_sight_holds(const struct p2pkv_sight *sight, const void *arena);

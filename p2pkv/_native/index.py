@@ -8,7 +8,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
 from p2pkv import _native
-from p2pkv._native.library import ffi, lib
+from p2pkv._native.library import builtin, ffi, lib
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -17,7 +17,7 @@ STREAMING_MIN: Final = 16 << 20
 """From here on copies go around the caches. Smaller batches are faster through them: their targets
 are there still from the call before, and from 2 to 8 MiB that is worth up to a tenth."""
 
-_MAP, _OPTIONS = Struct("@NNQ"), Struct("@II")
+_MAP, _OPTIONS = Struct("@NNQq"), Struct("@II")
 _object = ctypes.py_object
 _exists = _native.function("p2pkv_py_exists", _object, _object)
 _get_into = _native.function(
@@ -34,21 +34,27 @@ _get = _native.function(
 )
 _places = _native.function("p2pkv_py_places", _object, _object)
 
+acquire_fence = builtin("p2pkv_py_acquire_fence")
+"""To be called between copying a value and looking at its header. It keeps the GIL."""
+
 
 class Map:
     """An index and its arena, mapped by a reader."""
 
     __slots__ = ("_arena", "_index", "arena_bytes", "packed")
 
-    def __init__(self, index: Buffer, arena: Buffer) -> None:
-        """Raises ValueError if no index of our layout is there."""
+    def __init__(self, index: Buffer, arena: Buffer, ahead_ns: int = 0) -> None:
+        """``ahead_ns``: how far the node's clock is ahead of this process's.
+
+        Raises ValueError if no index of our layout is there.
+        """
         self._index, self._arena = ffi.from_buffer(index), ffi.from_buffer(arena)
         at = int(ffi.cast("uintptr_t", self._index))
         if not lib.p2pkv_index_attach(at, len(self._index)):
             raise ValueError("not an index, or one of another layout")
         base = int(ffi.cast("uintptr_t", self._arena))
         self.arena_bytes = len(self._arena)
-        self.packed = _MAP.pack(at, base, self.arena_bytes)
+        self.packed = _MAP.pack(at, base, self.arena_bytes, ahead_ns)
 
     @property
     def alive(self) -> bool:

@@ -125,8 +125,8 @@ int p2pkv_index_alive(uintptr_t memory) {
     return alive((const void *)memory);
 }
 
-uint64_t p2pkv_index_now(const struct p2pkv_index *index) {
+uint64_t p2pkv_index_now(const struct p2pkv_index *index, int64_t ahead_ns) {
     atomic_thread_fence(memory_order_acquire);
-    uint64_t now = (uint64_t)p2pkv_now_ns();
+    uint64_t now = (uint64_t)p2pkv_now_ns() + (uint64_t)ahead_ns;
     return alive(index) ? now : UINT64_MAX;
 }

@@ -14,6 +14,7 @@ struct map {
     struct p2pkv_index *index;
     char *arena;
     uint64_t arena_bytes;
+    int64_t ahead_ns;  /* how far its node's clock is ahead of ours */
     uint32_t hot;      /* whether its hot copies are read */
     uint32_t verifies; /* whether values are compared with their checksums */
 };
@@ -55,6 +56,14 @@ static bool key_of(PyObject *object, const struct p2pkv_index *index, struct p2p
     return true;
 }
 
+/* Converts a time of a map's node, so that those of several nodes can be compared. 0 stays 0. */
+static uint64_t by_our_clock(const struct map *map, uint64_t time) {
+    uint64_t ours = 0;
+    if (time != 0 && __builtin_sub_overflow(time, map->ahead_ns, &ours))
+        return map->ahead_ns > 0 ? 0 : UINT64_MAX;
+    return ours;
+}
+
 /* The living node whose gate is open longest: another may have served the bucket before. */
 static const struct map *map_for(const struct maps *maps, uint32_t bucket) {
     const struct map *best = maps->map;
@@ -63,7 +72,7 @@ static const struct map *map_for(const struct maps *maps, uint32_t bucket) {
         const struct p2pkv_index *index = maps->map[m].index;
         if (index->layout.buckets != maps->map->index->layout.buckets)
             continue;
-        uint64_t until = p2pkv_gates(index)[bucket];
+        uint64_t until = by_our_clock(&maps->map[m], p2pkv_gates(index)[bucket]);
         if (until > longest && p2pkv_index_alive((uintptr_t)index))
             best = &maps->map[m], longest = until;
     }
@@ -81,7 +90,7 @@ static void find_hot(const struct maps *maps, struct p2pkv_key key, struct found
         key.bucket = (uint32_t)map->index->layout.buckets;
         if (map->hot && p2pkv_gates(map->index)[key.bucket] &&
             p2pkv_index_find(map->index, &key, &sight) && sight.entry &&
-            sight.until > found->sight.until)
+            by_our_clock(map, sight.until) > by_our_clock(found->map, found->sight.until))
             found->map = map, found->sight = sight;
     }
 }
@@ -121,7 +130,7 @@ static void keep_fresh(const struct maps *maps, struct found *found, Py_ssize_t 
         for (struct found *one = found; one < found + n; one++) {
             if (one->map != map)
                 continue;
-            one->now = now = now ? now : p2pkv_index_now(map->index);
+            one->now = now = now ? now : p2pkv_index_now(map->index, map->ahead_ns);
             if (now >= one->sight.until ||
                 (one->there && !is_within(&one->sight, map->arena_bytes)))
                 one->map = NULL;
@@ -435,6 +444,13 @@ P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
         }
     }
     return result;
+}
+
+/* Keeps this thread's later reads of memory behind its earlier ones, which ARM would not. */
+P2PKV_EXPORT PyObject *p2pkv_py_acquire_fence(PyObject *self, PyObject *const *args,
+                                              Py_ssize_t count) {
+    atomic_thread_fence(memory_order_acquire);
+    Py_RETURN_NONE;
 }
 
 /* The bucket of each key of a list of bytes. */

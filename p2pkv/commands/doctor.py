@@ -51,6 +51,7 @@ def doctor(
     from p2pkv.commands import checks as look
     from p2pkv.commands.connection import client_config
     from p2pkv.commands.engine_checks import engines
+    from p2pkv.commands.shm_checks import shared_memory_checks
 
     config = client_config(given)
     if one_more := is_given(context, "memory"):
@@ -60,6 +61,7 @@ def doctor(
     with progress("checking"):
         checks = [*look.machine(memory_bytes, one_more=one_more), *engines(), *look.etcd(config)]
         seeds = _check_cluster(config, checks)
+        checks += shared_memory_checks(config, seeds)
         paths = (
             _measure(replace(config, etcd=None, seeds=seeds), checks) if measure and seeds else []
         )

@@ -21,7 +21,7 @@ import xxhash
 from p2pkv import clock
 from p2pkv.disk.blocks import DEVICES_MAX, Disk, Shape
 from p2pkv.errors import ConfigError
-from p2pkv.host import local_state
+from p2pkv.host import BOOT_ID, local_state
 from p2pkv.host.node_lock import HostLock, NodeIdInUse
 
 log = logging.getLogger("p2pkv.node")
@@ -38,7 +38,6 @@ SPARE: Final = 256
 PATIENCE_NS: Final = 5 * clock.SECOND_NS
 BLOCKS_MAX: Final = 1 << 28
 """Bounds the index, however small the values are."""
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class _Versioned(msgspec.Struct, frozen=True):

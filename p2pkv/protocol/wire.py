@@ -228,7 +228,7 @@ class Welcome(Body, frozen=True):
     member: Member
     session_ttl_ms: int
     limits: dict[Name, int]
-    """And abilities, such as HINTS, which older clients pass over here."""
+    """And abilities and facts, such as HINTS and HOST, which older clients pass over here."""
     data: tuple[Name, ...] = ()
     """Endpoints of the data connection, best first."""
     token: Annotated[bytes, Limit(max_length=64)] = b""
@@ -250,6 +250,10 @@ DISK = "disk"
 """The node has a disk tier, and takes OFFER."""
 HOT = "hot"
 """The node takes LEND."""
+HOST = "host"
+"""A number that all processes of the node's host have in common, in whichever container."""
+CLOCK_OFFSET = "clock_offset_ns"
+"""How far the node's clock is ahead of its host's. It may be negative."""
 
 
 class Cancel(Body, frozen=True):

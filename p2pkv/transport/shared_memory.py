@@ -26,17 +26,18 @@ import pwd
 import stat
 import weakref
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Protocol
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from p2pkv import _native
-from p2pkv._native.index import Map
+from p2pkv import _native, clock
+from p2pkv._native.index import Map, acquire_fence
 from p2pkv._native.library import lib
-from p2pkv.clock import namespace
 from p2pkv.errors import ProtocolError
+from p2pkv.host import BOOT_ID
 from p2pkv.host.forks import leave_memory
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES, PROOF_BYTES, TAKEN, read_header
@@ -90,17 +91,15 @@ class SharedArena:
         """For native code."""
         self.index: Map | None = None
         """The index that the node publishes."""
+        self.index_error = ""
+        """Why ``map_index`` failed: cause and way out."""
         self.address = address_of(self.view)
         self._protect(mmap.PROT_READ)
         leave_memory(self)
 
     @classmethod
-    def open(
-        cls, path: str, size: int, proof: bytes, index: tuple[int, int, str] | None = None
-    ) -> SharedArena | None:
+    def open(cls, path: str, size: int, proof: bytes) -> SharedArena | None:
         """Map the file, if it is the one that the node means, and nobody else's.
-
-        ``index``: where the published index is in it, and whose clock its times are of.
 
         Another user could shorten a file of his, which kills who reads the mapping.
         """
@@ -115,10 +114,7 @@ class SharedArena:
                 return None
             file = (cls, status.st_dev, status.st_ino, size)
             arena = _mapped.get(file) or cls(mmap.mmap(fd, size), fd, path)
-            arena = _mapped.setdefault(file, arena)
-            if arena.index is None and index is not None and status.st_size >= index[0] + index[1]:
-                arena.index = arena._map_index(fd, *index)
-            return arena
+            return _mapped.setdefault(file, arena)
         except (OSError, ValueError, OverflowError):
             return None
         finally:
@@ -138,14 +134,24 @@ class SharedArena:
         """Once more, for what a program gets to see. Raises OSError."""
         return memoryview(mmap.mmap(self._fd, self.size, prot=mmap.PROT_READ))
 
-    def _map_index(self, fd: int, offset: int, size: int, clock_of: str) -> Map | None:
-        """None: it cannot be read here, so the node is asked for everything."""
-        if clock_of != namespace():
-            return None
+    def map_index(self, offset: int, size: int, ahead_ns: int | None) -> None:
+        """Sets ``index``, or else ``index_error``; then the node is asked for everything.
+
+        ``ahead_ns``: how far the node's clock is ahead of ours, if that is known.
+        """
+        if ahead_ns is None:
+            self.index_error = (
+                "it is in another time namespace, and the offset between the clocks is unknown: "
+                "upgrade the node and let both read /proc/self/timens_offsets, or run both in one "
+                "time namespace"
+            )
+            return
         try:
-            return Map(mmap.mmap(fd, size, offset=offset), self.view)
-        except (OSError, ValueError, OverflowError):
-            return None
+            self.index = Map(mmap.mmap(self._fd, size, offset=offset), self.view, ahead_ns)
+        except (OSError, OverflowError) as e:
+            self.index_error = f"it cannot be mapped ({e}): see `ulimit -v` and `ulimit -n`"
+        except ValueError as e:
+            self.index_error = f"it cannot be read ({e}): run one version of p2pkv on this host"
 
     @property
     def taken(self) -> Callable[[], int]:
@@ -180,6 +186,7 @@ class SharedArena:
 
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool:
         """Whether what was copied from there was this value all the time."""
+        acquire_fence()
         return is_value(self.view, offset, key, size, version)
 
 
@@ -197,11 +204,33 @@ def _copy(targets: Any, sources: Any, sizes: Sequence[int], summed: bool) -> lis
     return []
 
 
+def host_facts() -> dict[str, int]:
+    """What a node adds to its welcome for the clients of its host, as far as Linux tells it."""
+    facts = {}
+    with suppress(OSError):
+        facts[wire.HOST] = xxh3_64_intdigest(BOOT_ID.read_bytes()) >> 1
+    if (offset := clock.offset_ns()) is not None:
+        facts[wire.CLOCK_OFFSET] = offset
+    return facts
+
+
+def mapped(welcome: wire.Welcome) -> SharedArena | None:
+    """Maps a node's memory and its index, as far as that can be done."""
+    arena = SharedArena.open(*welcome.arena) if welcome.arena else None
+    if arena is not None and arena.index is None and welcome.index is not None:
+        offset, size, clock_name = welcome.index
+        ahead_ns = clock.ahead_ns(clock_name, welcome.limits.get(wire.CLOCK_OFFSET))
+        arena.map_index(offset, size, ahead_ns)
+    return arena
+
+
 def arena_of(welcome: wire.Welcome) -> SharedArena | None:
-    """A node's memory, if it can be mapped. The log is told why that of this host cannot."""
-    arena = SharedArena.open(*welcome.arena, index=welcome.index) if welcome.arena else None
+    """As ``mapped``, and tells the log why something of this host could not be mapped."""
+    arena = mapped(welcome)
     if arena is None and (why := why_not_mapped(welcome)):
         _warn_once(f"values of p2pkv node {welcome.member} take a slower path than shm: {why}")
+    elif arena is not None and arena.index is None and arena.index_error:
+        _warn_once(f"the index of p2pkv node {welcome.member} is not used, as {arena.index_error}")
     return arena
 
 
@@ -210,9 +239,17 @@ def _warn_once(text: str) -> None:
     log.warning("%s", text)
 
 
+def is_on_this_host(welcome: wire.Welcome) -> bool:
+    """Addresses decide only where the node names no host, since containers have their own."""
+    there, here = welcome.limits.get(wire.HOST), host_facts().get(wire.HOST)
+    if there is not None and here is not None:
+        return there == here
+    return bool(welcome.data) and is_here(welcome.data[0])
+
+
 def why_not_mapped(welcome: wire.Welcome) -> str:
     """Of memory that could not be mapped: cause and way out. Empty: it is another host's."""
-    if not welcome.arena or not welcome.data or not is_here(welcome.data[0]):
+    if not welcome.arena or not is_on_this_host(welcome):
         return ""
     path = welcome.arena[0]
     but = f"{ON_THIS_HOST}, but its file {path}"

@@ -108,7 +108,7 @@ class Keyed:
         return Reader([mapped(self.arena.path, self.arena.size, *self.arena.index_place)])
 
 
-def mapped(path, arena_bytes, offset, size):
+def mapped(path, arena_bytes, offset, size, ahead_ns=0):
     with open(path, "r+b") as file:
         fd = file.fileno()
-        return Map(mmap.mmap(fd, size, offset=offset), mmap.mmap(fd, arena_bytes))
+        return Map(mmap.mmap(fd, size, offset=offset), mmap.mmap(fd, arena_bytes), ahead_ns)

@@ -115,6 +115,25 @@ class TestGates:
             end(kv)
             assert [*reader.exists([b"a", b"b"])] == [ABSENT, THERE]
 
+    def test_a_gate_lapses_by_the_clock_of_its_node(self, kv):
+        kv.reader()
+        kv.open_gates(monotonic() + 600 * S)
+        told = [Reader([shifted(kv, ahead * S)]).exists([b"a"])[0] for ahead in (-1, 300, 600)]
+        assert told == [THERE, THERE, ASK]
+
+    def test_gates_of_nodes_with_different_clocks_are_compared_by_one(self, kv):
+        with Keyed(buckets=16) as successor:
+            successor.put(b"b")
+            kv.reader(), successor.reader()
+            kv.open_gates(monotonic() + 5000 * S)  # it has lapsed, but has the larger number
+            successor.open_gates(monotonic() + 600 * S)
+            reader = Reader([shifted(kv, 5000 * S), shifted(successor, 0)])
+            assert [*reader.exists([b"a", b"b"])] == [ABSENT, THERE]
+
+
+def shifted(kv, ahead_ns):
+    return mapped(kv.arena.path, kv.arena.size, *kv.arena.index_place, ahead_ns)
+
 
 NODE = """
 from storeside import *

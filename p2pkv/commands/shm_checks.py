@@ -1,0 +1,66 @@
+"""What ``p2pkv doctor`` says of each node on this host: whether clients use its shared memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+
+from p2pkv import clock
+from p2pkv.commands.checks import Check
+from p2pkv.config import ClientConfig, replace
+from p2pkv.drivers.blocking_driver import SocketDriver
+from p2pkv.errors import P2PKVError
+from p2pkv.operations.routing import Router
+from p2pkv.protocol.requests import Exchange, Operation, Request
+from p2pkv.protocol.wire import Empty, Kind, Welcome
+from p2pkv.transport.shared_memory import is_on_this_host, mapped, why_not_mapped
+
+NO_INDEX = "every read asks the node, and tensors of GPUs go through pinned memory"
+
+
+def shared_memory_checks(config: ClientConfig, endpoints: Sequence[str]) -> list[Check]:
+    """Returns a check for each of these nodes that is on this host. Nothing is put into them."""
+    checks = (check_of(welcome, config.path) for welcome in _welcomes(config, endpoints))
+    return sorted(filter(None, checks), key=lambda check: check.check)
+
+
+def check_of(welcome: Welcome, path: str) -> Check | None:
+    """Maps what a client with this ``path`` would map. Returns None for a node of another host."""
+    name, arena = f"shm {welcome.member}", mapped(welcome)
+    if arena is None and not is_on_this_host(welcome):
+        return None
+    if path != "auto":
+        return Check(name, "note", "not used", f"path = {path!r} rules it out: leave it at 'auto'")
+    if arena is None:
+        return Check(name, "note", "not used", why_not_mapped(welcome))
+    if welcome.index is None:
+        return Check(name, "note", NO_INDEX, "the node runs with published_index = false")
+    if arena.index is None:
+        return Check(name, "note", NO_INDEX, f"its index is not used, as {arena.index_error}")
+    return Check(name, "ok", "its memory and its index can be mapped")
+
+
+class _Listener(Router):
+    """Keeps every welcome. A router keeps only those of the ring that it knows."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.all_welcomes: list[Welcome] = []
+
+    def welcomed(self, welcome: Welcome) -> None:
+        self.all_welcomes.append(welcome)
+
+
+def _welcomes(config: ClientConfig, endpoints: Sequence[str]) -> list[Welcome]:
+    """Begins a session with each node. Other checks tell of the nodes that do not answer."""
+
+    def greet() -> Operation[None]:
+        deadline = clock.monotonic() + clock.seconds(config.timeout_s)
+        yield Exchange([Request(to, Kind.PING, Empty()) for to in endpoints], deadline)
+
+    if not endpoints:
+        return []
+    router = _Listener()
+    with closing(SocketDriver(replace(config, path="zmq"), router)) as driver, suppress(P2PKVError):
+        driver.run(greet())
+    return list({welcome.member: welcome for welcome in router.all_welcomes}.values())
