@@ -94,16 +94,18 @@ class Weights:
             return self.digest()
         return self._digest
 
-    def update_ended(self) -> None:
+    def update_ended(self) -> bool:
         """If all tensors have been loaded anew, notes the memory before anything else changes it.
 
-        Otherwise it does nothing, so it may be called at any time.
+        Otherwise it does nothing and returns False, so it may be called at any time.
         """
         if self._all_names and self._all_names <= self._loaded_names:
             self._tensors = {name: self._tensors[name] for name in self._loaded_names}
             self._loaded_names.clear()
             self._doubt = self._spots_digest = ""
             self._complete_load = self._state()
+            return True
+        return False
 
     def _state(self) -> tuple[str, str]:
         parameters = self._parameters()
