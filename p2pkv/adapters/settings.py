@@ -18,10 +18,30 @@ import xxhash
 
 SHOWN_CHARACTERS_MAX = 60
 SECRET = re.compile(r"key|token|secret|passw|credential|auth|://", re.IGNORECASE)
+ROPE_TYPE = re.compile(r"\.rope_type$|\.rope_\w+\.type$")
 ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 
 HARMLESS_IN_HF_CONFIG = ("*_name_or_path", "*transformers_version", "*_commit_hash", "*use_cache")
 """These fields of a model's configuration say where it came from, and not what it computes."""
+
+FIXED_ROPE_TYPES = ("default", "linear", "llama3", "yarn", "deepseek_yarn", "mrope")
+FIXED_MODEL_TYPES = (
+    "deepseek_v2", "deepseek_v3", "gemma2", "gemma3", "gemma3_text", "gpt_oss", "llama", "mistral",
+    "mixtral", "qwen2", "qwen2_moe", "qwen3", "qwen3_moe",
+)  # fmt: skip
+"""With these kinds of rotary tables and of models, the engine's maximum length changes no block."""
+
+
+def rope_depends_on_length(settings: Mapping[str, str]) -> bool:
+    """Returns False if blocks are known not to depend on the engine's maximum length.
+
+    LongRoPE takes other angles beyond a certain length, and Llama 4 scales its queries, so both the
+    kind of the rotary tables and that of the model must be known ones.
+    """
+    ropes = {text for name, text in settings.items() if ROPE_TYPE.search(name)}
+    models = {text for name, text in settings.items() if name.endswith(".model_type")}
+    fixed_ropes, fixed_models = set(map(repr, FIXED_ROPE_TYPES)), set(map(repr, FIXED_MODEL_TYPES))
+    return not (models and models <= fixed_models and ropes <= fixed_ropes)
 
 
 def flatten(roots: Mapping[str, Any], harmless: Iterable[str]) -> dict[str, str]:

@@ -24,8 +24,9 @@ log = logs.logger(__name__)
 
 MEMORY_BUDGET_BYTES = 64 << 20
 """So much of a model's memory is read to learn whether it has changed."""
-SPOT_CHECK_TENSORS, SPOT_CHECK_BYTES = 8, 256
+SPOT_CHECK_TENSORS, SPOT_CHECK_BYTES = 8, 4096
 """A spot check reads so many parameters, and so much of each."""
+UNREADABLE = "unreadable"
 NO_CHECKPOINT = Checkpoint({}, 256 << 10)
 
 SAFETENSORS_DTYPES = {
@@ -122,11 +123,16 @@ class Weights:
 
     def _parameters(self) -> Mapping[str, Any]:
         named = self._model.named_parameters()
-        return {name: p for name, p in named if not self._moves(name) and not _opaque(p)}
+        return {name: p for name, p in named if not self._moves(name)}
 
     def _hides_weights(self) -> bool:
         """Kernels for CPUs take weights into memory of their own, and leave an empty parameter."""
-        return any(_opaque(p) or (p.is_cpu and not p.numel()) for p in self._model.parameters())
+        return any(
+            self._moves(name)
+            or (p.is_cpu and not p.numel())
+            or _memory_digest(p, SPOT_CHECK_BYTES) == UNREADABLE
+            for name, p in self._model.named_parameters()
+        )
 
     def _follow_loads(self) -> None:
         load = getattr(self._model, "load_weights", None)
@@ -175,9 +181,8 @@ def loaded_digest(tensor: Any, quota: int) -> str:
 
 def _memory_digest(parameter: Any, quota: int) -> str:
     """Reads in the order of memory, since a transposed parameter would be copied whole."""
-    order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
-    return loaded_digest(parameter.data.permute(order), quota)
-
-
-def _opaque(parameter: Any) -> bool:
-    return bool(parameter.is_meta or parameter.is_mkldnn or parameter.is_sparse)
+    try:
+        order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
+        return loaded_digest(parameter.data.permute(order), quota)
+    except (RuntimeError, TypeError):  # it has no bytes yet, or keeps them in a format of its own
+        return UNREADABLE
