@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import hashlib
 import itertools
 import os
+from collections import Counter
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -62,6 +65,70 @@ def test_long_names_are_cut_and_stay_distinct() -> None:
     }
     assert {len(name) for name in names} == {KEY_BYTES_MAX}
     assert len(names) == 2
+
+
+def tagged(*tags: tuple[str, str], model: str = "m") -> Any:
+    """A CacheEngineKey; tests/engines/test_fit_lmcache.py has LMCache's own."""
+    text = "@".join([model, "1@0@ff@float", *map("%".join, tags)])
+    return SimpleNamespace(to_string=lambda: text, tags=tags or None)
+
+
+def name_in_0_2_0(text: str) -> bytes:
+    data = text.replace("{", "%7B").replace("}", "%7D").encode()
+    digest = hashlib.sha256(data).hexdigest().encode()
+    return data if len(data) <= KEY_BYTES_MAX else data[: KEY_BYTES_MAX - 64] + digest
+
+
+def texts(pieces: Sequence[str], most: int) -> set[str]:
+    return {"".join(p) for n in range(most + 1) for p in itertools.product(pieces, repeat=n)}
+
+
+def assert_apart(names: Sequence[tuple[bytes, bytes]]) -> None:
+    """Takes the new and the old name of each input. No new name is a name of another input."""
+    assert len({new for new, _ in names}) == len(names)
+    inputs = Counter(old for _, old in names)
+    assert max(inputs.values()) > 1
+    assert [new for new, old in names if inputs[new] > (new == old)] == []
+    assert all(ring.route(new) == new and len(new) <= KEY_BYTES_MAX for new, _ in names)
+
+
+@pytest.mark.parametrize("stem", ["m", "m" * 2000], ids=["short", "long"])
+def test_no_salt_or_model_finds_what_is_or_was_stored_for_another(stem: str) -> None:
+    models = [stem, stem + "{", stem + "%7B"]
+    salts = texts(["{", "}", "%", "7B", "7D", "7b", "25", "a"], 3) | {"%7Ba%7D", "%257Ba%257D"}
+    assert_apart(
+        [
+            (
+                ObjectNames("").of(key(model_name=model, cache_salt=salt)),
+                name_in_0_2_0(f"lmc-l2:/{model}@1@0@{salt}@0102"),
+            )
+            for model in models
+            for salt in salts
+        ]
+    )
+
+
+def test_no_tags_find_what_is_or_was_stored_for_others() -> None:
+    words = texts(["{", "%", "7B", "@", "a"], 3)
+    keys = [tagged(), tagged(model="{"), tagged(model="%7B"), tagged(("a", ""), ("", ""))]
+    keys += [tagged(("a", "b"), model=model) for model in ("{", "%7B")]
+    keys += [tagged(tag) for tag in itertools.product(words, words)]
+    names = EngineNames("", "naive", False)
+    assert_apart([(names.of(k), name_in_0_2_0(f"lmc:/naive/{k.to_string()}")) for k in keys])
+
+
+@pytest.mark.parametrize("word", ["", "alice", "7Bob", "a b", "é", "x" * 2000], ids=lambda w: w[:9])
+def test_a_name_with_one_reading_is_as_in_0_2_0(word: str) -> None:
+    for salt in word, f"50%{word}".replace("%7B", "%7b"):
+        name = ObjectNames("n").of(key(cache_salt=salt))
+        assert name == name_in_0_2_0(f"lmc-l2:n/m@1@0@{salt}@0102")
+    for k in tagged(model=word), tagged(("user", word)), tagged(("user", f"{word}@example.com")):
+        name = EngineNames("n", "naive", True).of(k)
+        assert name == name_in_0_2_0(f"lmc:n/naive+header/{k.to_string()}")
+
+
+def test_half_a_surrogate_pair_has_a_name() -> None:
+    assert len({ObjectNames("").of(key(cache_salt=s)) for s in ("\ud800", "\ud801", "?")}) == 3
 
 
 # -- options

@@ -13,14 +13,18 @@ from typing import Any
 
 import torch
 from lmcache.utils import mock_up_broadcast_fn, mock_up_broadcast_object_fn
-from lmcache.v1.cache_engine import LMCacheEngineBuilder
-from lmcache.v1.config import LMCacheEngineConfig
-from lmcache.v1.gpu_connector.gpu_connectors import GPUConnectorInterface
 from lmcache.v1.memory_management import MemoryFormat
-from lmcache.v1.metadata import LMCacheMetadata
+
+from p2pkv.adapters.lmcache.versions import in_process
+
+LMCacheEngineBuilder = in_process("cache_engine", "LMCacheEngineBuilder")
+LMCacheEngineConfig = in_process("config", "LMCacheEngineConfig")
+GPUConnectorInterface = in_process("gpu_connector.gpu_connectors", "GPUConnectorInterface")
+LMCacheMetadata = in_process("metadata", "LMCacheMetadata")
 
 LAYERS, CHUNK, HEADS, DIMENSION, TOKENS = 2, 32, 2, 16, 100
 STORED_TIMEOUT_S = 20.0
+INSTANCE = "p2pkv-test"
 
 
 class HostConnector(GPUConnectorInterface):
@@ -76,7 +80,7 @@ def engine_of(kv: torch.Tensor, extra: dict[str, Any], **changes: Any) -> Any:
         chunk_size=CHUNK,
     )
     engine = LMCacheEngineBuilder.get_or_create(
-        "p2pkv-test", config, metadata, HostConnector(kv), mock_up_broadcast_fn,
+        INSTANCE, config, metadata, HostConnector(kv), mock_up_broadcast_fn,
         mock_up_broadcast_object_fn,
     )  # fmt: skip
     engine.post_init()
@@ -98,7 +102,6 @@ def main(mode: str, extra: dict[str, Any], changes: dict[str, Any]) -> dict[str,
     tokens = list(range(1000, 1000 + TOKENS))
     engine = engine_of(kv, extra, **changes)
     before = engine.lookup(tokens)
-    begin = time.perf_counter()
     if mode == "store":
         engine.store(tokens=torch.tensor(tokens))
         said = {"before": before, "found": wait_stored(engine, tokens)}
@@ -106,8 +109,7 @@ def main(mode: str, extra: dict[str, Any], changes: dict[str, Any]) -> dict[str,
         here = int(engine.retrieve(torch.tensor(tokens)).sum())
         equal = torch.equal(kv[:, :, :here], truth[:, :, :here])
         said = {"before": before, "loaded": here, "equal": equal}
-    said["seconds"] = time.perf_counter() - begin
-    LMCacheEngineBuilder.destroy("p2pkv-test")
+    LMCacheEngineBuilder.destroy(INSTANCE)
     return said
 
 

@@ -11,16 +11,19 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any
 
-from lmcache.v1.protocol import RemoteMetadata
-from lmcache.v1.storage_backend.connector import ConnectorAdapter
-from lmcache.v1.storage_backend.connector.base_connector import RemoteConnector
-
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.lmcache.names import EngineNames
 from p2pkv.adapters.lmcache.options import Options
+from p2pkv.adapters.lmcache.versions import in_process
 from p2pkv.adapters.notices import Notices
+from p2pkv.engine_versions import importing
 from p2pkv.errors import P2PKVError
+
+with importing("lmcache"):
+    RemoteMetadata: Any = in_process("protocol", "RemoteMetadata")
+    ConnectorAdapter: Any = in_process("storage_backend.connector", "ConnectorAdapter")
+    RemoteConnector: Any = in_process("storage_backend.connector.base_connector", "RemoteConnector")
 
 log = logs.logger("p2pkv.adapters.lmcache")
 

@@ -15,11 +15,6 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from lmcache.lmcache_native import Bitmap
-from lmcache.v1.distributed.internal_api import L2StoreResult
-from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
-from lmcache.v1.platform import create_event_notifier
-
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
@@ -27,8 +22,16 @@ from p2pkv.adapters.lmcache.locks import Locks
 from p2pkv.adapters.lmcache.names import ObjectNames
 from p2pkv.adapters.lmcache.options import read
 from p2pkv.adapters.lmcache.tasks import Tasks
+from p2pkv.adapters.lmcache.versions import remote_storage_tags
 from p2pkv.adapters.notices import Notices
+from p2pkv.engine_versions import importing
 from p2pkv.errors import P2PKVError
+
+with importing("lmcache"):
+    from lmcache.lmcache_native import Bitmap
+    from lmcache.v1.distributed.internal_api import L2StoreResult
+    from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
+    from lmcache.v1.platform import create_event_notifier
 
 log = logs.logger("p2pkv.adapters.lmcache")
 
@@ -66,6 +69,9 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
 
     def get_load_event_fd(self) -> int:
         return self._loads.fileno()
+
+    def get_memory_tags(self) -> Any:
+        return remote_storage_tags()
 
     # -- stores
 

@@ -1,12 +1,19 @@
 """Keys of LMCache's chunks. Pure.
 
-LMCache names a chunk by model, rank, a chained hash of its tokens, and a salt. Which chunks follow
-each other it does not say, so each has a place of its own.
+LMCache names a chunk by model, rank, a chained hash of its tokens, and a salt or tags. Which chunks
+follow each other it does not say, so each has a place of its own.
+
+A key is the text of these fields, with braces escaped. Some texts can be read in two ways: the
+salts ``{a}`` and ``%7Ba%7D`` give the same one. Such a key ends in a closing brace and a digest of
+the separate fields. Version 0.2.0 stored the bare text, and never a brace, so what it stored under
+an ambiguous text is found by none of the readings.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
+from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.types import KEY_BYTES_MAX
@@ -16,16 +23,17 @@ _NO_TAG = str.maketrans({"{": "%7B", "}": "%7D"})
 
 
 class ObjectNames:
-    """For LMCache's server: an ObjectKey's key."""
+    """For LMCache's server: an ObjectKey's key. LMCache allows no ``@`` in a model or a salt."""
 
     def __init__(self, namespace: str) -> None:
         self.prefix = f"lmc-l2:{namespace}/"
 
     def of(self, key: Any) -> bytes:
-        return _bounded(
+        text = (
             f"{self.prefix}{key.model_name}@{key.kv_rank:x}@{key.object_group_id:x}"
             f"@{key.cache_salt}@{key.chunk_hash.hex()}"
         )
+        return _with_digest(text) if _may_hold_braces(text) else _bare(text)
 
 
 class EngineNames:
@@ -39,15 +47,42 @@ class EngineNames:
         self.prefix = f"lmc:{namespace}/{encoding}/"
 
     def of(self, key: Any) -> bytes:
-        return _bounded(self.prefix + key.to_string())
+        """LMCache appends each tag as ``@name%value``, and escapes nothing in a name or a value.
+
+        So the tags have a single reading only if their escaped text holds a single ``%``.
+        """
+        text = self.prefix + key.to_string()
+        tags = [(name, f"{value}") for name, value in getattr(key, "tags", None) or ()]
+        tail = "".join(f"@{name}%{value}" for name, value in tags)
+        if tail.translate(_NO_TAG).count("%") > 1 or _may_hold_braces(text.removesuffix(tail)):
+            return _with_digest(text, tags)
+        return _bare(text)
 
 
-def _bounded(name: str) -> bytes:
-    data = name.translate(_NO_TAG).encode()
-    if len(data) <= KEY_BYTES_MAX:
-        return data
-    digest = hashlib.sha256(data).hexdigest().encode()
-    return data[: KEY_BYTES_MAX - len(digest)] + digest
+def _may_hold_braces(text: str) -> bool:
+    return "{" in text or "}" in text or "%7B" in text or "%7D" in text
+
+
+def _bare(text: str) -> bytes:
+    data = _escaped(text)
+    return data if len(data) <= KEY_BYTES_MAX else _ending_in(data, _digest(data))
+
+
+def _with_digest(text: str, tags: Sequence[tuple[str, str]] = ()) -> bytes:
+    return _ending_in(_escaped(text), b"}" + _digest(json.dumps([text, tags]).encode()))
+
+
+def _escaped(text: str) -> bytes:
+    """A request in JSON can bring half of a surrogate pair, which strict UTF-8 refuses."""
+    return text.translate(_NO_TAG).encode(errors="surrogatepass")
+
+
+def _digest(data: bytes) -> bytes:
+    return hashlib.sha256(data).hexdigest().encode()
+
+
+def _ending_in(data: bytes, end: bytes) -> bytes:
+    return data[: KEY_BYTES_MAX - len(end)] + end
 
 
 __all__ = ["EngineNames", "ObjectNames"]

@@ -1,0 +1,251 @@
+"""Both adapters under the installed LMCache's own storage manager and cache engine, with a node.
+
+LMCache has no scheduler, and so no preemption. What a preempted request means to it is a lookup
+whose chunks are given back unread, and a second lookup later.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+from p2pkv import Client
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.cluster import Cluster, wait_for
+
+pytestmark = pytest.mark.filterwarnings("default")
+
+CHUNKS, CHUNK_BYTES = 4, 8192
+WAIT_S = 60.0
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(1, etcd=etcd, reset_after_s=60.0, fence_after_s=50.0) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster: Cluster) -> Iterator[Client]:
+    """A client of a store that is empty at first."""
+    with cluster.client(timeout=WAIT_S) as client:
+        client.delete_range("")
+        yield client
+
+
+@pytest.fixture
+def options(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    monkeypatch.setenv("LMCACHE_TRACK_USAGE", "false")
+    return {
+        "etcd_endpoints": ",".join(cluster.etcd.endpoints),
+        "cluster": cluster.name,
+        "cache": {"lookup_timeout_s": 10.0, "transfer_timeout_s": 10.0},
+    }
+
+
+def stored(kv: Client) -> list[bytes]:
+    return sorted(key for key, _ in kv.scan_keys("lmc"))
+
+
+def pins(kv: Client) -> int:
+    return int(sum(stats.figures["pins"] for stats in kv.stats().values()))
+
+
+# -- the second level of the server
+
+
+class Server:
+    """The storage manager of LMCache's server, made from its command line."""
+
+    def __init__(self, options: dict[str, Any]) -> None:
+        import torch
+        from lmcache.v1.distributed import api, config, storage_manager
+
+        adapter = {
+            "type": "plugin",
+            "module_path": "p2pkv.adapters.lmcache",
+            "class_name": "P2PKVL2Adapter",
+            "adapter_params": options,
+        }
+        line = ["--l1-size-gb=0.01", "--no-l1-use-lazy", "--eviction-policy=LRU"]
+        arguments = config.get_arg_parser().parse_args([*line, "--l2-adapter", json.dumps(adapter)])
+        arguments.shm_name = ""  # The server's default; without it, managers share one segment.
+        self.manager = storage_manager.StorageManager(config.parse_args_to_config(arguments))
+        self._api = api
+        self._layout = api.MemoryLayoutDesc([torch.Size([CHUNK_BYTES])], [torch.uint8])
+        self._owners_of = getattr(storage_manager, "l1_owners_of", None)  # since 0.5.7
+
+    def keys(self, salt: str = "") -> list[Any]:
+        hashes = [bytes([chunk]) * 32 for chunk in range(CHUNKS)]
+        return [self._api.ObjectKey(each, "model", 1, cache_salt=salt) for each in hashes]
+
+    def save(self, salt: str = "") -> None:
+        """Fills the chunks with 1, 2, 3 and 4."""
+        keys = self.keys(salt)
+        objects = self.manager.reserve_write(keys, self._layout)
+        for number, key in enumerate(keys, 1):
+            objects[key].tensor.fill_(number)
+        self.manager.finish_write(keys, *([self._owners_of(objects)] if self._owners_of else []))
+
+    def prefetch(self, salt: str = "") -> list[Any]:
+        """Returns the keys of the hits, which LMCache then holds locked in its first level."""
+        keys = self.keys(salt)
+        spec = self._api.PrefetchTaskSpec([self._api.GroupedObjectKeys(keys, 0, self._layout)])
+        handle = self.manager.submit_prefetch_task(spec)
+        assert self.manager.wait_prefetch_status(handle, WAIT_S)
+        (hits,) = self.manager.query_prefetch_status(handle).hit_cells
+        return [key for i, key in enumerate(keys) if hits.test(i)]
+
+    def load(self, salt: str = "") -> list[int]:
+        """Returns the value that each chunk of the hit is filled with."""
+        if not (keys := self.prefetch(salt)):
+            return []
+        with self.manager.read_prefetched_results(keys) as objects:
+            values = [each.tensor.unique().item() for each in objects]
+        self.manager.finish_read_prefetched(keys)
+        return values
+
+
+@pytest.fixture
+def server(options: dict[str, Any], kv: Client) -> Iterator[Callable[[], Server]]:
+    with ExitStack() as stack:
+
+        def start() -> Server:
+            started = Server(options)
+            stack.callback(started.manager.close)
+            return started
+
+        yield start
+
+
+def saved_by(server: Server, kv: Client, salt: str = "") -> list[bytes]:
+    server.save(salt)
+    wait_for(lambda: len(stored(kv)) == CHUNKS, "the chunks are not saved")
+    return stored(kv)
+
+
+def test_a_server_loads_what_another_saved(server: Callable[[], Server], kv: Client) -> None:
+    first, second = server(), server()
+    assert second.load() == []
+    saved_by(first, kv)
+    assert second.load() == [1, 2, 3, 4]
+    wait_for(lambda: pins(kv) == 0, "the chunks stay pinned")
+
+
+def test_a_failed_load_ends_a_servers_hit(server: Callable[[], Server], kv: Client) -> None:
+    third = saved_by(server(), kv)[2]
+    kv.delete(third)
+    kv.put(third, b"the lookup finds this value, and the load cannot use it")
+    assert server().load() == [1, 2]
+    wait_for(lambda: pins(kv) == 0, "the chunks stay pinned")
+
+
+def test_a_server_loads_again_what_a_preempted_request_gave_back(
+    server: Callable[[], Server], kv: Client
+) -> None:
+    saved_by(server(), kv)
+    second = server()
+    keys = second.prefetch()
+    assert len(keys) == CHUNKS
+    second.manager.finish_read_prefetched(keys)
+    second.manager.clear()
+    assert second.manager.get_l1_usage()[0] == 0
+    wait_for(lambda: pins(kv) == 0, "the chunks stay pinned")
+    assert second.load() == [1, 2, 3, 4]
+
+
+def test_a_salt_finds_no_chunks_of_its_escaped_twin(
+    server: Callable[[], Server], kv: Client
+) -> None:
+    saved_by(server(), kv, "{a}")
+    second = server()
+    assert (second.load("%7Ba%7D"), second.load("{a}")) == ([], [1, 2, 3, 4])
+
+
+# -- the connector of an engine in a process
+
+
+class Engine:
+    """LMCache's cache engine without a local cache, so that every hit is the store's."""
+
+    def __init__(self, options: dict[str, Any]) -> None:
+        import lmcache_engine as parts
+        import torch
+
+        self.truth = torch.rand(parts.LAYERS, 2, parts.TOKENS, parts.HEADS * parts.DIMENSION)
+        self.kv = torch.zeros_like(self.truth)
+        self.tokens = list(range(parts.TOKENS))
+        self.chunk = parts.CHUNK
+        self.lmcache = parts.engine_of(self.kv, {"p2pkv": options})
+
+    def save(self, kv: Client, tags: dict[str, str] | None = None) -> None:
+        self.kv.copy_(self.truth)
+        self.lmcache.store(tokens=self.tokens, request_configs=tags)
+        wait_for(lambda: len(stored(kv)) == CHUNKS, "the chunks are not saved")
+
+    def load(self) -> int:
+        """Returns how many tokens were loaded, once it has checked their bytes."""
+        self.kv.zero_()
+        count = int(self.lmcache.retrieve(self.tokens).sum())
+        assert self.kv[:, :, :count].equal(self.truth[:, :, :count])
+        return count
+
+    def key(self, kv: Client, chunk: int) -> bytes:
+        *_, key = list(self.lmcache.token_database.process_tokens(self.tokens))[chunk]
+        (name,) = (name for name in stored(kv) if name.endswith(key.to_string().encode()))
+        return name
+
+
+@pytest.fixture
+def engine(options: dict[str, Any], kv: Client) -> Iterator[Engine]:
+    import lmcache_engine
+
+    yield Engine(options)
+    lmcache_engine.LMCacheEngineBuilder.destroy(lmcache_engine.INSTANCE)
+
+
+def test_an_engine_loads_what_it_saved(engine: Engine, kv: Client) -> None:
+    assert (engine.lmcache.lookup(engine.tokens), engine.load()) == (0, 0)
+    engine.save(kv)
+    assert engine.lmcache.lookup(engine.tokens) == engine.load() == len(engine.tokens)
+
+
+@pytest.mark.parametrize("replacement", [None, b"no chunk"], ids=["evicted", "spoiled"])
+def test_a_failed_load_ends_an_engines_hit(
+    engine: Engine, kv: Client, replacement: bytes | None
+) -> None:
+    engine.save(kv)
+    assert engine.lmcache.lookup(engine.tokens) == len(engine.tokens)
+    third = engine.key(kv, 2)
+    kv.delete(third)
+    if replacement:
+        kv.put(third, replacement)
+    assert engine.load() == 2 * engine.chunk
+
+
+def test_an_engine_loads_again_what_a_preempted_request_gave_back(
+    engine: Engine, kv: Client
+) -> None:
+    engine.save(kv)
+    for _ in range(2):
+        found = engine.lmcache.lookup(engine.tokens, lookup_id="request", pin=True)
+        engine.lmcache.lookup_unpin("request")
+        assert found == len(engine.tokens)
+    assert engine.load() == len(engine.tokens)
+
+
+@pytest.mark.parametrize(
+    ("ours", "twin"),
+    [({"user": "{a}"}, {"user": "%7Ba%7D"}), ({"a": "1", "b": "2"}, {"a": "1@b%2"})],
+)
+def test_tags_find_no_chunks_of_tags_that_are_written_alike(
+    engine: Engine, kv: Client, ours: dict[str, str], twin: dict[str, str]
+) -> None:
+    configs = [{f"lmcache.tag.{name}": v for name, v in tags.items()} for tags in (ours, twin)]
+    engine.save(kv, configs[0])
+    found = [engine.lmcache.lookup(engine.tokens, request_configs=each) for each in configs]
+    assert found == [len(engine.tokens), 0]
