@@ -18,10 +18,11 @@ def engines() -> Iterator[Check]:
     if not installed:
         titles = ", ".join(supported.title for supported in SUPPORTED.values())
         yield Check("engines", "ok", f"this Python has none of {titles}")
-    yield from map(_engine, installed)
+    yield from map(check_of, installed)
 
 
-def _engine(engine: str) -> Check:
+def check_of(engine: str) -> Check:
+    """Returns whether an installed engine is within its supported range."""
     supported, version = SUPPORTED[engine], version_of(engine)
     if version is None:
         return Check(engine, "note", f"{described(engine)} may not fit: p2pkv supports {supported}")
