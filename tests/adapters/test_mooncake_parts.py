@@ -100,6 +100,13 @@ def test_a_bad_field_is_named(change: dict[str, Any], message: str) -> None:
         options.read({**GOOD, **change})
 
 
+def test_a_lent_transfer_engine_needs_no_metadata_server() -> None:
+    fields = {**GOOD, "metadata_server": ""}
+    assert options.read({**fields, "engine": object()}).addresses == ("", options.NO_ADDRESS)
+    with pytest.raises(ConfigError, match="metadata_server"):
+        options.read({**fields, "engine": None})
+
+
 def test_what_has_no_effect_is_told(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     read = options.read({**GOOD, "protocol": "rdma", "engine": None, "tenant": "t"})
@@ -121,7 +128,9 @@ def test_what_has_no_effect_is_told(caplog: pytest.LogCaptureFixture) -> None:
         ("http://127.0.0.1:8080/metadata", ("http://127.0.0.1:2379",), ()),
     ],
 )
-@pytest.mark.parametrize("field", ["master_server_addr", "metadata_server"])
+@pytest.mark.parametrize(
+    "field", ["master_server_addr", "master_server_address", "metadata_server"]
+)
 def test_where_the_cluster_is(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Any, field: str, address: str, etcd: Any, seeds: Any
 ) -> None:

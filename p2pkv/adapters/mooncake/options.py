@@ -23,7 +23,9 @@ FIELDS = (
 )  # fmt: skip
 """In the order in which they may be given; the first seven must be."""
 REQUIRED = 7
-DICT_ONLY = ("ipc_socket_path",)
+DICT_ONLY = ("ipc_socket_path", "device_name")
+LMCACHE_MASTER = "master_server_address"
+"""LMCache's name for ``master_server_addr``, which it passes on in the dictionary."""
 WITHOUT_EFFECT = (
     "protocol", "rdma_devices", "engine", "enable_ssd_offload", "ssd_offload_path",
     "enable_client_http_server", "client_http_port", "local_buffer_size", *DICT_ONLY,
@@ -40,7 +42,7 @@ class Options(NamedTuple):
     """Memory that this process gives to the cluster; 0: none."""
     tenant: str
     addresses: tuple[str, ...]
-    """Where the cluster may be: ``master_server_addr`` and ``metadata_server``."""
+    """Where the cluster may be: the master's address and ``metadata_server``."""
 
 
 def given(args: tuple[Any, ...], more: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,6 +64,9 @@ def given(args: tuple[Any, ...], more: Mapping[str, Any]) -> dict[str, Any]:
 
 def read(fields: Mapping[str, Any]) -> Options:
     """Raises ConfigError, which names field, value and what is allowed."""
+    if fields.get("engine") is not None and not fields.get("metadata_server"):
+        # vLLM names no server when it lends the TransferEngine of its other connector.
+        fields = {**fields, "metadata_server": NO_ADDRESS}
     for name in ("local_hostname", "metadata_server"):
         if not isinstance(fields.get(name), str) or not fields[name]:
             raise config_sources.refusal(name, fields.get(name), "must be given")
@@ -73,14 +78,16 @@ def read(fields: Mapping[str, Any]) -> Options:
     if not isinstance(master, str):
         raise config_sources.refusal("master_server_addr", master, "must be a text")
     _tell_unused(fields)
-    addresses = (master, fields["metadata_server"])
+    addresses: tuple[str, ...] = (master, fields["metadata_server"])
+    if fields.get(LMCACHE_MASTER):
+        addresses += (str(fields[LMCACHE_MASTER]),)
     return Options(
         fields["local_hostname"], _size_of_field(fields, "global_segment_size"), tenant, addresses
     )
 
 
 def _tell_unused(fields: Mapping[str, Any]) -> None:
-    known = {*FIELDS, *DICT_ONLY}
+    known = {*FIELDS, *DICT_ONLY, LMCACHE_MASTER}
     for name in sorted(map(str, fields.keys() - known)):
         near = config_sources.nearest(name, known)
         hint = f": did you mean `{near}`?" if near else ""

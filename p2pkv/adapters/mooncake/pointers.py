@@ -17,6 +17,8 @@ Addresses = Sequence[int]
 
 VLLM_WORKER = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker"
 """Registers vLLM's cache wherever that lies, and after a refusal runs on, caching nothing."""
+MOVED_VLLM_WORKER = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.worker"
+"""The same module since vLLM 0.35."""
 FOR_GPUS = (
     "p2pkv takes host memory only by Mooncake's interface. For vLLM on a GPU set "
     '"kv_connector": "P2PKVConnector", "kv_connector_module_path": "p2pkv.adapters.vllm"'
@@ -39,7 +41,7 @@ class PointerCalls(ValueCalls):
             if not _unreadable(buffer_ptr, size):
                 return self._refuse("register_buffer", e)
             refusal = ConfigError(f"{e}: {FOR_GPUS}")
-            if VLLM_WORKER in sys.modules:
+            if VLLM_WORKER in sys.modules or MOVED_VLLM_WORKER in sys.modules:
                 raise refusal from None
             return self._refuse("register_buffer", refusal)
         return 0

@@ -120,6 +120,10 @@ class ValueCalls(Base):
         )
         return [-1 if isinstance(o, P2PKVError) else int(o) for o in outcomes]
 
+    def batch_probe_key(self, keys: Sequence[str]) -> list[int]:
+        """Mooncake's ``batch_is_exist`` without a lease, which no lookup takes here."""
+        return self.batch_is_exist(keys)
+
     def get_size(self, key: str) -> int:
         """Bytes of the value, or a negative code."""
         return sizes(self._sizes("get_size", [key]))[0]

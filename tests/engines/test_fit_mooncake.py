@@ -1,0 +1,219 @@
+"""The shim for Mooncake under the installed engines: what their sources ask of it, and their own
+classes for Mooncake on a real node."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import json
+import mmap
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from p2pkv import Client, ConfigError
+from p2pkv.adapters import mooncake
+from p2pkv.commands.mooncake import SHIM
+from p2pkv.engine_versions import SUPPORTED, folder_of
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol.buffers import address_of
+from p2pkv.testing.cluster import Cluster, wait_for
+
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(600)]
+
+# -- what the sources ask for
+
+USES_A_STORE = re.compile(r"from mooncake\.store import|MooncakeDistributedStore")
+STORES = {"store", "self.store", "self._store", "self.storage.store"}
+"""The expressions by which the engines' modules for Mooncake name a store."""
+OPTIONAL = {"set_request_context", "clear_request_context"}
+"""SGLang calls these only if the store has them. They label the log of Mooncake's master."""
+
+
+def modules_for_mooncake(engine: str) -> Iterator[tuple[str, ast.Module]]:
+    folder = folder_of(engine)
+    assert folder is not None
+    for path in folder.rglob("*.py"):
+        name, source = str(path.relative_to(folder)), path.read_text()
+        is_named_so = re.search(r"mooncake[_/]?store", name)
+        if (is_named_so or USES_A_STORE.search(source)) and not path.name.startswith("test_"):
+            yield name, ast.parse(source)
+
+
+def complaint_of(call: ast.Call, method: str) -> str:
+    """Returns why our store does not take this call, or an empty text."""
+    if not hasattr(mooncake.MooncakeDistributedStore, method):
+        return "" if method in OPTIONAL else "is missing"
+    signature = inspect.signature(getattr(mooncake.MooncakeDistributedStore, method))
+    args = [arg for arg in call.args if not isinstance(arg, ast.Starred)]
+    keywords = {keyword.arg: None for keyword in call.keywords if keyword.arg}
+    is_whole = len(args) + len(keywords) == len(call.args) + len(call.keywords)
+    try:
+        (signature.bind if is_whole else signature.bind_partial)(None, *args, **keywords)
+    except TypeError as e:
+        return str(e)
+    return ""
+
+
+@pytest.mark.parametrize(
+    "engine", [pytest.param(e, marks=getattr(pytest.mark, e)) for e in SUPPORTED]
+)
+def test_the_shim_has_all_that_an_engine_imports_and_calls(engine: str) -> None:
+    complaints: dict[tuple[str, str], list[str]] = {}
+    for module, tree in modules_for_mooncake(engine):
+        for node in ast.walk(tree):
+            match node:
+                case ast.ImportFrom(module="mooncake.store", names=aliases):
+                    for name in (alias.name for alias in aliases):
+                        complaint = "" if name in mooncake.__all__ else "is missing"
+                        complaints.setdefault((module, name), []).append(complaint)
+                case ast.Call(func=ast.Attribute(value=owner, attr=name)) if (
+                    ast.unparse(owner) in STORES
+                ):
+                    complaints.setdefault((module, name), []).append(complaint_of(node, name))
+    found = {name for _, name in complaints}
+    assert found >= {"MooncakeDistributedStore", "setup", "register_buffer", "batch_is_exist"}
+    assert {use: each for use, each in complaints.items() if any(each)} == {}
+
+
+@pytest.mark.sglang
+def test_sglang_still_saves_a_draft_models_pages_only_to_mooncake() -> None:
+    """For this reason the adapter for SGLang sends users with a draft model to the shim."""
+    controller = "srt/mem_cache/hybrid_cache/hybrid_cache_controller.py"
+    assert 'storage_backend_type == "mooncake"' in Path(folder_of("sglang"), controller).read_text()
+
+
+# -- the engines' classes
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(1, etcd=etcd, reset_after_s=600.0, fence_after_s=500.0) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, importable: None) -> Iterator[Client]:
+    """Puts this process behind the shim, and gives a client of the store, which is empty."""
+    monkeypatch.syspath_prepend(SHIM)
+    monkeypatch.setenv("P2PKV_ETCD__ENDPOINTS", ",".join(cluster.etcd.endpoints))
+    monkeypatch.setenv("P2PKV_CLUSTER", cluster.name)
+    monkeypatch.setenv("P2PKV_LOOKUP_TIMEOUT_S", "10")
+    monkeypatch.setenv("P2PKV_TRANSFER_TIMEOUT_S", "10")
+    with cluster.client(timeout=60.0) as client:
+        client.delete_range("")
+        yield client
+    for name in ("mooncake", "mooncake.store"):
+        sys.modules.pop(name, None)
+
+
+def stored(kv: Client) -> list[bytes]:
+    return [key for key, _ in kv.scan_keys("mc/default/") if b"warmup" not in key]
+
+
+SETTINGS = {
+    "local_hostname": "localhost", "metadata_server": "P2PHANDSHAKE", "protocol": "tcp",
+    "master_server_address": "unused:1", "global_segment_size": 0, "local_buffer_size": 1 << 20,
+}  # fmt: skip
+
+
+@pytest.fixture
+def vllm_client(kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """vLLM's client for embeddings, which it sets up as it does the store of its KV connector."""
+    from vllm.distributed.ec_transfer.ec_connector.mooncake_store_embedding import store_client
+
+    (tmp_path / "mooncake.json").write_text(json.dumps({**SETTINGS, "mode": "standalone-store"}))
+    monkeypatch.setenv("MOONCAKE_CONFIG_PATH", str(tmp_path / "mooncake.json"))
+    monkeypatch.setenv("VLLM_HOST_IP", "127.0.0.1")
+    with closing(store_client.create_mooncake_embedding_store_client(1 << 20)) as client:
+        yield client
+
+
+@pytest.mark.vllm
+def test_vllm_saves_finds_and_loads_embeddings(vllm_client: Any) -> None:
+    import torch
+    from vllm.distributed.ec_transfer.ec_connector.mooncake_store_embedding.data import TensorSpec
+
+    tensor, keys = torch.rand(8, 64), ["there", "missing"]
+    vllm_client.put_tensor("there", tensor)
+    assert vllm_client.batch_exists(keys) == [True, False]
+    assert vllm_client.store.batch_probe_key(keys) == [1, 0]
+    spec = TensorSpec((8, 64), "torch.float32", tensor.nbytes)
+    loaded = vllm_client.load_tensors(dict.fromkeys(keys, spec), "cpu")
+    assert list(loaded) == ["there"]
+    assert loaded["there"].equal(tensor)
+
+
+@pytest.mark.vllm
+def test_memory_of_a_gpu_ends_the_start_of_vllms_connector(vllm_client: Any) -> None:
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    KVConnectorFactory.get_connector_class_by_name("MooncakeStoreConnector")
+    # A GPU's driver reserves its addresses in this way.
+    with (
+        mmap.mmap(-1, 4096, prot=0) as reserved,
+        pytest.raises(ConfigError, match="P2PKVConnector"),
+    ):
+        vllm_client.store.register_buffer(address_of(memoryview(reserved)), 4096)
+
+
+@pytest.mark.sglang
+def test_sglang_saves_finds_and_loads_pages(kv: Client) -> None:
+    from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
+    from sglang.srt.mem_cache.storage import StorageBackendFactory
+    from sglang_pages import PAGE, host_pool
+
+    pool, hashes = host_pool(), ["first", "second", "third"]
+    config = HiCacheStorageConfig(
+        tp_rank=0, tp_size=1, pp_rank=0, pp_size=1, attn_cp_rank=0, attn_cp_size=1,
+        is_mla_model=False, enable_storage_metrics=False, is_page_first_layout=True,
+        model_name="tiny", extra_config={**SETTINGS, "check_server": False},
+    )  # fmt: skip
+    storage = StorageBackendFactory.create_backend("mooncake", config, pool)
+    with closing(storage.store):
+        storage.register_mem_pool_host(pool)
+        source, target = pool.alloc(3 * PAGE), pool.alloc(3 * PAGE)
+        pool.kv_buffer.uniform_()
+        assert storage.batch_exists(hashes) == 0
+        assert storage.batch_set_v1(hashes, source) == [True] * 3
+        assert storage.batch_exists(hashes) == 3
+        kv.delete(next(key for key in stored(kv) if b"third" in key))
+        assert storage.batch_get_v1(hashes, target) == [True, True, False]
+    pages = [[pool.get_data_page(int(i)) for i in each[::PAGE]] for each in (source, target)]
+    assert [saved.equal(loaded) for saved, loaded in zip(*pages, strict=True)] == [
+        True,
+        True,
+        False,
+    ]
+
+
+@pytest.mark.lmcache
+@pytest.mark.parametrize("header", [True, False], ids=["copied", "zero-copy"])
+def test_lmcache_saves_finds_and_loads_chunks(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, header: bool
+) -> None:
+    monkeypatch.setenv("LMCACHE_TRACK_USAGE", "false")
+    import lmcache_engine as parts
+    import torch
+
+    truth = torch.rand(parts.LAYERS, 2, parts.TOKENS, parts.HEADS * parts.DIMENSION)
+    cache, tokens = truth.clone(), list(range(parts.TOKENS))
+    extra = {**SETTINGS, "save_chunk_meta": header}
+    engine = parts.engine_of(
+        cache, extra, remote_storage_plugins=None, remote_url="mooncakestore://unused:1/"
+    )
+    try:
+        assert engine.lookup(tokens) == 0
+        engine.store(tokens=tokens)
+        wait_for(lambda: engine.lookup(tokens) == len(tokens), "the chunks are not saved")
+        assert len(stored(kv)) == 4
+        cache.zero_()
+        assert engine.retrieve(tokens).all()
+        assert cache.equal(truth)
+    finally:
+        parts.LMCacheEngineBuilder.destroy(parts.INSTANCE)
