@@ -49,11 +49,15 @@ def is_lacking(need: Requirement) -> bool:
     return not all(bound.contains(version, prereleases=True) for bound in bounds)
 
 
-def install(needs: Iterable[Requirement]) -> bool:
-    """Takes only wheels, since building a package might fetch another torch."""
+def install(needs: Iterable[Requirement]) -> str:
+    """Returns pip's last complaint if it failed, or else an empty text.
+
+    Only wheels are taken, since building a package might fetch another torch.
+    """
     pip = [sys.executable, "-m", "pip", "install", "-qq", "--disable-pip-version-check"]
     options = ["--no-input", "--no-deps", "--no-compile", "--only-binary", ":all:"]
-    return subprocess.run([*pip, *options, *map(str, needs)], check=False).returncode == 0
+    done = subprocess.run([*pip, *options, *map(str, needs)], capture_output=True, text=True)
+    return (done.stderr.splitlines() or ["pip failed"])[-1] if done.returncode else ""
 
 
 def main(engine: str) -> None:
@@ -67,10 +71,10 @@ def main(engine: str) -> None:
         by_name = {canonicalize_name(n.name): n for n in reversed(level) if is_lacking(n)}
         lacking = [need for name, need in by_name.items() if name not in installed]
         installed.update(by_name)
-        if lacking and not install(lacking):
+        if lacking and install(lacking):  # One bad package fails them all, so each is tried alone.
             for need in lacking:
-                if not install([need]):
-                    print(f"left out, since pip cannot install it: {need}", file=sys.stderr)
+                if complaint := install([need]):
+                    print(f"{need} is left out: {complaint}", file=sys.stderr)
         importlib.invalidate_caches()
         level = [need for need in level if any(metadata.distributions(name=need.name))]
 

@@ -143,3 +143,13 @@ def test_doctor_names_the_engines_and_whether_they_fit(install: Install) -> None
     assert checks["vllm"]["found"] == "vLLM 0.35.0 fits"
     assert checks["sglang"]["found"].startswith("SGLang 0.4.1 does not fit")
     assert UNTESTED_VARIABLE in checks["sglang"]["remedy"]
+
+
+@pytest.mark.parametrize(("run", "end"), [("oldest", "oldest"), ("pinned-newest", "newest")])
+def test_ci_runs_both_ends_of_each_range(run: str, end: str) -> None:
+    text = (Path(__file__).parent / "engines" / f"releases-{run}.txt").read_text()
+    pins = dict(line.split("==") for line in text.splitlines() if not line.startswith("#"))
+    for supported in SUPPORTED.values():
+        (version,) = (pins[name] for name in supported.distributions if name in pins)
+        numbers = list(map(str, getattr(supported, end)))
+        assert version.split(".")[: len(numbers)] == numbers
