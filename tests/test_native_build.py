@@ -47,11 +47,11 @@ def build(native, *flavour):
 
 
 def answer(native, flavour=""):
-    """The last line that a program prints which calls the library."""
+    """What a program prints that calls the library, or its errors if it fails."""
     program = "from p2pkv._native.library import builtin; print(builtin('answer')(None, None))"
     command, environ = [sys.executable, "-c", program], os.environ | {"P2PKV_TEST_NATIVE": flavour}
     ran = subprocess.run(command, cwd=native.parents[1], env=environ, capture_output=True)
-    return (ran.stdout + ran.stderr).decode().splitlines()[-1]
+    return (ran.stderr if ran.returncode else ran.stdout).decode().strip()
 
 
 def test_a_changed_header_is_noticed_and_only_its_users_are_compiled(native, tmp_path):

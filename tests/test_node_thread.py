@@ -148,6 +148,7 @@ def test_draining_gives_everything_to_the_others(etcd: EtcdCluster) -> None:
 
 
 async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCluster) -> None:
+    began = time.monotonic()
     async with Node(config_of(etcd, "figures")) as node:
         kv = node.client()
         await kv.put("k", b"12345")
@@ -166,7 +167,7 @@ async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCl
         "buckets_taken_away_total": 0, "allocations": 0,
     }  # fmt: skip
     assert {name: stats.figures[name] for name in expected} == expected
-    assert 0 <= stats.figures["etcd_contact_age_s"] < 5
+    assert 0 <= stats.figures["etcd_contact_age_s"] < time.monotonic() - began
     counts = {"members_seen", "sessions", "pins", "objects", "allocations", "data_connections"}
     counts |= {"members_suspected", "members_dead", "members_left", "gossip_awareness"}
     counts |= {"buckets_backed_up", "buckets_served", "buckets_waiting", "buckets_copying"}

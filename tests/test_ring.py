@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import math
 import random
-import time
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from untimed import calls_made_by
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import ring
@@ -378,10 +378,8 @@ def test_a_chain_of_nodes_is_used_where_no_copy_can_move_directly() -> None:
     assert load(copies_of(table), nodes(4)) <= 62 / 60
 
 
-def test_a_large_plan_is_made_in_less_than_a_second() -> None:
-    start = time.process_time()
-    first_plan(nodes(16), 4096, 3)
-    assert time.process_time() - start < 1
+def test_the_work_of_a_large_plan_is_in_proportion_to_its_copies() -> None:
+    assert calls_made_by(lambda: first_plan(nodes(16), 4096, 3)) < 300 * 4096 * 3  # about 120 each
 
 
 def test_a_chain_that_takes_its_own_room_is_given_up() -> None:

@@ -186,6 +186,10 @@ class NodeProcess:
             self.resume()
             self.kill()
 
+    def said(self, text: str) -> bool:
+        """Returns whether the node has printed this, however much it has printed since."""
+        return text.encode() in self._log.read_bytes()
+
     def log(self, bytes_max: int = LOG_TAIL_BYTES) -> str:
         """The end of what the node printed, and how it ended."""
         text = self._log.read_bytes()[-bytes_max:] if self._log.exists() else b""

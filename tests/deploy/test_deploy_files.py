@@ -47,9 +47,10 @@ OTHER_CHOICES = {
 
 
 def run(*command, **options):
-    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    """Returns its standard output. What it warns of on standard error differs between machines."""
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False, **options)
+    assert done.returncode == 0, done.stdout
+    return done.stdout
 
 
 def chart(values):
@@ -187,7 +188,8 @@ def test_systemd_finds_no_fault(tmp_path):
     node.write_text(text("systemd/p2pkv.service").replace("/opt/p2pkv", sys.prefix))
     engine.write_text(text("systemd/engine.conf") + "ExecStart=/bin/true\n")
     # Of a line that it does not understand it only warns.
-    assert str(tmp_path) not in run(program("systemd-analyze"), "verify", node, engine)
+    said = run(program("systemd-analyze"), "verify", node, engine, stderr=subprocess.STDOUT)
+    assert str(tmp_path) not in said
 
 
 def test_the_slurm_script_parses_and_names_only_fields():

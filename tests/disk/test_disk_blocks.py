@@ -251,7 +251,7 @@ def test_a_full_drive_turns_it_off_with_one_line_until_the_restart(rig, caplog):
     rig.device.fail(2, "enospc")
     rig.disk.flush()
     assert [rig.disk.figures().error for _ in range(2)] == [errno.ENOSPC] * 2
-    assert ["No space" in line for line in caplog.messages] == [True]
+    assert sum("No space" in line for line in caplog.messages) == 1
     assert (rig.put(b"c"), rig.keys()) == (Answer.OFF, [])
     rig.reopen()
     assert (rig.put(b"c"), rig.keys()) == (Answer.BEGUN, [b"c"])

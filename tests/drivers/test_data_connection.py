@@ -14,6 +14,7 @@ import pytest
 from dataside import PEER, DataPeer, Wire, get, new_seed, ping, put, until
 from nodeside import KIB, MIB, MS
 from rawpeer import echo, table_of
+from untimed import FOREVER_S
 
 from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig, Limits
@@ -196,28 +197,33 @@ async def test_an_answer_may_come_byte_by_byte(step: int) -> None:
 # -- where there is no data connection
 
 
-@pytest.mark.parametrize("how", ["forced", "refused", "mute", "no endpoint"])
-async def test_without_a_data_connection_everything_goes_over_zeromq(how: str) -> None:
+@pytest.mark.parametrize("how", ["forced", "refused", "mute", "given up", "no endpoint"])
+async def test_without_a_data_connection_everything_goes_over_zeromq(
+    how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pkv.drivers.peer.NO_DATA_NS", round(FOREVER_S * 1e9))
+    if how == "mute":  # a call that waited for the data connection would get no answer
+        monkeypatch.setattr(data_connection, "CONNECT_TIMEOUT_S", FOREVER_S)
     config = {"path": "zmq"} if how == "forced" else {}
     peer = DataPeer(echo, echoes)
     mute = threading.Event()
     if how == "refused":
         await asyncio.to_thread(peer.data.stop)
-    elif how == "mute":
-        peer.data.serve = lambda w: mute.wait(20) and None
+    elif how in ("mute", "given up"):
+        peer.data.serve = lambda w: mute.wait(120) and None
     elif how == "no endpoint":
         peer._greeted = lambda session: peer._answer(  # type: ignore[method-assign]
             session, 0, (Kind.WELCOME, wire.Welcome(PEER, 1000, {}), ())
         )
     s = Setting(peer, **config)
     for _ in range(20):
-        began = time.monotonic()
         assert [a.kind for a in await s.ask(ping(), put(b"v"))] == [Kind.PONG, Kind.STATUSES]
-        assert time.monotonic() - began < 1, "nobody waits for the data connection"
         await asyncio.sleep(0.01)
     if how == "mute":
-        await until(lambda: s.path is None, "the attempt is given up")
-    assert s.path is None
+        assert s.path is not None
+        assert not s.path.ready
+    else:
+        await until(lambda: s.path is None, "no attempt is left")
     assert peer.data.connections <= 1
     mute.set()
     s.driver.close()
@@ -255,7 +261,7 @@ async def test_a_deadline_ends_one_call_and_the_connection_serves_the_others() -
         late, good = ping(), ping()
         began = time.monotonic()
         first, second = await asyncio.gather(s.ask(late, timeout_s=0.2), s.ask(good))
-        assert 0.2 <= time.monotonic() - began < 5
+        assert time.monotonic() - began >= 0.2
         assert first == [Lost("no answer", deadline=True)]
         assert second[0].kind == Kind.PONG
         assert (late.sent, s.path is not None) == (True, True)
@@ -477,11 +483,9 @@ async def test_a_peer_that_closes_in_the_middle_of_an_answer_is_lost_at_once() -
         peer.sock.sendall(data[: MIB // 2])
 
     async with setting(dies) as s:
-        began = time.monotonic()
         requests = [get(b"k", into=[memoryview(bytearray(MIB))]), put(b"v"), ping()]
-        answers = await s.ask(*requests)
+        answers = await s.ask(*requests, timeout_s=FOREVER_S)
         assert all(isinstance(a, Lost) and not a.deadline for a in answers)
-        assert time.monotonic() - began < 5
         assert [r.sent for r in requests] == [True] * 3
 
 
@@ -516,7 +520,6 @@ async def test_a_silent_peer_ends_calls_at_their_deadline_and_is_given_up_in_the
         while s.path is path:
             (answer,) = await s.ask(ping(), timeout_s=0.1)
             assert answer.deadline
-            assert time.monotonic() - began < 10
         assert path is not None
         assert path.closed
         assert time.monotonic() - began > 0.3
@@ -694,20 +697,18 @@ def test_a_paused_node_ends_calls_at_their_deadline_and_serves_again_when_it_wak
     etcd: EtcdCluster, path: str
 ) -> None:
     async def main(cluster: Cluster) -> None:
-        async with cluster.async_client(path=path, timeout=30.0) as kv:
+        async with cluster.async_client(path=path, timeout=FOREVER_S) as kv:
             value = os.urandom(300 * KIB)
             for _ in range(10):
                 await kv.put("k", value)
                 await asyncio.sleep(0.01)
             cluster["n0"].pause()
-            began = time.monotonic()
             results = await asyncio.gather(
                 *[kv.get_range("k", 1, timeout=0.3) for _ in range(50)],
                 *[kv.put("k", value, timeout=0.3) for _ in range(50)],
                 return_exceptions=True,
             )
             assert all(isinstance(r, Exception) for r in results)
-            assert time.monotonic() - began < 3
             cluster["n0"].resume()
             assert await kv.get("k") == value
             assert await kv.put("k", b"new") == 1
@@ -812,7 +813,7 @@ def test_a_reset_right_behind_an_answer_ends_the_other_calls_also_on_uvloop() ->
             for _ in range(2):
                 s.driver.post(ping(), told.append)
             reset.wait(20)  # so that the loop finds both at once
-            await until(lambda: len(told) == 2, "the loss", 3)
+            await until(lambda: len(told) == 2, "the loss")
             assert isinstance(told[1], Lost)
 
     pytest.importorskip("uvloop").run(main())

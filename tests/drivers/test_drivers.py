@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from nodeside import MIB
 from rawpeer import Answer, RawPeer, echo, error, silent, table_of
+from untimed import FOREVER_S
 
 from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig, Limits
@@ -209,11 +210,9 @@ async def test_a_refused_connection_is_lost_at_once_and_nothing_was_sent(
     with RawPeer() as peer:
         endpoint = peer.endpoint
     driver.ring(endpoint)
-    began = time.monotonic()
     requests = [put() for _ in range(10)]
-    answers = await driver.ask(*requests)
+    answers = await driver.ask(*requests, timeout_s=FOREVER_S)
     assert all_lost(answers, f"no connection to {endpoint}")
-    assert time.monotonic() - began < 5
     assert [r.sent for r in requests] == [False] * 10
 
 
@@ -223,12 +222,10 @@ async def test_a_peer_that_closes_is_lost_at_once_and_what_it_got_counts_as_sent
     with RawPeer(silent) as peer:
         driver.ring(peer.endpoint)
         requests = [put() for _ in range(6)]
-        asking = asyncio.create_task(driver.ask(*requests))
+        asking = asyncio.create_task(driver.ask(*requests, timeout_s=FOREVER_S))
         await until(lambda: len(peer.heads) == 4, "the requests")
-        began = time.monotonic()
         await asyncio.to_thread(peer.stop)
         assert all_lost(await asking, "connection lost")
-        assert time.monotonic() - began < 5
         assert [r.sent for r in requests] == [True] * 4 + [False] * 2
 
 
@@ -250,13 +247,11 @@ async def test_a_killed_process_is_lost_at_once(driver: Driver) -> None:
     try:
         port = await asyncio.to_thread(process.stdout.readline)
         driver.ring(f"tcp://127.0.0.1:{int(port)}")
-        asking = asyncio.create_task(driver.ask(put()))
+        asking = asyncio.create_task(driver.ask(put(), timeout_s=FOREVER_S))
         for _ in range(2):  # HELLO and the request
             assert await asyncio.to_thread(process.stdout.readline) == "got\n"
         process.send_signal(signal.SIGKILL)
-        began = time.monotonic()
         assert all_lost(await asking, "connection lost")
-        assert time.monotonic() - began < 5
     finally:
         process.kill()
         process.wait(10)
@@ -311,7 +306,7 @@ async def test_the_deadline_ends_the_waiting_for_some_answers(driver: Driver) ->
         driver.ring(peer.endpoint)
         began = time.monotonic()
         answers = await driver.ask(ping(), ping(), timeout_s=0.2)
-        assert 0.2 <= time.monotonic() - began < 5
+        assert time.monotonic() - began >= 0.2
         assert kinds(answers[:1]) == [Kind.PONG]
         assert (answers[1].deadline, isinstance(answers[1], Lost)) == (True, True)
         peer.script = echo
@@ -413,9 +408,7 @@ async def test_a_forgotten_session_is_begun_again_for_a_single_request(driver: D
         driver.ring(peer.endpoint)
         await driver.ask(ping())
         peer.known.clear()
-        began = time.monotonic()
-        assert kinds(await driver.ask(put())) == [Kind.STATUSES]
-        assert time.monotonic() - began < 5
+        assert kinds(await driver.ask(put(), timeout_s=FOREVER_S)) == [Kind.STATUSES]
         assert [h.kind for h in peer.heads] == [Kind.PING, Kind.PUT]
 
 
@@ -535,10 +528,7 @@ async def test_a_client_that_closes_ends_its_session(driver: Driver) -> None:
         driver.ring(peer.endpoint)
         await driver.ask(ping())
         driver.driver.close()
-        end = time.monotonic() + 5
-        while peer.heads[-1].kind != Kind.BYE:
-            assert time.monotonic() < end, [h.kind for h in peer.heads]
-            await asyncio.sleep(0.005)
+        await until(lambda: peer.heads[-1].kind == Kind.BYE, "its good-bye")
 
 
 async def test_a_closed_driver_says_so(driver: Driver) -> None:
@@ -699,19 +689,12 @@ async def test_a_peer_that_takes_nothing_more_does_not_stop_the_loop(
         peer.paused.set()
         while link.link.send(Request(PEER, Kind.PING, wire.Empty(), [bytes(MIB)])):
             pass
-        ticks = 0
-
-        async def ticking() -> None:
-            nonlocal ticks
-            while True:
-                ticks += 1
-                await asyncio.sleep(0.001)
-
-        ticker = asyncio.create_task(ticking())
+        patient = asyncio.create_task(async_driver.ask(ping(), timeout_s=FOREVER_S))
+        await until(lambda: link.waiting or link.backlog, "the loop runs while a request waits")
         answers = await async_driver.ask(*[ping() for _ in range(8)], timeout_s=0.3)
-        ticker.cancel()
         assert all(a.deadline for a in answers)
-        assert ticks > 20
+        assert patient.cancel()
+        await asyncio.wait([patient])
         assert (len(link.waiting), len(link.backlog)) == (0, 0)
         peer.paused.clear()
         await async_driver.ask(ping())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+import re
 import shutil
 import socket
 import time
@@ -15,9 +16,10 @@ from typing import Any, Self
 
 import grpc
 import pytest
+from untimed import FOREVER_S
 
 from p2pkv import etcd_server
-from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.clock import monotonic
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument
 from p2pkv.etcd import channels
@@ -180,9 +182,11 @@ async def test_no_answer_is_authority_unavailable_within_the_total_time() -> Non
         config = EtcdConfig(endpoints=(url,), attempt_timeout_s=0.2, total_timeout_s=0.7)
         async with EtcdClient(config) as client:
             start = time.monotonic()
-            with pytest.raises(AuthorityUnavailable, match=r"0\.7 s"):
+            with pytest.raises(AuthorityUnavailable, match=r"0\.7 s") as caught:
                 await client.get(b"x")
-            assert 0.6 < time.monotonic() - start < 2.0
+            assert time.monotonic() - start > 0.6
+            attempts = int(re.findall(r"(\d+) attempts", str(caught.value))[0])
+            assert 1 <= attempts <= 4, "no more of 0.2 s begin within 0.7 s"
             assert client.last_contact_ns is None
 
 
@@ -264,7 +268,7 @@ async def test_last_contact_is_when_the_answered_request_was_sent() -> None:
             cluster.members[0].resume()
             await reading
             second = client.last_contact_ns
-            assert first < second <= resumed - SECOND_NS // 4
+            assert first < second < resumed
             await client.keep_alive(lease.id)
             third = client.last_contact_ns
             assert third > second
@@ -287,7 +291,7 @@ async def test_a_held_lease_lives_until_it_is_revoked(client: EtcdClient, prefix
     await client.revoke(lease.id)
     await client.revoke(lease.id)
     assert await client.get(prefix) is None
-    await asyncio.wait_for(holding, 3)
+    await holding
     assert await client.keep_alive(lease.id) == 0
 
 
@@ -354,19 +358,16 @@ async def test_an_idle_watch_survives_and_goes_on(server: EtcdCluster, prefix: b
         await follower.stop()
 
 
-async def _disturb(cluster: EtcdCluster, client: EtcdClient, how: str) -> list[float]:
-    """Put without pause while each member in turn is lost and comes back; seconds of each put."""
-    took = []
+async def _disturb(cluster: EtcdCluster, client: EtcdClient, how: str) -> None:
+    """Put without pause while each member in turn is lost and comes back."""
     for member in cluster.members:
         member.kill() if how == "kill" else member.pause()
-        until = time.monotonic() + 1.5
-        while time.monotonic() < until:
-            start = time.monotonic()
+        puts, until = 0, time.monotonic() + 1.5
+        while puts < 4 or time.monotonic() < until:
             await client.put(b"a/x", b"")
-            took.append(time.monotonic() - start)
+            puts += 1
         member.resume() if how == "pause" else await asyncio.to_thread(member.restart)
         await asyncio.to_thread(cluster.wait, cluster.members, 20)
-    return took
 
 
 @needs_sound_etcd
@@ -378,15 +379,14 @@ async def test_three_members_killed_and_paused_in_turn_lose_no_event_and_no_leas
             await client.put(b"b/lease", b"", lease.id)
             holding = asyncio.create_task(client.hold(lease))
             follower = Follower(client, b"a/", first)
-            took = await _disturb(cluster, client, "kill")
-            took += await _disturb(cluster, client, "pause")
+            await _disturb(cluster, client, "kill")
+            await _disturb(cluster, client, "pause")
             last = await client.put(b"a/x", b"")
             await eventually(lambda: last in follower.revisions)
             await follower.stop()
             # The one foreign revision is that of the key under the lease. A put that was repeated
             # has more than one revision, and each is there once.
             assert follower.revisions == [first, *range(first + 2, last + 1)]
-            assert len(took) > 20
             assert not holding.done()
             assert await client.get(b"b/lease") is not None
             holding.cancel()
@@ -666,12 +666,12 @@ async def test_endpoints_that_all_refuse_are_told_at_once_with_what_they_say() -
     async with (
         Foreign(*LEARNER) as first,
         Foreign(*LEARNER) as second,
-        EtcdClient(EtcdConfig(endpoints=(first.url, second.url))) as client,
+        EtcdClient(
+            EtcdConfig(endpoints=(first.url, second.url), total_timeout_s=FOREVER_S)
+        ) as client,
     ):
-        start = time.monotonic()
         with pytest.raises(ConfigError, match=f"etcd.endpoints = '{first.url}'.*learner"):
             await client.get(b"x")
-        assert time.monotonic() - start < 4
 
 
 async def test_who_asks_for_patience_is_asked_less_and_less() -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 import pytest
 from support import KINDS, Blocking, client_of, embedded_node
+from untimed import FOREVER_S
 
 from p2pkv import BatchError, Conflict, InvalidArgument, Miss, QuotaExceeded, TooLarge
 from p2pkv.etcd_server import EtcdCluster
@@ -155,18 +157,24 @@ def test_delete_tells_whether_the_key_was_there(kv: Any, name: str) -> None:
 
 
 def test_a_key_is_gone_after_its_ttl(kv: Any, name: str) -> None:
-    kv.put(name, b"x", ttl=0.3)
     began = time.monotonic()
-    assert kv.get(name) == b"x"
+    kv.put(name, b"x", ttl=0.3)
+    kv.put(name + "stays", b"x", ttl=FOREVER_S)
     wait_for(lambda: kv.get(name) is None, "the key expires")
-    assert time.monotonic() - began >= 0.25
+    assert time.monotonic() - began >= 0.3
+    assert kv.get(name + "stays") == b"x"
 
 
 def test_expire_sets_a_ttl_and_takes_it_back(kv: Any, name: str) -> None:
+    def taken_back_in_time() -> bool:
+        kv.put(name + "stays", b"x", ttl=0.4)
+        with suppress(Miss):
+            kv.expire(name + "stays", None)
+        return bool(kv.exists(name + "stays"))
+
     kv.put(name + "goes", b"x")
-    kv.put(name + "stays", b"x", ttl=0.4)
     kv.expire(name + "goes", 0.1)
-    kv.expire(name + "stays", None)
+    wait_for(taken_back_in_time, "the ttl is taken back before it is over")
     wait_for(lambda: not kv.exists(name + "goes"), "the key expires")
     until = time.monotonic() + 0.5
     wait_for(lambda: time.monotonic() > until, "the first ttl is over")

@@ -46,9 +46,9 @@ def test_a_client_of_another_cluster_is_refused_by_a_node(cluster: Cluster, kind
 def test_a_node_with_another_bucket_count_is_refused(cluster: Cluster) -> None:
     node = cluster.add_node("other", wait=False, bucket_count=128)
     assert node.wait() == 2
-    assert "ClusterMismatch" in node.log()
-    assert "bucket_count = 64" in node.log()
-    assert "128" in node.log()
+    assert node.said("ClusterMismatch")
+    assert node.said("bucket_count = 64")
+    assert node.said("128")
     assert node.arenas == []
 
 
@@ -57,8 +57,8 @@ def test_a_second_process_with_the_same_node_id_is_refused(cluster: Cluster) -> 
         kv.put("kept", b"1")
         second = cluster.add_node("n0", wait=False)
         assert second.wait() == 2
-        assert "NodeIdInUse" in second.log()
-        assert "'n0'" in second.log()
+        assert second.said("NodeIdInUse")
+        assert second.said("'n0'")
         assert second.arenas == []
         assert kv.get("kept") == b"1"
         assert list(kv.stats()) == ["n0@1"]
@@ -68,8 +68,8 @@ def refused(cluster: Cluster, name: str, message: str, **changes: Any) -> None:
     """A node with these values does not start, says why, and leaves nothing behind."""
     node = cluster.add_node(name, wait=False, **changes)
     assert node.wait() == 2
-    assert "ConfigError" in node.log()
-    assert message in node.log()
+    assert node.said("ConfigError")
+    assert node.said(message)
     assert node.arenas == []
     assert set(cluster.view().nodes) == {"n0"}
 

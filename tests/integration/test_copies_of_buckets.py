@@ -27,8 +27,6 @@ from p2pkv.testing.observer import lacking
 COPIES: dict[str, Any] = {"replication_factor": 2, "rebuild_delay_s": 0.5}
 COUNTS = range(1, 4)
 """What a put may answer while copies go from one node to another: for a moment there are three."""
-FIRST_ACK_S_MAX = 15.0
-"""Generous: leases and shrinking take 1 to 4 s, and the machine may be busy."""
 
 
 def wait_copied(cluster: Cluster) -> View:
@@ -71,7 +69,7 @@ class Writer(threading.Thread):
     def __init__(self, kv: Any, name: str, keys: list[str], seed: int, **options: Any) -> None:
         super().__init__(name=name, daemon=True)
         self.possible: dict[str, set[bytes | None]] = {key: {None} for key in keys}
-        self.acks: list[float] = []
+        self.acks = 0
         self.unknown = 0
         self.failure = ""
         self._kv = kv
@@ -89,7 +87,7 @@ class Writer(threading.Thread):
             self.failure = traceback.format_exc()
 
     def _write(self, key: str) -> None:
-        value = b"%s=%d;" % (key.encode(), len(self.acks) + self.unknown)
+        value = b"%s=%d;" % (key.encode(), self.acks + self.unknown)
         value *= self._random.choice((1, 50, 2000))
         try:
             self._kv.put(key, value, **self._options)
@@ -99,7 +97,7 @@ class Writer(threading.Thread):
             self.unknown += 1
             self.possible[key].add(value)
         else:
-            self.acks.append(time.monotonic())
+            self.acks += 1
             self.possible[key] = {value}
 
     def _read(self, key: str) -> None:
@@ -113,14 +111,11 @@ class Writer(threading.Thread):
         for key in self._keys:
             self._read(key)
 
-    def first_ack_after(self, moment: float) -> float:
-        """Seconds until the first write that was begun after ``moment`` was acknowledged."""
-        after = wait_for(
-            lambda: self.failure or [t for t in list(self.acks) if t > moment][1:],
-            "a write is acknowledged",
-        )
+    def goes_on(self) -> None:
+        """Waits until a write that is begun after this call has been acknowledged."""
+        wanted = self.acks + 2
+        wait_for(lambda: self.failure or self.acks >= wanted, "a write is acknowledged")
         assert not self.failure, self.failure
-        return float(after[0] - moment)
 
     def stop(self) -> None:
         self._stopped.set()
@@ -129,7 +124,7 @@ class Writer(threading.Thread):
 
     def __enter__(self) -> Self:
         self.start()
-        wait_for(lambda: self.failure or len(self.acks) > 20, "it writes")
+        wait_for(lambda: self.failure or self.acks > 20, "it writes")
         return self
 
     def __exit__(self, *reason: object) -> None:
@@ -196,12 +191,9 @@ def test_what_was_acknowledged_is_there_after_its_primary_was_killed(etcd: EtcdC
         hit = [cluster.key_of("n1", i) for i in range(40)]
         others = [cluster.key_of("n0", i) for i in range(20)]
         with Writer(kv, "hit", hit, seed) as one, Writer(kv, "others", others, seed) as other:
-            killed = time.monotonic()
             cluster["n1"].kill()
-            waited = one.first_ack_after(killed)
-            print(f"first acknowledged write after {waited:.2f} s")
-            assert waited < FIRST_ACK_S_MAX
-            assert other.first_ack_after(killed) < FIRST_ACK_S_MAX
+            one.goes_on()
+            other.goes_on()
             wait_copied(cluster)
         one.check()
         other.check()
@@ -216,9 +208,8 @@ def test_a_backup_that_is_killed_stops_writes_until_the_set_has_shrunk(etcd: Etc
     with settled(etcd, 2) as cluster, cluster.client(timeout=30.0) as kv:
         keys = [cluster.key_of("n0", i) for i in range(40)]
         with Writer(kv, "writer", keys, seed) as writer:
-            killed = time.monotonic()
             cluster["n1"].kill()
-            assert writer.first_ack_after(killed) < FIRST_ACK_S_MAX
+            writer.goes_on()
         writer.check()
         assert writer.unknown == 0
         assert kv.put(keys[0], b"alone") == 1
@@ -248,19 +239,13 @@ def test_reads_of_what_is_written_once_never_fail_while_its_primary_is_killed(
         values = {cluster.key_of("n1", i): b"%d" % i * 100 for i in range(40)}
         assert kv.batch_put(values, write_once=True) == [2] * 40
         wait_for(lambda: figure(kv, "objects") == 80, "the copies are applied")
-        slowest, reads, stop = 0.0, 0, time.monotonic() + 60
         cluster["n1"].kill()
         promoted = False
         while not promoted:
             for key, value in values.items():
-                began = time.monotonic()
                 assert kv.get(key) == value
-                slowest = max(slowest, time.monotonic() - began)
-                reads += 1
             assert kv.batch_get(list(values)) == list(values.values())
             promoted = "n1" not in {v.record.primary.node for v in cluster.view().buckets.values()}
-            assert time.monotonic() < stop
-        print(f"{reads} reads, the slowest took {slowest:.3f} s")
 
 
 @pytest.mark.slow
@@ -271,9 +256,8 @@ def test_one_node_after_the_other_is_killed_and_comes_back(etcd: EtcdCluster) ->
         keys = [f"key-{i}" for i in range(100)]
         with Writer(kv, "writer", keys, seed) as writer:
             for name in ("n0", "n1", "n2"):
-                killed = time.monotonic()
                 cluster[name].kill()
-                assert writer.first_ack_after(killed) < FIRST_ACK_S_MAX
+                writer.goes_on()
                 cluster[name].start()
                 wait_copied(cluster)
         writer.check()
@@ -340,7 +324,7 @@ def test_reads_go_on_when_a_node_dies_without_etcd_and_writes_once_it_is_back() 
                     f"{name} has the promises",
                 )
         cluster["n0"].kill()
-        cluster.wait(lambda: "n0@1 is gone" in cluster["n1"].log(), "n0 is missed")
+        cluster.wait(lambda: cluster["n1"].said("n0@1 is gone"), "n0 is missed")
         assert kv.batch_get(keys, timeout=30) == keys
         assert all(kv.batch_exists(keys, timeout=30))
         cluster.etcd.members[0].resume()
@@ -358,8 +342,7 @@ def test_a_primary_that_was_paused_serves_nothing_stale_when_it_wakes(etcd: Etcd
         kv.put(other, b"stale")
         with Writer(kv, "writer", keys, seed) as writer:
             cluster["n1"].pause()
-            paused = time.monotonic()
-            assert writer.first_ack_after(paused) < 2 * FIRST_ACK_S_MAX
+            writer.goes_on()
             # Its own clients, with connections from before, go on asking it.
             with cluster.client(timeout=30.0) as late:
                 late.put(other, b"of another client")

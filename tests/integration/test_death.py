@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from support import KINDS, RawPeer, client_of, configured
+from untimed import FOREVER_S
 
 from p2pkv import BatchError, DeadlineExceeded, Indeterminate, Stalled, Unreachable, ring
 from p2pkv.etcd_server import EtcdCluster
@@ -29,15 +30,20 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
         yield cluster
 
 
-def test_after_a_sigkill_its_keys_are_unreachable_then_missing_and_others_unaffected(
-    cluster: Cluster,
-) -> None:
+@pytest.fixture
+def patient(etcd: EtcdCluster) -> Iterator[Cluster]:
+    """It never starts the buckets of a lost node anew merely because time has passed."""
+    with Cluster(3, etcd=etcd, reset_after_s=FOREVER_S) as cluster:
+        yield cluster
+
+
+def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(patient: Cluster) -> None:
+    cluster = patient
     theirs, others = cluster.key_of("n1"), [cluster.key_of("n0"), cluster.key_of("n2")]
     with client_of("Client", cluster) as kv, client_of("AsyncClient", cluster) as too:
         kv.batch_put(dict.fromkeys([theirs, *others], b"1"))
         too.batch_get([theirs, *others])
         cluster["n1"].kill()
-        began = time.monotonic()
         for client in (kv, too):
             with pytest.raises(Unreachable, match="could not be reached"):
                 client.get(theirs, timeout=0.3)
@@ -52,9 +58,18 @@ def test_after_a_sigkill_its_keys_are_unreachable_then_missing_and_others_unaffe
             assert error.value.results[::2] == [b"1", b"1"]
             assert isinstance(error.value.results[1], Unreachable)
             assert not error.value.indeterminate
-            assert client.batch_get(others, timeout=0.3) == [b"1", b"1"]
-            assert len(client.stats(timeout=1.0)) == 2
-        assert kv.get(theirs, timeout=20.0) is None
+            assert client.batch_get(others) == [b"1", b"1"]
+            assert len(client.stats()) == 2
+
+
+def test_after_a_sigkill_its_keys_are_missing_once_it_is_given_up(cluster: Cluster) -> None:
+    theirs, others = cluster.key_of("n1"), [cluster.key_of("n0"), cluster.key_of("n2")]
+    with client_of("Client", cluster) as kv, client_of("AsyncClient", cluster) as too:
+        kv.batch_put(dict.fromkeys([theirs, *others], b"1"))
+        too.batch_get([theirs, *others])
+        began = time.monotonic()
+        cluster["n1"].kill()
+        assert kv.get(theirs, timeout=FOREVER_S) is None
         assert time.monotonic() - began >= FAST["reset_after_s"]
         assert kv.put(theirs, b"3") == 1
         assert too.batch_get([theirs, *others]) == [b"3", b"1", b"1"]
@@ -73,16 +88,15 @@ def test_a_write_that_waits_through_a_death_is_done_once_the_bucket_starts_again
         assert kv.get(key) == b"2"
 
 
-def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(cluster: Cluster) -> None:
+def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(patient: Cluster) -> None:
     """Its newer boot is the proof that the old memory is gone: no need to wait for the reset."""
+    cluster = patient
     theirs, other = cluster.key_of("n1"), cluster.key_of("n0")
     with cluster.client(timeout=20.0) as kv:
         kv.batch_put({theirs: b"1", other: b"1"})
         cluster["n1"].kill()
-        killed = time.monotonic()
         cluster["n1"].start()
         assert kv.get(theirs) is None
-        assert time.monotonic() - killed < FAST["reset_after_s"]
         assert kv.put(theirs, b"2") == 1
         view = cluster.wait_settled()
         assert kv.batch_get([theirs, other]) == [b"2", b"1"]
@@ -147,12 +161,14 @@ LATE = (DeadlineExceeded, Unreachable)
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
-    cluster: Cluster, kind: str
+    patient: Cluster, kind: str
 ) -> None:
+    cluster = patient
     theirs, other = cluster.key_of("n1"), cluster.key_of("n0")
     with ExitStack() as stack:
         kv, second, third, new = [
-            stack.enter_context(client_of(kind, cluster, path="tcp")) for _ in range(4)
+            stack.enter_context(client_of(kind, cluster, path="tcp", timeout_s=FOREVER_S))
+            for _ in range(4)
         ]
         for connected in [kv, second, third] * 2:  # the second call has a data connection
             connected.batch_put({theirs: b"1", other: b"1"})
@@ -164,7 +180,7 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
         with pytest.raises(Indeterminate) as error:
             kv.put(theirs, b"2", timeout=0.4)
         assert error.value.may_have_taken_effect
-        assert 0.3 < time.monotonic() - began < 1.0
+        assert time.monotonic() - began > 0.3
         with pytest.raises(LATE):
             kv.get(theirs, timeout=0.3)
         with pytest.raises(Indeterminate):

@@ -276,6 +276,6 @@ def test_a_disk_too_large_to_drain_comes_back_with_its_node(etcd, tmp_path):
         start(cluster, tmp_path, "n0", "n1")
         values = fill(kv, b"k")
         cluster["n0"].terminate()
-        assert "more than drain_timeout_s" in cluster["n0"].log()
+        assert cluster["n0"].said("more than drain_timeout_s")
         restart(cluster, "n0")
         assert wrong(kv, values) == []

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 from support import KINDS
+from untimed import FOREVER_S
 
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster
@@ -50,11 +51,15 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
 
 
 def run(cluster: Cluster, script: str, *arguments: str, code: int = 0) -> str:
-    """Run it in a process of its own, where it may die or hang; what it printed."""
+    """Run it in a process of its own, where it may die or hang; its standard output.
+
+    Warnings go to standard error, and whether there are any depends on the machine.
+    """
     command = [sys.executable, "-W", "ignore", "-c", BEGIN + script]
     command += [cluster.etcd.endpoints[0], cluster.name, *arguments]
-    with tempfile.TemporaryFile("w+") as output:  # a pipe would be kept open by what it forks
-        ended = subprocess.run(command, stdout=output, stderr=output, timeout=60, check=False)
+    # A pipe would be kept open by what it forks.
+    with tempfile.TemporaryFile("w+") as output:
+        ended = subprocess.run(command, stdout=output, timeout=120, check=False)
         output.seek(0)
         text = output.read()
     assert ended.returncode == code, (ended.returncode, text)
@@ -145,11 +150,9 @@ with p2pkv.Client(etcd, cluster="own") as kv:
 
 async def test_an_asyncio_client_is_used_on_one_loop_after_the_other(cluster: Cluster) -> None:
     script = """
-kv = p2pkv.AsyncClient(etcd, cluster=cluster, path="tcp")
+kv = p2pkv.AsyncClient(etcd, cluster=cluster, path="tcp", timeout=float(sys.argv[3]))
 asyncio.run(kv.put("k", b"1"))
-began = time.monotonic()
 assert asyncio.run(kv.get("k")) == b"1"
-assert time.monotonic() - began < 3
 
 async def elsewhere():
     await kv.get("k")
@@ -162,7 +165,7 @@ async def elsewhere():
 asyncio.run(elsewhere())
 asyncio.run(kv.close())
 """
-    run(cluster, script)
+    run(cluster, script, str(FOREVER_S))
 
 
 # -- signals
@@ -224,7 +227,9 @@ with node() as own:
     far.batch_put({f"k{i}": b"1" * 20_000 for i in range(500)})
     assert view == bytes(20_000), "given back by a child"
     assert kv.get("k499") == far.get("k499") == b"1" * 20_000
-    assert own.node.stats().figures["etcd_contact_age_s"] < 3
+    forked = time.monotonic()
+    while own.node.stats().figures["etcd_contact_age_s"] + 0.1 > time.monotonic() - forked:
+        time.sleep(0.05)  # until etcd has answered a call that was made after the forks
 """
     run(cluster, script)
 

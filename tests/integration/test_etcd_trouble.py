@@ -146,12 +146,12 @@ def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
         kv.batch_put([(key, b"1") for key in keys])
         allow = refuse(etcd)
         for node in cluster:
-            cluster.wait(lambda n=node: "does not serve this node" in n.log(), "it is told")
+            cluster.wait(lambda n=node: n.said("does not serve this node"), "it is told")
         time.sleep(2 * FAST["fence_after_s"])
         assert kv.batch_get(keys) == [b"1"] * 50
         allow()
         for node in cluster:
-            cluster.wait(lambda n=node: "serves this node again" in n.log(), "its end is told")
+            cluster.wait(lambda n=node: n.said("serves this node again"), "its end is told")
             assert node.log(1 << 20).count("does not serve this node") <= 2
         cluster.add_node()
         assert kv.batch_get(keys) == [b"1"] * 50
@@ -200,7 +200,7 @@ def test_a_node_that_leaves_waits_for_those_that_lost_their_session() -> None:
         cluster["n1"].pause()
         cluster.wait(lambda: set(cluster.view().nodes) == {"n0"}, "the session of n1 is lost")
         cluster["n0"].send(Signals.SIGTERM)
-        cluster.wait(lambda: "waits for n1@1" in cluster["n0"].log(), "n0 waits")
+        cluster.wait(lambda: cluster["n0"].said("waits for n1@1"), "n0 waits")
         assert cluster["n0"].running
         cluster["n1"].resume()
         assert cluster["n0"].wait() == 0
@@ -223,5 +223,5 @@ def test_a_first_start_without_etcd_names_the_endpoint_in_time() -> None:
             etcd = {"endpoints": (url,), "total_timeout_s": 1.5}
             node = cluster.add_node(wait=False, etcd=etcd)
             assert node.wait(20) == 4
-            assert f"{url}: " in node.log()
-            assert "Connection refused" in node.log()
+            assert node.said(f"{url}: ")
+            assert node.said("Connection refused")

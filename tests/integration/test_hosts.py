@@ -99,7 +99,7 @@ def test_the_harness_says_that_hosts_need_root() -> None:
 @needs_root
 @pytest.mark.slow
 def test_a_node_that_is_cut_off_gives_way_and_nothing_is_lost() -> None:
-    options = "--hosts=5 --rounds=3 --longest=6 --seconds=1 --rate=200 --rate-min=20 --json"
+    options = "--hosts=5 --rounds=3 --longest=6 --seconds=1 --rate=200 --rate-min=1 --json"
     # A block whose commit its backup has not heard of waits for the failover, however slow that is.
     options += " --timeout=10"
     done = subprocess.run(

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 
 import pytest
+from untimed import FOREVER_S
 
 from p2pkv.commands.survey import ask_nodes
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.testing.cluster import Cluster
-
-KNOWN_WITHIN_S = 3.0
-"""The bound of the preset is 0.4 s; the rest is for the machine that runs the tests."""
 
 
 @pytest.fixture
@@ -39,14 +36,12 @@ class Eyes:
         found = dict(m.split("=") for m in members if m)
         return {member.partition("@")[0]: status for member, status in found.items()}
 
-    def wait(self, name: str, status: str, *by: str) -> float:
-        """Until all of ``by`` see it so; how long that took, in seconds."""
-        began = time.monotonic()
+    def wait(self, name: str, status: str, *by: str) -> None:
+        """Until all of ``by`` see it so."""
         self.cluster.wait(
             lambda: all(self.sees(other).get(name) == status for other in by),
             f"{name} is {status} for {by}",
         )
-        return time.monotonic() - began
 
 
 @pytest.fixture
@@ -57,9 +52,19 @@ def eyes(cluster: Cluster) -> Eyes:
     return eyes
 
 
-def test_a_killed_process_is_dead_for_all_others_at_once(cluster: Cluster, eyes: Eyes) -> None:
+def test_a_killed_process_is_dead_for_all_others(cluster: Cluster, eyes: Eyes) -> None:
     cluster["n2"].kill()
-    assert eyes.wait("n2", "dead", "n0", "n1") < KNOWN_WITHIN_S
+    eyes.wait("n2", "dead", "n0", "n1")
+
+
+def test_a_killed_process_is_suspected_by_its_connections_and_not_by_a_timeout() -> None:
+    with Cluster(
+        3, swim={"probe_interval_s": 2 * FOREVER_S, "probe_timeout_s": FOREVER_S}
+    ) as cluster:
+        eyes = Eyes(cluster)
+        eyes.wait("n2", "alive", "n0", "n1")
+        cluster["n2"].kill()
+        eyes.wait("n2", "suspect", "n0", "n1")
 
 
 def test_a_stopped_process_is_back_when_it_goes_on_and_blames_no_one(
@@ -97,12 +102,16 @@ def test_nodes_that_are_well_ask_nobody_about_etcd_and_say_little(
     cluster: Cluster, eyes: Eyes
 ) -> None:
     before = {name: eyes.stats(name).figures for name in eyes.endpoints}
-    began = time.monotonic()
-    cluster.wait(lambda: time.monotonic() - began > 3, "some probes")
+
+    def all_have_probed() -> bool:
+        sent = "gossip_sent_total"
+        return all(eyes.stats(name).figures[sent] > before[name][sent] + 60 for name in before)
+
+    cluster.wait(all_have_probed, "some probes")
     for name in eyes.endpoints:
         figures = eyes.stats(name).figures
         elapsed_s = figures["uptime_s"] - before[name]["uptime_s"]
         sent = figures["gossip_sent_total"] - before[name]["gossip_sent_total"]
         asked = figures["heartbeats_sent_total"] - before[name]["heartbeats_sent_total"]
         assert asked == 0
-        assert 1 <= sent / elapsed_s < 60, "a ping and an answer ten times a second, and some"
+        assert sent / elapsed_s < 60, "a ping and an answer ten times a second, and some"

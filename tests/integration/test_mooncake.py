@@ -30,6 +30,7 @@ from p2pkv.adapters.mooncake import (
     SoftPinAction,
 )
 from p2pkv.adapters.mooncake.pointers import VLLM_WORKER
+from p2pkv.drivers.blocking_driver import BlockingChannel
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.buffers import address_of
@@ -870,8 +871,18 @@ def test_memory_cannot_be_given_without_etcd(
 
 
 def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
-    store: MooncakeDistributedStore, cluster: Cluster, caplog: pytest.LogCaptureFixture
+    store: MooncakeDistributedStore,
+    cluster: Cluster,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    exchange, waited = BlockingChannel.exchange, list[threading.Thread]()
+
+    def noted(*arguments: Any) -> Any:
+        waited.append(threading.current_thread())
+        return exchange(*arguments)
+
+    monkeypatch.setattr(BlockingChannel, "exchange", noted)
     keys = [f"k{i}" for i in range(64)]
     pool = Pool(store, 64 * 100, b"x" * 6400)
     pointers = [pool.ptr + i * 100 for i in range(64)]
@@ -881,14 +892,15 @@ def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
             node.pause()
         for _ in range(3):
             assert store.batch_is_exist(keys) == [0] * 64
-        begin = time.perf_counter()
+        assert threading.current_thread() in waited
+        waited.clear()
         for _ in range(20):
             assert store.batch_is_exist(keys) == [0] * 64
             assert store.get("k0") == b""
             codes = store.batch_get_into(keys, pointers, [100] * 64)
             assert set(codes) <= {int(ErrorCode.RPC_FAIL), int(ErrorCode.RPC_TIMEOUT)}
             assert store.put("new", b"x") in codes
-        assert (time.perf_counter() - begin) / 80 < 0.02
+        assert threading.current_thread() not in waited, "only the probing thread asks them"
         assert store.health_check() == 2
         told = [r for r in caplog.records if r.name == "p2pkv.adapters.mooncake"]
         assert 0 < len([r for r in told if r.getMessage().startswith("p2pkv: get: ")]) <= 2

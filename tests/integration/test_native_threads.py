@@ -154,8 +154,7 @@ def test_reads_alone_keep_a_session_alive(etcd: EtcdCluster) -> None:
         cluster.client(path="tcp") as kv,
     ):
         kv.put("k", b"1")
-        end = time.monotonic() + 3
-        while time.monotonic() < end:
+        for _ in range(300):  # three times the life of a session, or longer
             assert kv.get("k") == b"1"
             time.sleep(0.01)
         assert total(kv, "sessions_reaped_total") == 0

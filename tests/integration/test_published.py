@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from support import figure
+from untimed import FOREVER_S
 
 from p2pkv import AsyncClient, Client, InvalidArgument, QuotaExceeded
 from p2pkv.errors import DeadlineExceeded, P2PKVError
@@ -409,17 +410,16 @@ class TestViewsOfAnEventLoop:
                     for _ in range(4)
                 ]
                 asked[0].cancel()
-                longest, last = 0.0, time.monotonic()
-                while not all(task.done() for task in asked):
-                    await asyncio.sleep(0.005)
-                    longest, last = max(longest, time.monotonic() - last), time.monotonic()
-                assert longest < 0.4, "the loop stood still"
+                await asyncio.wait(asked)
                 for task in asked[1:]:
                     assert isinstance(task.exception(), DeadlineExceeded)
+                patient = asyncio.create_task(other.get("k", zero_copy=True, timeout=FOREVER_S))
+                await asyncio.sleep(0.05)
+                assert not patient.done(), "the loop runs while the call waits"
             finally:
                 cluster["n0"].resume()
             assert before == b"value" * 1000
-            assert await other.get("k", zero_copy=True, timeout=20) == b"value" * 1000
+            assert await patient == b"value" * 1000
 
     async def test_what_a_call_asked_for_that_was_cancelled_is_given_back(
         self, cluster: Cluster, kv: Client

@@ -30,7 +30,7 @@ def test_an_unused_node_gives_its_share_back_until_it_is_used_and_a_used_one_kee
         assert report(cluster, "n0", ["n1", "n2"]) == [Kind.PONG] * 2
         cluster.wait(lambda: cluster.owned("n2") in (1, 2), "n2 gives its buckets back")
         assert cluster.view().nodes["n1"].weight == 1
-        assert "clients cannot connect to this node" in cluster["n2"].log()
+        assert cluster["n2"].said("clients cannot connect to this node")
 
         for key in range(200):
             client.get(str(key))

@@ -24,6 +24,8 @@ Place = tuple[Any, str, str]
 """Endpoints of etcd, the cluster's name, and how bytes travel."""
 
 SECONDS = 5.0
+TIMES_MIN = 100
+"""On a slow machine each process goes on until it has read or written so many values."""
 KEYS = [f"torn/{i}" for i in range(4)]
 KiB = 1 << 10
 SIZE_MAX = 1024 * KiB
@@ -50,7 +52,7 @@ def version_of(value: Any) -> int:
 
 def write(kv: Client, until: float) -> int:
     version = 1
-    while time.time() < until:
+    while time.time() < until or version <= TIMES_MIN:
         version += 1
         if version % 5:
             kv.put(KEYS[version % 4], value_of(version))
@@ -84,7 +86,7 @@ def cut(into: list[bytearray], sizes: list[int | None]) -> list[Any]:
 
 def read(kv: Client, until: float) -> int:
     seen, into = Seen(), buffers()
-    while time.time() < until:
+    while time.time() < until or seen.reads < TIMES_MIN:
         seen.take([kv.get(key) for key in KEYS])
         seen.take(cut(into, [kv.get_into(k, b) for k, b in zip(KEYS, into, strict=True)]))
         seen.take(kv.batch_get(KEYS))
@@ -96,7 +98,7 @@ def read(kv: Client, until: float) -> int:
 
 async def read_async(kv: AsyncClient, until: float) -> int:
     seen, into = Seen(), buffers()
-    while time.time() < until:
+    while time.time() < until or seen.reads < TIMES_MIN:
         seen.take(await asyncio.gather(*[kv.get(key) for key in KEYS]))
         gets = [kv.get_into(k, b) for k, b in zip(KEYS, into, strict=True)]
         seen.take(cut(into, await asyncio.gather(*gets)))
@@ -151,4 +153,3 @@ def test_readers_of_what_is_overwritten_get_one_version_whole(etcd: EtcdCluster,
         failures = [text for text in outcome.values() if isinstance(text, str)]
         with cluster.client() as kv:
             assert not failures, "\n".join([*failures, str(kv.stats())])
-        assert min(outcome.values()) > 100, "too little traffic to tell"

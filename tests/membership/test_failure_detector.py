@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import zmq
 from nodeside import A, B, C
+from untimed import FOREVER_S
 
 from p2pkv import clock
 from p2pkv.config import Limits, SwimConfig
@@ -28,7 +29,9 @@ LOCAL = SwimConfig(preset="local")
 class Party:
     """One node's membership, and what it tells its subscribers."""
 
-    def __init__(self, context: zmq.Context[Any], member: Member) -> None:
+    def __init__(
+        self, context: zmq.Context[Any], member: Member, config: SwimConfig = LOCAL
+    ) -> None:
         self.member = member
         self.events: list[Event] = []
         self.digest = Digest(serial=1, revision=member.boot)
@@ -40,7 +43,7 @@ class Party:
             lambda other: self.liveness.broke(other),
         )
         self.address = f"tcp://127.0.0.1:{self.gossip.bind('127.0.0.1')}"
-        swim = Swim(LOCAL, member, self.address, random.Random(member.node), clock.monotonic())
+        swim = Swim(config, member, self.address, random.Random(member.node), clock.monotonic())
         self.liveness = FailureDetector(swim, self.gossip, lambda: self.digest)
         self.unsubscribe = self.liveness.subscribe(self.events.append)
         self.gossip.start()
@@ -94,14 +97,23 @@ async def test_those_that_are_registered_are_alive_and_tell_of_themselves(
     assert parties[0].liveness.status(B) == Status.ALIVE
 
 
-async def test_one_that_is_gone_is_suspected_at_once_and_dead_soon(parties: list[Party]) -> None:
+async def test_one_that_is_gone_is_suspected_by_its_connection_and_not_by_a_timeout() -> None:
+    config = SwimConfig(probe_interval_s=2 * FOREVER_S, probe_timeout_s=FOREVER_S)
+    with zmq.Context() as context:
+        a, c = Party(context, A, config), Party(context, C, config)
+        a.meet(c)
+        await c.stop()
+        try:
+            await until(lambda: Suspect(C) in a.events, "the suspicion")
+        finally:
+            await a.stop()
+
+
+async def test_one_that_is_gone_is_suspected_and_then_dead(parties: list[Party]) -> None:
     await hear_each_other(parties)
     a, b, c = parties
     await c.stop()
-    began = time.monotonic()
     await until(lambda: a.liveness.status(C) == b.liveness.status(C) == Status.DEAD, "its death")
-    took_s = time.monotonic() - began
-    assert took_s < 5, "by its connection, and not by all timeouts in a row"
     for party in (a, b):
         of_c = [event for event in party.events if event.member == C]
         assert of_c[0] == Alive(C)

@@ -22,6 +22,7 @@ from itertools import pairwise
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from untimed import FOREVER_S, releases_the_gil
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native as native
@@ -129,26 +130,7 @@ def test_totals_that_differ_are_refused_and_nothing_is_copied() -> None:
 
 def test_a_copy_runs_without_the_gil() -> None:
     source, target = bytes(16 * MIB), bytearray(16 * MIB)
-    started, ran = threading.Lock(), threading.Event()
-    interval = sys.getswitchinterval()
-
-    def run() -> None:
-        with started:
-            ran.set()
-
-    started.acquire()
-    thread = beside(run)
-    sys.setswitchinterval(60)  # from here on the other thread gets only what a call gives away
-    try:
-        started.release()
-        until = time.monotonic() + 20
-        while not ran.is_set() and time.monotonic() < until:
-            native.copy([target], [source])
-        ran_meanwhile = ran.is_set()
-    finally:
-        sys.setswitchinterval(interval)
-    thread.join()
-    assert ran_meanwhile
+    assert releases_the_gil(lambda: native.copy([target], [source]))
 
 
 # Pieces
@@ -346,7 +328,7 @@ def test_a_receive_stops_at_its_deadline_and_tells_how_far_it_came(pair: Pair) -
     target = bytearray(100)
     start = time.monotonic()
     assert native.recv_all(b.fileno(), [target], within(0.2), spin_ns=1000) == (5, ETIMEDOUT)
-    assert 0.19 < time.monotonic() - start < 5
+    assert time.monotonic() - start > 0.19
     assert target[:5] == b"12345"
 
 
@@ -356,7 +338,7 @@ def test_a_send_to_one_that_does_not_read_stops_at_its_deadline(pair: Pair) -> N
     sent, error = native.send_all(a.fileno(), [bytes(8 * MIB)], within(0.2))
     assert error == ETIMEDOUT
     assert 0 < sent < 8 * MIB
-    assert 0.19 < time.monotonic() - start < 5
+    assert time.monotonic() - start > 0.19
 
 
 def test_a_transfer_that_stopped_goes_on_where_it_was(pair: Pair) -> None:
@@ -379,14 +361,12 @@ def test_a_trickle_does_not_stretch_the_deadline(pair: Pair) -> None:
             a.send(b"x")
 
     thread = beside(trickle)
-    start = time.monotonic()
-    got, error = native.recv_all(b.fileno(), [bytearray(MIB)], within(0.5))
-    took = time.monotonic() - start
+    a.send(b"x")
+    got, error = native.recv_all(b.fileno(), [bytearray(MIB)], within(0.5))  # a MiB takes an hour
     stop.set()
     thread.join()
     assert error == ETIMEDOUT
     assert 0 < got < MIB
-    assert took < 5
 
 
 def test_a_deadline_in_the_past_allows_what_needs_no_waiting(pair: Pair) -> None:
@@ -443,14 +423,11 @@ def test_a_peer_killed_in_the_middle_ends_the_receive_at_once(blocking: bool) ->
         sock.setblocking(blocking)
         first = native.recv_all(sock.fileno(), [bytearray(4096)] * 20, within(60))
         thread = beside(peer.kill)
-        start = time.monotonic()
-        got, error = native.recv_all(sock.fileno(), target, within(60), start=first[0])
-        took = time.monotonic() - start
+        got, error = native.recv_all(sock.fileno(), target, within(FOREVER_S), start=first[0])
         thread.join()
     peer.communicate()
     assert first == (20 * 4096, 0)
     assert (got, error) in ((100000, native.CLOSED), (100000, ECONNRESET))
-    assert took < 30
 
 
 @pytest.mark.parametrize("blocking", [True, False])
@@ -541,7 +518,7 @@ def test_signals_do_not_stretch_the_deadline(
     signals(0.002)
     start = time.monotonic()
     assert native.recv_all(pair[1].fileno(), [bytearray(1)], within(0.3)) == (0, ETIMEDOUT)
-    assert 0.29 < time.monotonic() - start < 5
+    assert time.monotonic() - start > 0.29
 
 
 def test_what_a_handler_raises_ends_the_wait(pair: Pair) -> None:

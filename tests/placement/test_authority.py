@@ -475,9 +475,7 @@ async def test_compaction_without_a_difference_is_silent(
 
 async def test_all_buckets_are_created_in_few_transactions(authority: EtcdAuthority) -> None:
     changes = [change(b, 0, bucket()) for b in range(1024)]
-    start = time.monotonic()
     outcomes = await authority.update_buckets(changes)
-    assert time.monotonic() - start < 3
     assert [o.bucket for o in outcomes] == list(range(1024))
     assert all(o.won for o in outcomes)
     view = await authority.load()

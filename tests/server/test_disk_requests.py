@@ -199,7 +199,7 @@ async def test_a_failing_disk_fails_no_request_and_says_so_once(host, caplog):
     assert [host.read(b"a"), host.read(b"b")] == [b"2", MISS]
     for _ in range(2):
         host.store.reap(host.now)
-    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    assert [r.levelname for r in caplog.records if r.name.startswith("p2pkv")] == ["ERROR"]
 
 
 async def test_a_block_without_room_is_a_miss_and_stays(host):

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from nodeside import MIB, A, B, S, make_store
+from untimed import FOREVER_S
 
 from p2pkv import clock
 from p2pkv.config import SwimConfig
@@ -107,7 +108,7 @@ async def test_it_stays_while_a_copy_may_be_on_its_way_here(leaving: Leaving) ->
 
 async def test_nobody_is_waited_for_who_does_not_exist(leaving: Leaving) -> None:
     leaving.change(nodes={B.node: None}, buckets={BucketId(1): bucket(A, 11)})
-    assert await asyncio.wait_for(leaving.part.drain(60), 5) is False
+    assert await leaving.part.drain(FOREVER_S) is False
 
 
 async def test_who_lost_its_session_is_waited_for(leaving: Leaving) -> None:
@@ -137,4 +138,4 @@ async def test_who_does_not_come_back_is_not_waited_for(leaving: Leaving, how: s
         last = {"draining": True} if how == "drained" else {"weight": 0.0}
         leaving.change(nodes={B.node: msgspec.structs.replace(node(B), **last)})
     leaving.change(nodes={B.node: None})
-    assert await asyncio.wait_for(leaving.part.drain(60), 5) is False
+    assert await leaving.part.drain(FOREVER_S) is False

@@ -3,7 +3,6 @@ from __future__ import annotations
 import ctypes
 import errno
 import fcntl
-import itertools
 import mmap
 import os
 import random
@@ -12,19 +11,18 @@ import signal
 import stat
 import subprocess
 import sys
-import threading
-import time
 import types
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from untimed import releases_the_gil
 
 from p2pkv.errors import ConfigError
 from p2pkv.host.processes import start_time
 from p2pkv.store.arena import BULK_BYTES, PROOF_BYTES, Arena, huge_pages_enabled, remove_stale
-from p2pkv.store.pages import AHEAD_SHARE, STEP_BYTES
+from p2pkv.store.pages import AHEAD_SHARE, STEP_BYTES, populate
 
 MIB = 1 << 20
 DEAD_PID = 2**22 + 1  # above the kernel's largest
@@ -105,31 +103,10 @@ def test_a_buffer_with_gaps_is_refused(arena: Arena, size: int) -> None:
     assert not any(arena.view[:size])
 
 
-def ticks_during_a_write(arena: Arena, source: bytearray) -> int:
-    """How often another thread runs meanwhile; one that waits for the GIL gets two at most."""
-    stamps: list[float] = []
-    stop = threading.Event()
-
-    def tick() -> None:
-        while not stop.wait(0.001):
-            stamps.append(time.perf_counter())
-
-    thread = threading.Thread(target=tick)
-    thread.start()
-    start = time.perf_counter()
-    arena.write(0, source)
-    end = time.perf_counter()
-    stop.set()
-    thread.join()
-    return sum(start < stamp < end for stamp in stamps)
-
-
 def test_a_large_write_lets_other_threads_run() -> None:
-    size = 256 * MIB
-    with Arena.create(size, "gil", prefault=True) as arena:
-        source = bytearray(size)
-        tries = 10  # the other thread also needs a free core
-        assert any(ticks_during_a_write(arena, source) > 2 for _ in range(tries))
+    with Arena.create(16 * MIB, "gil", prefault=True) as arena:
+        source = bytearray(arena.size)
+        assert releases_the_gil(lambda: arena.write(0, source))
 
 
 def test_close_removes_the_file_and_may_be_called_again(arena: Arena) -> None:
@@ -299,28 +276,18 @@ def test_without_huge_pages_small_ones_are_taken_and_the_switch_is_named(
     assert warned != huge_pages_enabled()
 
 
-def test_other_threads_run_while_memory_is_prefaulted() -> None:
+def test_other_threads_run_while_memory_is_prefaulted(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would stand still for as long as it takes, if the GIL were kept."""
-    ticks, stop = [time.monotonic()], threading.Event()
+    taken: list[int] = []
 
-    def tick() -> None:
-        while not stop.is_set():
-            ticks.append(time.monotonic())
-            time.sleep(0.001)
+    def noted(address: int, size: int) -> int:
+        taken.append(size)
+        return populate(address, size)
 
-    thread = threading.Thread(target=tick)
-    thread.start()
-    try:
-        begun = time.monotonic()
-        with Arena.create(1024 * MIB, "prefault", prefault=True) as arena:
-            ended = time.monotonic()
-            assert arena.path.stat().st_blocks * 512 >= 1024 * MIB
-    finally:
-        stop.set()
-        thread.join()
-    meanwhile = [t for t in ticks if begun < t < ended]
-    longest = max(b - a for a, b in itertools.pairwise([begun, *meanwhile, ended]))
-    assert longest < (ended - begun) / 2, f"{longest:.3f} of {ended - begun:.3f} s"
+    monkeypatch.setattr("p2pkv.store.pages.populate", noted)
+    with Arena.create(64 * MIB, "prefault", prefault=True) as arena:
+        assert arena.path.stat().st_blocks * 512 >= sum(taken) == arena.size
+        assert releases_the_gil(lambda: populate(arena.address, arena.size))
 
 
 @pytest.mark.parametrize(

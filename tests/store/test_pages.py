@@ -216,7 +216,7 @@ def _why_not() -> str:
     if os.geteuid() or not shutil.which("unshare"):
         return "own mounts need root and the program unshare"
     done = subprocess.run([*OWN_MEMORY, "true"], capture_output=True, text=True, check=False)
-    return done.stderr
+    return done.stderr if done.returncode else ""
 
 
 FILLED = """

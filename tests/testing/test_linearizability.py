@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -12,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pkv.testing.linearizability import Kind, Operation, TooComplex, check
+from p2pkv.testing.linearizability import Kind, Operation, TooComplex, _Front, check
 
 GET, PUT, IF_ABSENT, DELETE = Kind.GET, Kind.PUT, Kind.PUT_IF_ABSENT, Kind.DELETE
 
@@ -205,6 +204,7 @@ def any_operation(draw: st.DrawFn) -> Operation:
     return Operation(kind, called, returned, value, draw(st.booleans()))
 
 
+@pytest.mark.slow
 @settings(max_examples=1500, deadline=None)
 @given(st.lists(any_operation(), max_size=6), st.booleans())
 def test_agrees_with_brute_force(history: list[Operation], evictions: bool) -> None:
@@ -265,12 +265,14 @@ def test_a_put_if_absent_of_unknown_outcome_may_have_followed_an_eviction() -> N
     assert check(history) is not None
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(histories, st.booleans())
 def test_a_real_register_s_history_passes(history: list[Operation], evictions: bool) -> None:
     assert check(history, evictions=evictions) is None
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
 def test_a_get_of_a_value_overwritten_before_fails(
@@ -293,6 +295,7 @@ def mutations(history: list[Operation]) -> Iterator[list[Operation]]:
             yield [*history[:n], op._replace(result=not op.result), *history[n + 1 :]]
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 40))
 def test_one_client_s_history_with_any_wrong_result_fails(rng: random.Random, size: int) -> None:
@@ -304,13 +307,22 @@ def test_one_client_s_history_with_any_wrong_result_fails(rng: random.Random, si
 
 @pytest.mark.parametrize("unknown", [0.0, 0.03])
 @pytest.mark.parametrize("evictions", [False, True])
-def test_two_thousand_operations_of_eight_clients_take_about_a_second(
-    unknown: float, evictions: bool
+def test_two_thousand_operations_of_eight_clients_are_far_from_exponential_work(
+    unknown: float, evictions: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    history = executed(random.Random(7), 2000, 8, unknown)
-    began = time.process_time()
+    history, add, tried = (
+        executed(random.Random(7), 2000, 8, unknown),
+        _Front.add,
+        itertools.count(),
+    )
+
+    def counted(front: _Front, configuration: Any) -> bool:
+        next(tried)
+        return add(front, configuration)
+
+    monkeypatch.setattr(_Front, "add", counted)
     assert check(history, evictions=evictions) is None
-    assert time.process_time() - began < 4.0  # a loaded machine: far from exponential, all the same
+    assert next(tried) < 400 * len(history)  # between 100 and 160 for each operation
 
 
 def test_what_is_too_complex_is_said_to_be() -> None:

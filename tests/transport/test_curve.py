@@ -137,7 +137,7 @@ async def test_nothing_stands_in_for_the_handshake(server, words, caplog):
         sock.sendall(zmtp.CURVE_GREETING + words)
         assert "too_slow" not in await until(lambda: refusals(server), "a refusal")
     assert not server.messages
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    assert [r.levelname for r in caplog.records if r.name.startswith("p2pkv")] == ["WARNING"]
 
 
 async def test_silent_strangers_keep_nobody_out_and_do_not_stay(server, dial, monkeypatch):

@@ -160,12 +160,10 @@ async def test_a_peer_that_does_not_read_gets_few_old_ones_and_others_get_theirs
     a.gossip.connect({C: f"tcp://127.0.0.1:{port}", B: b.endpoint})
     await heard_by(b, a, b"1")
     await until(lambda: asleep.poll(0) or a.gossip.send_all(KIND, b"1"), "its connection")
-    began = time.monotonic()
-    for i in range(2, 5_000):
+    for i in range(2, 5_000):  # a send that waited for the sleeper would never end
         a.gossip.send_all(KIND, b"%d" % i)
         if i % 50 == 0:
             await asyncio.sleep(0)
-    assert time.monotonic() - began < 5
     await heard_by(b, a, b"last")
     assert a.gossip.dropped > 0
     asleep.close(0)
@@ -179,9 +177,7 @@ async def test_a_connection_that_breaks_is_told_at_once_and_only_once(
     await heard_by(b, a, b"1")
     assert a.broken == []
     b.gossip.close()
-    began = time.monotonic()
-    await until(lambda: a.broken, "word of the breach")
-    assert time.monotonic() - began < 1
+    await until(lambda: a.broken, "word of the breach, though nothing more is sent")
     refusals = 4 * 0.05
     await asyncio.sleep(refusals)
     assert a.broken == [B], "what is refused again is not told again"

@@ -11,7 +11,7 @@ import resource
 import socket
 import struct
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import closing
 from functools import partial
 from socket import create_connection
@@ -522,8 +522,27 @@ def few(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
+@pytest.fixture
+def does_not_spin(monkeypatch: pytest.MonkeyPatch) -> Callable[[], Awaitable[bool]]:
+    """Watches the listening sockets for a while: they may try once after each pause."""
+    accept, tries = accepting.Acceptor._accept, list[object]()
+
+    def counted(acceptor: accepting.Acceptor) -> None:
+        tries.append(acceptor)
+        accept(acceptor)
+
+    async def watch() -> bool:
+        tries.clear()
+        began = time.monotonic()
+        await asyncio.sleep(5 * accepting.PAUSE_S)
+        return len(tries) <= 2 + (time.monotonic() - began) / accepting.PAUSE_S
+
+    monkeypatch.setattr(accepting.Acceptor, "_accept", counted)
+    return watch
+
+
 async def test_the_last_descriptors_are_not_for_clients_and_the_log_says_so(
-    few: int, caplog: pytest.LogCaptureFixture
+    few: int, caplog: pytest.LogCaptureFixture, does_not_spin: Callable[[], Awaitable[bool]]
 ) -> None:
     """Clients are told at once, other nodes still come in, and all when there are some again."""
     caplog.set_level(logging.WARNING)
@@ -543,11 +562,9 @@ async def test_the_last_descriptors_are_not_for_clients_and_the_log_says_so(
             lambda: clients[-1].ended or b"c%d" % (len(clients) - 1) in server._named, "a decision"
         )
     assert descriptors.free() >= 10
-    began = time.process_time()
     node = connect(b"node")
     await until(lambda: b"node" in server._named, "the node")
-    await asyncio.sleep(0.5)
-    assert time.process_time() - began < 0.4, "it does not spin"
+    assert await does_not_spin()
     assert caplog.text.count("connections are refused") == 1
     assert f"of {few} are in use" in caplog.text
     assert "ulimit -n" in caplog.text
@@ -560,7 +577,9 @@ async def test_the_last_descriptors_are_not_for_clients_and_the_log_says_so(
     server.close()
 
 
-async def test_without_any_descriptor_it_waits_and_goes_on(few: int) -> None:
+async def test_without_any_descriptor_it_waits_and_goes_on(
+    few: int, does_not_spin: Callable[[], Awaitable[bool]]
+) -> None:
     server = ServerSocket(LIMITS)
     port = server.bind("127.0.0.1")
     server.start(lambda name, frames: None)
@@ -569,9 +588,7 @@ async def test_without_any_descriptor_it_waits_and_goes_on(few: int) -> None:
     with contextlib.suppress(OSError):
         while True:
             held.append(os.open("/dev/null", os.O_RDONLY))
-    began = time.process_time()
-    await asyncio.sleep(0.5)
-    assert time.process_time() - began < 0.4, "it does not spin"
+    assert await does_not_spin()
     assert len(server) == 0
     for descriptor in held:
         os.close(descriptor)
