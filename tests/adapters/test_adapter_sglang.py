@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from p2pkv import ConfigError, ring
 from p2pkv.adapters.sglang import hits
 from p2pkv.adapters.sglang.identity import (
+    Content,
     Naming,
     PoolFacts,
     names,
@@ -110,6 +111,38 @@ def test_namespace_and_model_are_in_the_key() -> None:
     assert first_key(Config(model_name="x")) == keys[1]
 
 
+def test_content_takes_the_place_of_the_served_name() -> None:
+    def prefix(config: Config, naming: Naming, content: Content) -> str:
+        return page_keys(config, FACTS, naming, content=content)[0].prefix
+
+    content = Content("Llama", "weights", "settings")
+    mine = prefix(Config(), PLAIN, content)
+    assert prefix(Config(model_name="other"), PLAIN, content) == mine
+    others = [prefix(Config(), PLAIN, content._replace(**{f: "x"})) for f in Content._fields]
+    others += [prefix(Config(), naming, content) for naming in (Naming("y"), Naming("", "y"))]
+    assert len({mine, *others}) == 6
+
+
+def test_keys_by_name_are_those_of_the_last_release() -> None:
+    assert page_keys(Config(), FACTS, Naming(legacy=True))[0].prefix == "kv:{a4dcab2c19cb8805."
+
+
+def test_the_option_model_keeps_the_kinds_of_float8_apart() -> None:
+    kinds = [Config(model_name=f"m-dtype_float8_{kind}") for kind in ("e4m3fn", "e5m2")]
+    facts = FACTS._replace(dtype="uint8")
+    assert len({first_key(config, facts, Naming("x")) for config in kinds}) == 2
+    assert len({first_key(config, facts, Naming("x", legacy=True)) for config in kinds}) == 1
+
+
+def test_ranks_of_an_mla_model_with_split_layers_have_keys_of_their_own() -> None:
+    @dataclass
+    class OfVersion1(Config):
+        is_rank_replicated: bool = False
+
+    ranks = [OfVersion1(tp_rank=rank, tp_size=2, is_mla_model=True) for rank in range(2)]
+    assert len(set(map(first_key, ranks))) == 2
+
+
 def test_a_model_without_a_name_is_refused() -> None:
     with pytest.raises(ConfigError, match="model"):
         page_keys(Config(model_name=None), FACTS, Naming())
@@ -182,8 +215,14 @@ def test_every_page_counts_for_one_policy_and_a_window_for_the_other() -> None:
 
 
 def test_a_policy_that_is_not_known_limits_nothing() -> None:
-    found = hits.fold(flags("xx"), {}, [hits.Wanted("groups", "block_groups")])
+    found = hits.fold(flags("xx"), {}, [hits.Wanted("groups", "of_next_year")])
     assert found == hits.Hits(2, 2, {}, [1, 2])
+
+
+def test_a_pool_with_a_page_for_each_block_serves_whole_leading_blocks() -> None:
+    wanted = [hits.Wanted("c128", hits.BLOCK_GROUPS, block=2)]
+    found = hits.fold(flags("xxxxxxxxx"), {"c128": flags(".x.x...x.")}, wanted)
+    assert found == hits.Hits(4, 9, {"c128": 4}, [2, 4])
 
 
 def test_windows_agree_with_their_definition() -> None:

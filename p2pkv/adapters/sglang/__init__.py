@@ -6,8 +6,9 @@
     --hicache-storage-backend-extra-config '{"backend_name": "p2pkv", "interface_v1": 1,
         "module_path": "p2pkv.adapters.sglang", "class_name": "P2PKVStorage"}'
 
-It stands on ``identity``, which names pages, and on ``pages``, which finds their bytes; both know
-nothing of SGLang's classes. SGLang itself is imported with the class only.
+It stands on ``identity``, which names pages, on ``pages``, which finds their bytes, and on
+``engine``, which follows the weights. ``internals`` holds what they know of SGLang beyond its
+storage interface. SGLang itself is imported with the class only.
 """
 
 from __future__ import annotations

@@ -7,18 +7,21 @@ from typing import NamedTuple
 
 ALL_PAGES = "all_pages"
 TRAILING_PAGES = "trailing_pages"
+BLOCK_GROUPS = "block_groups"
 
 
 class Wanted(NamedTuple):
     """A pool beside the one of keys and values, and which of its pages a prefix needs.
 
-    ``all_pages``: every one. ``trailing_pages``: the last ``trailing`` ones. Any other policy does
-    not limit the prefix.
+    ``all_pages``: every one. ``trailing_pages``: the last ``trailing`` ones. ``block_groups``: the
+    last one of each block of ``block`` pages, and the prefix ends with a block. Any other policy
+    does not limit the prefix.
     """
 
     name: str
     policy: str
     trailing: int = 1
+    block: int = 1
 
 
 class Hits(NamedTuple):
@@ -55,6 +58,9 @@ def served(there: Sequence[bool], pool: Wanted) -> set[int] | None:
     """The lengths of prefixes that a pool can serve; None: it does not matter."""
     if pool.policy == ALL_PAGES:
         return set(range(1, leading(there) + 1))
+    if pool.policy == BLOCK_GROUPS:
+        block = max(1, pool.block)
+        return set(range(block, leading(there[block - 1 :: block]) * block + 1, block))
     if pool.policy != TRAILING_PAGES:
         return None
     need, run, lengths = max(1, pool.trailing), 0, set()

@@ -6,7 +6,9 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
 from p2pkv.adapters.keys import HASH_BYTES_MAX, BlockKeys, Fingerprint
+from p2pkv.adapters.sglang import internals
 from p2pkv.errors import ConfigError
 
 KV = "kv"
@@ -21,6 +23,18 @@ class Naming(NamedTuple):
     model: str = ""
     namespace: str = ""
     blocks_per_group: int = 1
+    legacy: bool = False
+    """True for the very keys of version 0.2."""
+
+
+class Content(NamedTuple):
+    """What an engine has loaded."""
+
+    architecture: str
+    weights: str
+    """The digest of the weights of all its models."""
+    settings: str
+    """The digest of its settings."""
 
 
 class PoolFacts(NamedTuple):
@@ -36,19 +50,25 @@ class PoolFacts(NamedTuple):
     """Of each piece of a page."""
 
 
-def page_keys(config: Any, facts: PoolFacts, naming: Naming, pieces: int = 1) -> list[BlockKeys]:
+def page_keys(
+    config: Any, facts: PoolFacts, naming: Naming, pieces: int = 1, content: Content | None = None
+) -> list[BlockKeys]:
     """The keys of this rank's pages of one pool.
 
     ``config``: SGLang's HiCacheStorageConfig. ``pieces``: groups of heads that are stored apart, so
     that engines with another tensor parallelism find theirs; then there are as many keys.
-    Raises ConfigError.
+    Without ``content`` the model's name stands for it. Raises ConfigError.
     """
-    model = model_name(config, naming)
+    model = model_name(config, naming, content)
+    digests = ((WEIGHTS, content.weights), (SETTINGS, content.settings)) if content else ()
+    # Pools hold every kind of float8 as bytes, and the option ``model`` drops SGLang's suffix.
+    is_vague = facts.dtype == "uint8" and not naming.legacy
+    dtype = (is_vague and internals.cache_dtype(config)) or facts.dtype
     ranks, rank = tensor_rank(config, facts)
     context = config.attn_cp_size * config.dcp_size
     fingerprint = Fingerprint(
         model=model,
-        dtype=facts.dtype,
+        dtype=dtype,
         block_tokens=facts.page_tokens,
         layout=f"sglang/{facts.layout}",
         tensor_parallel=ranks * pieces,
@@ -60,6 +80,7 @@ def page_keys(config: Any, facts: PoolFacts, naming: Naming, pieces: int = 1) ->
             ("kind", facts.kind),
             ("namespace", naming.namespace),
             ("pool", facts.name),
+            *digests,
         ),
     )
     outer = config.pp_rank * context + config.attn_cp_rank * config.dcp_size + config.dcp_rank
@@ -68,9 +89,9 @@ def page_keys(config: Any, facts: PoolFacts, naming: Naming, pieces: int = 1) ->
     return [BlockKeys(fingerprint, first + i, group) for i in range(pieces)]
 
 
-def model_name(config: Any, naming: Naming) -> str:
+def model_name(config: Any, naming: Naming, content: Content | None = None) -> str:
     """Raises ConfigError."""
-    model = naming.model or config.model_name
+    model = naming.model or (content.architecture if content else config.model_name)
     if not model:
         raise ConfigError("model: SGLang gives no name of the model, so it must be given")
     return str(model)[:512]
@@ -78,7 +99,7 @@ def model_name(config: Any, naming: Naming) -> str:
 
 def tensor_rank(config: Any, facts: PoolFacts) -> tuple[int, int]:
     """How many ranks have different pages of this pool, and which of them this one is."""
-    if config.is_mla_model and not _sharded(facts):
+    if internals.is_replicated(config) and not _sharded(facts):
         return 1, 0
     return config.tp_size, config.tp_rank
 
@@ -96,14 +117,14 @@ def never_loaded(config: Any, facts: PoolFacts) -> str:
     Of ranks that have the same pages only one writes. SGLang 0.5.23 lets the others write those of
     a draft model only if the backend's name is "mooncake" (``should_backup``).
     """
-    some_do_not_write = config.is_mla_model and config.tp_size > config.dcp_size
+    some_do_not_write = internals.is_replicated(config) and config.tp_size > config.dcp_size
     if not (some_do_not_write and _sharded(facts)) or facts.name == SHARDED_ALWAYS:
         return ""
     return (
         f"nothing will be loaded: each of the {config.tp_size} ranks needs its own pages of pool "
         f"{facts.name}, and with an MLA model SGLang lets only its backend for Mooncake write "
         "them. Start it behind `p2pkv mooncake-shim --` with `--hicache-storage-backend mooncake`, "
-        "or without the draft model"
+        "or without the draft model, or upgrade to SGLang 1.0"
     )
 
 
@@ -129,6 +150,6 @@ def names(keys: Sequence[BlockKeys], pages: Sequence[str], before: Sequence[str]
 
 
 __all__ = [
-    "KV", "Naming", "PoolFacts", "model_name", "names", "never_loaded", "page_hash", "page_keys",
-    "tensor_rank",
+    "KV", "Content", "Naming", "PoolFacts", "model_name", "names", "never_loaded", "page_hash",
+    "page_keys", "tensor_rank",
 ]  # fmt: skip

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta as Limit
 
@@ -20,8 +20,10 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Times in seconds."""
 
     model: str = ""
-    """Name of the model for the cache; empty: SGLang's. To be set where engines have the same model
-    under different paths, and changed when its weights change."""
+    """A name for the model in the fingerprint. Engines with different ones share nothing."""
+    naming: Literal["content", "legacy"] = "content"
+    """With "legacy", the model's name stands for its weights and settings, as in version 0.2,
+    until the weights change."""
     namespace: str = ""
     """Engines with different ones share nothing."""
     blocks_per_group: Annotated[int, Limit(ge=1, le=BATCH_PAGES)] = 1

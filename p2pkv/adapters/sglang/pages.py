@@ -125,7 +125,8 @@ def pages_of(name: str, pool: HostPool, direct: bool, pieces: int = 1) -> Pages:
 
 def page_tokens(pool: Any) -> int:
     """Indices of a page, for which a rank may hold only a share of the tokens."""
-    return int(getattr(pool, "logical_page_size", None) or pool.page_size or 1)
+    spans = (getattr(pool, name, None) for name in ("storage_page_span", "logical_page_size"))
+    return int(next(filter(None, spans), pool.page_size or 1))
 
 
 def facts(name: str, pool: Any, way: str, sizes: tuple[int, ...]) -> PoolFacts:

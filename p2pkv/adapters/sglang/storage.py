@@ -6,58 +6,85 @@ a write that fails is False, and the log tells the cause once.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple, TypeVar
 
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
-
+from p2pkv import engine_versions
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, size_of
+from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.sglang import hits
+from p2pkv.adapters.sglang import hits, internals
+from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, State
 from p2pkv.adapters.sglang.identity import KV, Naming, model_name, names, never_loaded, page_keys
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, pages_of
 from p2pkv.adapters.sglang.tally import Tally
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import ConfigError, P2PKVError
+
+with engine_versions.importing("sglang"):
+    from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
 
 log = logs.logger("p2pkv.adapters.sglang")
 
 T = TypeVar("T")
 
 CLEAR_TIMEOUT_S = 30.0
+DECLINED = True
+"""What SGLang is told of a page that must not be saved. It would log each failure, and it is ready
+for a saved page to be gone."""
 
 
 class Pool(NamedTuple):
     """A host pool: its pages, and the keys under which they are stored."""
 
     pages: Pages
-    keys: Sequence[Any]
+    keys: Sequence[BlockKeys]
 
     def names(self, pages: Sequence[str], before: Sequence[str]) -> list[bytes]:
         return names(self.keys, pages, before)
+
+
+class View(NamedTuple):
+    """The pools with the keys of one state of the engine. A call keeps to the view that it began
+    with, since the scheduler may change the weights at any time."""
+
+    pools: Mapping[str, Pool]
+    state: State
 
 
 class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     """A rank's storage. SGLang calls it from several threads.
 
     Raises ConfigError for options that are not acceptable; a cluster that does not answer is
-    logged.
+    logged. Outside an engine no weights can be seen, so the model's name stands for them.
     """
+
+    rank_keyed_mha_drafts = True
+    """Asks SGLang to have every rank save its pages of an MHA draft beside an MLA model."""
 
     def __init__(self, storage_config: Any, kwargs: Any = None) -> None:
         self._config = storage_config
         self._options, self._direct = read(storage_config.extra_config or {})
         options = self._options
-        self._naming = Naming(options.model, options.namespace, options.blocks_per_group)
-        model_name(storage_config, self._naming)  # before there is anything to be closed again
-        self._pools: dict[str, Pool] = {}
+        legacy = options.naming == "legacy"
+        self._naming = Naming(options.model, options.namespace, options.blocks_per_group, legacy)
+        if option := internals.unsupported_option(storage_config):
+            raise ConfigError(f"SGLang's {option} cannot be used with p2pkv")
+        name = model_name(storage_config, self._naming)  # before there is anything to be closed
+        self._view = View({}, OUTSIDE_AN_ENGINE)
         self._memory: set[tuple[int, int]] = set()
         self._counts_only = False
         """Whether SGLang's own pool has no memory: the others have all that is stored."""
         self._notices = Notices(log)
         self._tally = Tally()
         self._cache: Cache = options.open(log)
+        self._cache.usage.model = name
+        self._engine = Engine.of_caller()
+        if self._engine is not None:
+            self._engine.attach(self._follow, legacy=legacy)
 
     # -- the pools
 
@@ -84,15 +111,34 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         split = name == KV and self._config.should_split_heads
         pieces = self._config.tp_lcm_size // self._config.tp_size if split else 1
         pages = pages_of(name, pool, self._direct or name != KV, pieces)
-        keys = page_keys(self._config, pages.facts, self._naming, pages.pieces)
-        self._pools[name] = Pool(pages, keys)
+        pools, state = self._view
+        keys = self._keys(pages, state)
+        self._view = View({**pools, name: Pool(pages, keys)}, state)
         log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
-        if why := never_loaded(self._config, pages.facts):
+        why = never_loaded(self._config, pages.facts)
+        if why and not internals.every_rank_saves_drafts(HiCacheStorage):
             log.error("%s", why)
-        if name == KV and keys[0].rank == 0:  # stages of a pipeline may differ from each other
-            self._cache.announce(keys[0].fingerprint)
         if name == KV:
-            self._cache.usage.count_as(keys[0].fingerprint, tokens=self._config.tp_rank == 0)
+            settings = self._engine.settings if self._engine and state.content else None
+            self._announce(partial(self._cache.announce, settings=settings))
+
+    def _keys(self, pages: Pages, state: State) -> Sequence[BlockKeys]:
+        return page_keys(self._config, pages.facts, self._naming, pages.pieces, state.content)
+
+    def _announce(self, announce: Callable[[Fingerprint], None]) -> None:
+        keys = self._view.pools[KV].keys[0]
+        if keys.rank == 0:  # stages of a pipeline may differ from each other
+            announce(keys.fingerprint)
+        self._cache.usage.count_as(keys.fingerprint, tokens=self._config.tp_rank == 0)
+
+    def _follow(self, state: State) -> None:
+        pools, before = self._view
+        if state.content != before.content:
+            pools = {n: Pool(pages, self._keys(pages, state)) for n, (pages, _) in pools.items()}
+        if state != before:
+            self._view = View(pools, state)
+        if state.content != before.content and KV in pools:
+            self._announce(self._cache.announce_update)
 
     # -- whether pages are there
 
@@ -104,7 +150,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._quietly("batch_exists", lambda: self._match(keys, before(extra_info)), 0)
 
     def _match(self, pages: Sequence[str], ahead: Sequence[str]) -> int:
-        pool = self._pools.get(KV)
+        pools, state = self._view
+        if not state.loads:
+            return 0
+        pool = pools.get(KV)
         if pool is None or not pages:
             return len(pages) if self._counts_only else 0
         found = self._cache.match(pool.names(pages, ahead)) // len(pool.keys)
@@ -131,15 +180,17 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def _match_all(
         self, pages: Sequence[str], transfers: Sequence[Any], ahead: Sequence[str]
     ) -> hits.Hits:
-        wanted = [hits.Wanted(str(t.name), str(t.hit_policy.value), len(t.keys or ()))
-                  for t in transfers]  # fmt: skip
-        asked = [KV] * (KV in self._pools) + [w.name for w in wanted if w.name in self._pools]
-        columns = [self._pools[name].names(pages, ahead) for name in asked]
+        pools, state = self._view
+        if not state.loads:
+            return hits.NOTHING
+        wanted = list(map(internals.wanted, transfers))
+        asked = [KV] * (KV in pools) + [w.name for w in wanted if w.name in pools]
+        columns = [pools[name].names(pages, ahead) for name in asked]
         there = self._cache.exists([name for column in columns for name in column])
         rows, begin = {}, 0
         for name, column in zip(asked, columns, strict=True):
             flags = there[begin : begin + len(column)]
-            rows[name] = hits.whole(flags, len(self._pools[name].keys))
+            rows[name] = hits.whole(flags, len(pools[name].keys))
             begin += len(column)
         return hits.fold(rows.get(KV, [self._counts_only] * len(pages)), rows, wanted)
 
@@ -182,7 +233,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return {t.name: flags for t, flags in zip(transfers, done, strict=True)}
 
     def _load(self, jobs: Sequence[Any], ahead: Sequence[str]) -> list[list[bool]]:
-        pools = [self._pools.get(name) for name, _, _ in jobs]
+        view = self._view
+        pools = [view.pools.get(name) for name, _, _ in jobs]
         keys: list[bytes] = []
         targets: list[Any] = []
         kept = []
@@ -192,19 +244,30 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             targets += places
             kept.append(keep)
         with self._tally.reading() as count:
-            outcomes = self._cache.load(keys, targets) if keys else []
-            sizes = list(map(size_of, targets))
-            self._notices.tell_loads(outcomes, sizes)
-            whole = [o == size for o, size in zip(outcomes, sizes, strict=True)]
+            whole = self._get(view, keys, targets)
             results = self._by_page(pools, jobs, whole)
             for pool, (_, _, indices), keep, there in zip(pools, jobs, kept, results, strict=True):
                 if pool:
                     pool.pages.loaded(indices, keep, there)
-            count(sum(map(sum, results)), sum(o for o in outcomes if isinstance(o, int)))
+            count(sum(map(sum, results)), sum(map(size_of, compress(targets, whole))))
         return results
 
+    def _get(self, view: View, keys: Sequence[bytes], targets: Sequence[Any]) -> list[bool]:
+        """Returns for each value whether it has come whole, and is of the present weights."""
+        if not keys or not view.state.loads:
+            return [False] * len(keys)
+        if self._engine is not None:
+            self._engine.note_load()
+        outcomes, sizes = self._cache.load(keys, targets), list(map(size_of, targets))
+        self._notices.tell_loads(outcomes, sizes)
+        is_current = self._view.state is view.state
+        return [is_current and o == size for o, size in zip(outcomes, sizes, strict=True)]
+
     def _store(self, jobs: Sequence[Any], ahead: Sequence[str]) -> list[list[bool]]:
-        pools = [self._pools.get(name) for name, _, _ in jobs]
+        view = self._view
+        if not view.state.saves:
+            return [[DECLINED] * len(pages) for _, pages, _ in jobs]
+        pools = [view.pools.get(name) for name, _, _ in jobs]
         keys: list[bytes] = []
         values: list[Any] = []
         for pool, (_, pages, indices) in zip(pools, jobs, strict=True):
@@ -255,14 +318,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._quietly("batch_get", lambda: self._fill(keys, targets), missed)
 
     def _fill(self, pages: Sequence[str], tensors: Sequence[Any]) -> list[Any]:
-        pool = self._pools[KV]
+        view = self._view
         fresh = self.mem_pool_host.get_dummy_flat_data_page
         tensors = [fresh() if tensor is None else tensor for tensor in tensors]
-        views = [as_buffer(tensor) for tensor in tensors]
-        outcomes = self._cache.load(pool.names(pages, ()), views)
-        self._notices.tell_loads(outcomes, [view.nbytes for view in views])
-        rows = zip(outcomes, views, tensors, strict=True)
-        return [tensor if outcome == view.nbytes else None for outcome, view, tensor in rows]
+        whole = self._get(view, view.pools[KV].names(pages, ()), list(map(as_buffer, tensors)))
+        return [tensor if came else None for came, tensor in zip(whole, tensors, strict=True)]
 
     def set(
         self, key: str, value: Any = None, target_location: Any = None, target_sizes: Any = None
@@ -277,16 +337,23 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._quietly("batch_set", lambda: self._put_tensors(keys, list(values)), False)
 
     def _put_tensors(self, pages: Sequence[str], tensors: Sequence[Any]) -> bool:
-        pool = self._pools[KV]
-        return all(self._put_missing(pool.names(pages, ()), list(map(as_buffer, tensors))))
+        pools, state = self._view
+        if not state.saves:
+            return DECLINED
+        return all(self._put_missing(pools[KV].names(pages, ()), list(map(as_buffer, tensors))))
 
     # -- looking, ending
 
     def clear(self) -> bool:
-        """Delete all pages that have this engine's fingerprints, of every rank."""
+        """Delete all pages that have this engine's fingerprints, of every rank.
+
+        SGLang also calls this when an engine changes its role, which costs the others nothing.
+        """
+        if self._engine is not None and self._engine.switches_role:
+            return True
 
         def act() -> bool:
-            for prefix in {keys.prefix for pool in self._pools.values() for keys in pool.keys}:
+            for prefix in {k.prefix for pool in self._view.pools.values() for k in pool.keys}:
                 self._cache.client.delete_range(prefix, timeout=CLEAR_TIMEOUT_S)
             return True
 
@@ -306,9 +373,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def why_miss(self, key: str) -> Any:
         """Why a page is not there, for who looks for the cause by hand."""
-        return self._cache.why_miss(self._pools[KV].names([key], ())[0])
+        return self._cache.why_miss(self._view.pools[KV].names([key], ())[0])
 
     def close(self) -> None:
+        if self._engine is not None:
+            self._engine.detach(self._follow)
         self._quietly("close", self._cache.close, None)
 
     # -- trouble

@@ -1,0 +1,126 @@
+"""Which settings of an SGLang engine its pages depend on: all but those that are listed here."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from p2pkv.adapters import checkpoints
+from p2pkv.adapters.settings import HARMLESS_IN_HF_CONFIG, flatten, rope_depends_on_length
+
+HARMLESS_ARGUMENTS = {
+    # These groups say how requests come in and what is reported of them.
+    "serving": "*",
+    "observability": """log_* *_log_* *metric* *bucket* *trace* otlp_* crash_dump_folder
+        show_time_cost smg_* load_* gc_* *_logging kv_events_config stat_loggers msprobe_*
+        debug_tensor_dump_output_folder debug_tensor_dump_layers""",
+    "device": """*gpu_id* random_seed *watchdog_timeout sleep_on_idle use_ray numa_node gc_*
+        custom_sigquit_handler mlx_enable_sampling""",
+    # These decide when a page is computed and where it is kept. Its layout is in the fingerprint.
+    "schedule": """mem_fraction_static *max_* *chunk* prefill_decode_* *schedule* *priority*
+        retraction_policy *_ratio* swa_prefix_tails num_continuous_decode_steps *prefill_delayer*
+        min_free_slots_delay shortest_prefill_aging_factor *uniboost_*""",
+    "memory": "*radix* hicache_* enable_hierarchical_cache",
+    "disagg": """*disaggregation_* num_reserved_decode_tokens enable_pd_role_switch *pdmux*
+        optimistic_prefill_attempts sm_group_num encoder_*_backend encoder_*urls encoder_*_port
+        decoupled_spec_*endpoint*""",
+    # These spread the same computation over devices, which changes its rounding only. The ranks
+    # that have different pages are in the fingerprint.
+    "parallel": """*_port dist_* nnodes node_rank tp_size pp_* dp_size attn_dp_size moe_*_size
+        *dwdp_size ep_* max_ep_size elastic_ep_* load_balance_method enable_dp_* *lm_head*
+        enable_p2p_check *_attn_tp* shared_experts_tp_size""",
+    "exec.comm": "*nvtx* *nccl* *symm_mem *all_reduce *allreduce* enable_mscclpp",
+    "exec.moe": """moe_a2a_backend deepep_mode deepep_v2_mode deepep_config ep_* *eplb* expert_*
+        init_expert_location *elastic_* mooncake_ib_device""",
+    "exec.overlap": "*_batch_overlap tbo_*",
+    "exec.graph": "*cuda_graph* enable_cudagraph_gc *torch_compile*",
+    "exec.offload": "cpu_offload_gb offload_*",
+    # These act after the last layer that writes to the cache.
+    "exec.features": """*memory_saver *_cpu_backup *logit_processor *watermark* *return_*
+        sampling_* *outlines* enable_fp32_lm_head enable_prefill_weight_versions""",
+    "exec.kernel": "sampling_backend grammar_backend *flashinfer_autotune*",
+    "exec.mamba": "*radix* mamba_max_states_per_path mamba_track_interval",
+    "spec": """speculative_num_* speculative_eagle_topk speculative_accept_* speculative_ngram_*
+        speculative_adaptive* speculative_attention_mode spec_trace_dir
+        speculative_draft_model_path speculative_draft_model_revision""",
+    # The content of weights, LoRAs and media is in the keys, wherever it has come from.
+    "model": """model_path revision download_dir model_checksum weight_loader_* context_length
+        json_model_override_args remote_instance_* engine_info_bootstrap_port trust_remote_code
+        startup_weight_load_mode weight_cache_socket weight_cache_timeout
+        checkpoint_engine_wait_weights_before_ready""",
+    "lora": """enable_lora* max_* lora_paths lora_target_modules *eviction_policy lora_backend
+        lora_drain_wait_threshold""",
+    "mm": """*_worker_num allow* media_url_* *_size_mb limit_mm_data_per_request
+        mm_feature_transport enable_broadcast_mm_inputs_process mm_enable_dp_encoder""",
+}
+"""Shell patterns of the server's arguments, by SGLang's groups."""
+
+HARMLESS_VARIABLES = """RUN_ID PORT PORT_* *_PORT *_PORT_* *SERVICE_* *_IP *API_KEY *_DIR *TIMEOUT*
+    *_INTERVAL* LOG_* LOGGING_* *METRICS* OTLP_* TRACE_* PROFILE_* *NVTX* *HEALTH* GRPC_* ZMQ_*
+    BUILD_* IMAGE_TAG DISAGG* HICACHE_* MOONCAKE_* SCHEDULER_* *NEW_TOKEN* *NUMA_BIND* DP_RANK
+    SET_CPU_AFFINITY *_SIZE_MB *_CACHE_MB *WORKSPACE* *_PREALLOC_* *MAX_DISPATCH_TOKENS* *_CHECK
+    *COREDUMP* JIT_* *_PRECOMPILE* ALLOW_OVERWRITE_LONGER_CONTEXT_LEN BLOCK_NONZERO_RANK_CHILDREN
+    IS_FIRST_RANK_ON_NODE ONE_VISIBLE_DEVICE_PER_PROCESS DISABLE_OUTLINES_DISK_CACHE USE_MODELSCOPE
+    ENABLE_TORCH_COMPILE USE_CUDA_IPC_TRANSPORT USE_BREAKABLE_CUDA_GRAPH UNIFIED_RADIX_TREE_*"""
+"""Shell patterns of variables, without ``SGLANG_``. Kubernetes sets some for a service so named."""
+
+HARMLESS_IN_MODEL_CONFIG = """model_path model_weights revision sampling_defaults
+    model_override_args hf_generation_config hf_eos_token_id *think_* *context_len"""
+"""Shell patterns of the fields of SGLang's ModelConfig. Overrides count by their effect."""
+
+HARMLESS = (
+    *(f"{group}.{name}" for group, names in HARMLESS_ARGUMENTS.items() for name in names.split()),
+    *(f"environment.SGLANG_{name}" for name in HARMLESS_VARIABLES.split()),
+    *(f"*.config.{name}" for name in HARMLESS_IN_MODEL_CONFIG.split()),
+    *HARMLESS_IN_HF_CONFIG,
+)
+NAMES_A_FILE = ("_path", "_file", "_config", "_map")
+"""An argument whose name ends so counts by the content of the file that it names, if any."""
+TARGET = "target"
+
+
+def settings_of(arguments: Mapping[str, Any], facts: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the settings that count.
+
+    ``arguments``: those of the server. ``facts``: the version, and what is known of each model.
+    """
+    variables = {name: text for name, text in os.environ.items() if name.startswith("SGL")}
+    settings = flatten({**arguments, **facts, "environment": variables}, HARMLESS)
+    for name, value in arguments.items():
+        if name in settings and name.endswith(NAMES_A_FILE) and isinstance(value, str) and value:
+            with suppress(OSError, ValueError, checkpoints.UnknownWeights):  # It is no path then.
+                settings[name] = _content(Path(value))
+    if rope_depends_on_length(settings):
+        settings["context_length"] = str(facts[TARGET]["config"].context_len)
+    return settings
+
+
+def _content(path: Path) -> str:
+    return checkpoints.read(path).digest() if path.is_dir() else checkpoints.file_digest(path)
+
+
+def why_no_prefix_is_reusable(config: Any) -> str:
+    """Returns why the pages of a prefix depend on more than the prefix, or '' if they do not.
+
+    ``config``: SGLang's ModelConfig of the target model.
+    """
+    text = config.hf_text_config
+    if (
+        getattr(text, "prefix_lm", False)
+        or getattr(text, "is_causal", True) is False
+        or config.embedding_model_spec.bidirectional_attention
+    ):
+        return "the model reads its prompt both ways, so the pages of its start depend on its end"
+    rope = getattr(text, "rope_parameters", None) or getattr(text, "rope_scaling", None) or {}
+    if "long_factor" in rope:
+        name = "original_max_position_embeddings"
+        short = rope.get(name) or getattr(text, name, 0)
+        if config.context_len > short:
+            return (
+                f"with LongRoPE, SGLang turns all keys of a batch by other angles once one request "
+                f"in it is longer than {short} tokens; --context-length {short} avoids that"
+            )
+    return ""

@@ -1,0 +1,236 @@
+"""What an SGLang engine has loaded, and whether its pages may be loaded and saved right now.
+
+SGLang names a page by its tokens, and a backend saves it long after it was computed. So a page of
+old weights cannot be told from a page of new ones, and two rules keep them apart.
+
+* While weights change, nothing is loaded or saved, and a load that was under way fails.
+* If SGLang's cache holds any page when they have changed, nothing is saved until it is flushed.
+  SGLang flushes only when no request runs, and empties its queues then. Loads go on meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+from p2pkv.adapters import checkpoints, logs
+from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.sglang import configuration, internals
+from p2pkv.adapters.sglang.identity import Content
+from p2pkv.adapters.sglang.requests import RequestKeys
+from p2pkv.adapters.weights import Weights, unique
+
+log = logs.logger("p2pkv.adapters.sglang")
+
+
+class State(NamedTuple):
+    content: Content | None
+    """None if pages are named by the model's name."""
+    loads: bool
+    saves: bool
+
+
+OUTSIDE_AN_ENGINE = State(None, loads=True, saves=True)
+
+
+class Engine:
+    """Follows one scheduler, for all its backends and for as long as it lives.
+
+    Only the scheduler's thread calls it, apart from ``note_load``. No method raises: after a
+    failure nothing is loaded or saved any more.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = internals.Scheduler(scheduler)
+        self.settings: Mapping[str, str] = {}
+        self._content = self._first_content = Content("unknown", unique(), "")
+        self._weights: list[Weights] = []
+        self._listeners: dict[Callable[[State], None], bool] = {}
+        """Each backend's callback, and whether it has asked for the legacy naming."""
+        self._request_keys = RequestKeys()
+        self._completes_keys = False
+        self._is_off = False
+        self._update_began_at: int | None = None
+        """The scheduler's step at which the present update began, or None if there is none."""
+        self._flushed_at = 0
+        """The scheduler's step at the last flush."""
+        self._has_loaded = False
+        """True if pages have come from the store since the last flush."""
+        self._holds_old_pages = False
+        self._holds_unseen_pages = False
+        """True if the cache has pages from before the first backend, when no update was seen."""
+        self._is_partly_seen = False
+        """True if other ranks hold layers or experts of which this one has nothing."""
+        self._unseen_change = ""
+        """A unique digest, while the weights of such ranks may differ from what this one knows."""
+        with self._guarded():
+            if scheduler is None:
+                raise LookupError("SGLang's scheduler is not found")
+            self._inspect()
+            self._scheduler.observe(self, self._failed)
+
+    @classmethod
+    def of_caller(cls) -> Engine | None:
+        """Returns the engine that is making a backend, or None outside an engine."""
+        try:
+            scheduler = internals.scheduler_on_stack()
+        except LookupError:
+            return cls(None)
+        if scheduler is None:
+            return None
+        if not hasattr(scheduler, "p2pkv_engine"):
+            scheduler.p2pkv_engine = cls(scheduler)
+        engine: Engine = scheduler.p2pkv_engine
+        return engine
+
+    def _inspect(self) -> None:
+        arguments, models = internals.server_arguments(), self._scheduler.models()
+        self._is_partly_seen = max(arguments["parallel.pp_size"], arguments["parallel.ep_size"]) > 1
+        facts: dict[str, Any] = {"version": internals.version()}
+        for number, model in enumerate(models):
+            name = f"draft{number}" if number else configuration.TARGET
+            facts[name] = model.facts
+            with suppress(OSError, checkpoints.UnknownWeights):
+                code = arguments["model.trust_remote_code"]
+                facts[name]["files"] = checkpoints.companions(model.folder(), code=code)
+            self._weights.append(self._weights_of(model, arguments))
+        self.settings = configuration.settings_of(arguments, facts)
+        config = facts[configuration.TARGET]["config"]
+        architecture = (config.hf_config.architectures or ["unknown"])[0]
+        weights = self._digest(Weights.spot_check)
+        self._content = self._first_content = Content(
+            architecture, weights, digest_of(self.settings)
+        )
+        if why := configuration.why_no_prefix_is_reusable(config):
+            self._turn_off(why)
+        self._holds_unseen_pages = self._scheduler.steps > 0
+
+    def _weights_of(self, model: internals.Model, arguments: Mapping[str, Any]) -> Weights:
+        try:
+            if self._scheduler.is_serving:
+                if self._scheduler.is_amid_update:
+                    raise RuntimeError("the backend is attached while the weights are away")
+                raise checkpoints.UnknownWeights("the backend is attached to a running engine")
+            if arguments["model.weight_cache_mode"] != "off":
+                raise checkpoints.UnknownWeights("the weights come from SGLang's weight cache")
+            checkpoint = model.checkpoint()
+        except checkpoints.UnknownWeights as why:
+            checkpoint = None
+            log.warning("%s, so the weights are named by a sample of this rank's memory", why)
+            if self._is_partly_seen:
+                self._unseen_change = unique()
+        experts_move = bool(arguments["exec.moe.enable_eplb"])
+        return Weights(model.module, checkpoint, moves=lambda n: experts_move and "experts" in n)
+
+    def _digest(self, read: Callable[[Weights], str]) -> str:
+        target, *others = filter(None, (*map(read, self._weights), self._unseen_change))
+        return digest_of({"target": target, "others": str(others)}) if others else target
+
+    # -- for the backends
+
+    def attach(self, listener: Callable[[State], None], *, legacy: bool) -> None:
+        """Tells the listener the state, now and whenever it changes."""
+        self._listeners[listener] = legacy
+        if self._holds_unseen_pages and not legacy:
+            self._note_old_pages()
+        self._publish()
+
+    def detach(self, listener: Callable[[State], None]) -> None:
+        self._listeners.pop(listener, None)
+
+    def note_load(self) -> None:
+        """Call this before pages are loaded."""
+        self._has_loaded = True
+
+    @property
+    def switches_role(self) -> bool:
+        return self._scheduler.switches_role
+
+    def _publish(self) -> None:
+        loads = not self._is_off and self._update_began_at is None
+        for listener, legacy in list(self._listeners.items()):
+            by_name = legacy and self._content == self._first_content
+            self._completes_keys |= not by_name
+            content = None if by_name else self._content
+            listener(State(content, loads, saves=loads and not self._holds_old_pages))
+
+    # -- for the scheduler
+
+    def update_begins(self, writes: bool) -> None:
+        with self._guarded():
+            if self._update_began_at is None:
+                self._update_began_at = self._scheduler.steps
+                self._publish()
+            if writes and not self._is_off:
+                self._note_complete_loads()
+                if self._is_partly_seen:
+                    self._unseen_change = unique()
+
+    def update_ends(self) -> None:
+        """An update may take many requests, so this one need not be its last."""
+        with self._guarded():
+            if self._is_off or self._scheduler.is_amid_update:
+                return
+            if self._note_complete_loads():
+                self._unseen_change = ""
+            ran_meanwhile = self._scheduler.steps != self._update_began_at
+            changed = self._read_weights(Weights.digest)
+            holds_pages = self._has_loaded or self._scheduler.steps != self._flushed_at
+            if (changed or ran_meanwhile) and (holds_pages or self._scheduler.has_offloads_queued):
+                self._note_old_pages()
+            self._update_began_at = None
+            self._publish()
+
+    def flushed(self) -> None:
+        """A trainer that writes to the model's memory itself tells of it only by a flush."""
+        with self._guarded():
+            if self._is_off:
+                return
+            self._scheduler.forget_encoded_media()
+            self._flushed_at, self._has_loaded = self._scheduler.steps, False
+            changed = self._update_began_at is None and self._read_weights(Weights.spot_check)
+            if not self._scheduler.has_offloads_queued:
+                self._holds_old_pages = self._holds_unseen_pages = False
+            elif changed:
+                self._note_old_pages()
+            self._publish()
+
+    def admits(self, request: internals.Request) -> None:
+        if self._completes_keys:  # Also when it is off, since all ranks must have the same keys.
+            with self._guarded():
+                self._request_keys.complete(request)
+
+    def _note_complete_loads(self) -> bool:
+        """Returns True if the target model has loaded all its tensors anew."""
+        target, *_ = [weights.update_ended() for weights in self._weights]
+        return target
+
+    def _read_weights(self, read: Callable[[Weights], str]) -> bool:
+        """Returns True if they have changed."""
+        before = self._content
+        self._content = before._replace(weights=self._digest(read))
+        return self._content != before
+
+    def _note_old_pages(self) -> None:
+        if not self._holds_old_pages:
+            log.warning("SGLang may hold pages of other weights: none is saved until /flush_cache")
+        self._holds_old_pages = True
+
+    # -- trouble
+
+    @contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            self._failed(error)
+
+    def _failed(self, error: Exception) -> None:
+        self._turn_off(f"the engine cannot be followed: {error!r}", error)
+
+    def _turn_off(self, why: str, error: Exception | None = None) -> None:
+        if not self._is_off:
+            log.error("nothing is loaded or saved: %s", why, exc_info=error)
+            self._is_off = True
+            self._publish()

@@ -1,0 +1,317 @@
+"""All that the adapter knows of SGLang beyond its storage interface, and what differs by version.
+
+A storage backend is told page hashes and a served name. It is not told which weights are loaded,
+when they change, or which request a page belongs to. But it is made in the scheduler's process and
+on its stack, so it finds the scheduler there and wraps a few methods of that one instance.
+tests/engines/test_fit_sglang.py checks every name that is used here against SGLang.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from p2pkv.adapters import checkpoints
+from p2pkv.adapters.sglang import hits
+
+SCHEDULER_MODULE = "sglang.srt.managers.scheduler"
+TOUCHES_WEIGHTS = re.compile("Weight|MemoryOccupation").search
+"""Matches the classes of the control requests that may change the weights or their memory."""
+WRITES_WEIGHTS = re.compile("^UpdateWeights?From|^(?!End).*WeightUpdate").search
+"""Matches those among them that bring new weights, or let a trainer write them."""
+SWITCHES_ROLE = "PdRoleSwitchReqInput"
+"""The class of the control request that turns a prefill engine into a decode engine, or back."""
+
+SAFETENSORS = ("*.safetensors",)
+FILES_OF_LOADERS = {
+    "auto": ("*.safetensors", "*.bin", "*.pt"),
+    "safetensors": SAFETENSORS, "fastsafetensors": SAFETENSORS, "instanttensor": SAFETENSORS,
+    "runai_streamer": SAFETENSORS, "sharded_state": SAFETENSORS, "layered": SAFETENSORS,
+    "bitsandbytes": SAFETENSORS, "flash_rl": SAFETENSORS,
+    "mistral": ("consolidated*.safetensors",), "pt": ("*.pt",), "gguf": ("*.gguf",),
+}  # fmt: skip
+"""The files that each ``--load-format`` reads. Any other loader has its weights from elsewhere."""
+
+
+# -- the configuration of a storage backend
+
+
+def is_replicated(config: Any) -> bool:
+    """Returns True if all tensor-parallel ranks have the same pages.
+
+    Since 1.0 an MLA model may have layers that are split among ranks, so the two facts differ.
+    """
+    return bool(getattr(config, "is_rank_replicated", config.is_mla_model))
+
+
+def cache_dtype(config: Any) -> str:
+    """Returns the type of the cache's elements, which 1.0 appends to the model's name, or ''."""
+    found = re.search(r"-dtype_(\w+)$", config.model_name or "")
+    return found[1] if found else ""
+
+
+def unsupported_option(config: Any) -> str:
+    """Returns an option of 1.0 under which pages are cut in a way that our keys do not tell."""
+    if getattr(config, "kv_sharded_store", False):
+        return "--enable-kv-cache-sharding"
+    if getattr(config, "unified_suffixes", None) or getattr(config, "unified_pool_plans", None):
+        return "--hicache-storage-key-scheme unified"
+    return ""
+
+
+def wanted(transfer: Any) -> hits.Wanted:
+    """Returns which pages of its pool a PoolTransfer needs. Blocks have come with 1.0."""
+    policy, block = str(transfer.hit_policy.value), getattr(transfer, "block_pages", 1)
+    return hits.Wanted(str(transfer.name), policy, len(transfer.keys or ()), block)
+
+
+def every_rank_saves_drafts(storage_base: type) -> bool:
+    """Returns True if a backend may ask for the draft pages of every rank, as it may since 1.0."""
+    return hasattr(storage_base, "rank_keyed_mha_drafts")
+
+
+# -- the engine
+
+
+def server_arguments() -> dict[str, Any]:
+    """Returns the arguments as SGLang has resolved them, named like ``model.kv_cache_dtype``."""
+    context = import_module("sglang.srt.runtime_context").get_context()
+    namespace_of = import_module("sglang.srt.arg_groups.arg_utils").namespace_of
+    groups = namespace_of(type(context.server_args))
+    resolved = context.resolved_server_args_dict()
+    return {f"{groups.get(name, 'other')}.{name}": value for name, value in resolved.items()}
+
+
+def version() -> str:
+    return str(import_module("sglang").__version__)
+
+
+class Model(NamedTuple):
+    """A model that the engine runs: its target, or a draft."""
+
+    runner: Any
+
+    @property
+    def module(self) -> Any:
+        return self.runner.model
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """Returns what SGLang has made of the model's files and of its own arguments."""
+        return {"config": self.runner.model_config, "cache_dtype": self.runner.kv_cache_dtype}
+
+    def folder(self) -> Path:
+        """Returns where the model's files are. Raises UnknownWeights."""
+        config = self.runner.model_config
+        if Path(config.model_path).exists():
+            return Path(config.model_path)
+        revision = getattr(config.hf_config, "_commit_hash", None) or config.revision
+        downloads = self.runner.load_config.download_dir
+        return checkpoints.hub_snapshot(config.model_path, revision, downloads)
+
+    def checkpoint(self) -> checkpoints.Checkpoint:
+        """Returns what the model has loaded at the start. Raises UnknownWeights."""
+        loader = self.runner.load_config.load_format
+        loader = getattr(loader, "value", loader)
+        if loader not in FILES_OF_LOADERS:
+            raise checkpoints.UnknownWeights(
+                f"the loader {loader!r} reads no files that p2pkv knows"
+            )
+        if getattr(self.module, "secondary_weights", None):
+            raise checkpoints.UnknownWeights("the model loads a second checkpoint")
+        formats = getattr(self.module, "allow_patterns_overrides", None) or FILES_OF_LOADERS[loader]
+        # A snapshot of the hub never changes, and may be downloaded after the process has begun.
+        is_local = Path(self.runner.model_config.model_path).exists()
+        began_ns = int(import_module("psutil").Process().create_time() * 1e9) if is_local else None
+        return checkpoints.read(self.folder(), formats=formats, unchanged_since_ns=began_ns)
+
+
+class Observer(Protocol):
+    """What is told of the scheduler's work, on its thread. No method may raise."""
+
+    def update_begins(self, writes: bool) -> None: ...
+    def update_ends(self) -> None: ...
+    def flushed(self) -> None: ...
+    def admits(self, request: Request) -> None: ...
+
+
+class Scheduler:
+    """The scheduler of this process, which may still be within its ``__init__``."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+        self.switches_role = False
+        """True while the engine changes its role, for which SGLang clears its storage backend."""
+
+    @property
+    def is_serving(self) -> bool:
+        return hasattr(self._scheduler, "_request_dispatcher")
+
+    @property
+    def steps(self) -> int:
+        """Returns the number of batches that the engine has run."""
+        return int(getattr(self._scheduler, "forward_ct", 0))
+
+    @property
+    def is_amid_update(self) -> bool:
+        """Returns True while a trainer may write to the weights, or their memory is given away."""
+        updater = self._scheduler.weight_updater
+        return updater._session is not None or "weights" in updater.offload_tags
+
+    @property
+    def has_offloads_queued(self) -> bool:
+        """Returns True if a decode engine has pages on their way out, which outlive a flush."""
+        offloads = self._scheduler.decode_offload_manager
+        return offloads is not None and bool(offloads.ongoing_backup)
+
+    def models(self) -> list[Model]:
+        """Returns the target model, and then the drafts."""
+        workers = filter(None, (self._scheduler.tp_worker, self._scheduler.draft_worker))
+        return [Model(runner) for each in workers for _, runner in each.weight_update_runners()]
+
+    def forget_encoded_media(self) -> None:
+        """0.5.23 keeps the output of a vision encoder through a flush, also after an update."""
+        encoded = import_module("sglang.srt.managers.mm_schedule").embedding_cache
+        if encoded is not None:
+            encoded.clear()
+
+    def observe(self, observer: Observer, failed: Callable[[Exception], None]) -> None:
+        """Tells the observer of all that follows, or calls ``failed``."""
+
+        def wrap_all() -> None:
+            try:
+                self._wrap_all(observer)
+            except Exception as error:
+                failed(error)
+
+        if self.is_serving:
+            wrap_all()
+        else:  # The radix cache and the dispatcher are made after the backend.
+            _follow(self._scheduler, "init_request_dispatcher", wrap_all)
+
+    def _wrap_all(self, observer: Observer) -> None:
+        scheduler = self._scheduler
+        dispatch = scheduler._request_dispatcher
+
+        def dispatch_and_tell(message: Any) -> Any:
+            kind = type(message).__name__
+            self.switches_role = kind == SWITCHES_ROLE
+            if not TOUCHES_WEIGHTS(kind):
+                return dispatch(message)
+            observer.update_begins(bool(WRITES_WEIGHTS(kind)))
+            output = dispatch(message)
+            observer.update_ends()
+            return output
+
+        def admit(request: Any) -> None:
+            if not hasattr(request, "p2pkv_admitted"):  # A retracted request is queued again.
+                request.p2pkv_admitted = True
+                observer.admits(Request(request, scheduler))
+
+        scheduler._request_dispatcher = dispatch_and_tell
+        _follow(scheduler.tree_cache, "reset", observer.flushed)
+        _precede(scheduler, "_add_request_to_queue", admit)
+        _precede(scheduler, "_prefetch_kvcache", admit)
+
+
+def scheduler_on_stack() -> Any:
+    """Returns the scheduler that is making a backend, or None if a program of its own does.
+
+    Raises LookupError if the caller is an engine, and its scheduler is not among the callers.
+    """
+    frame, in_engine = sys._getframe(), False
+    while frame := frame.f_back:  # type: ignore[assignment]
+        if frame.f_globals.get("__name__") == SCHEDULER_MODULE:
+            in_engine = True
+            if hasattr(found := frame.f_locals.get("self"), "tp_worker"):
+                return found
+    if in_engine:
+        raise LookupError(SCHEDULER_MODULE)
+    return None
+
+
+def _follow(owner: Any, name: str, after: Callable[[], None]) -> None:
+    method = getattr(owner, name)
+
+    def followed(*arguments: Any, **keywords: Any) -> Any:
+        result = method(*arguments, **keywords)
+        after()
+        return result
+
+    setattr(owner, name, followed)
+
+
+def _precede(owner: Any, name: str, before: Callable[[Any], None]) -> None:
+    method = getattr(owner, name)
+
+    def preceded(req: Any, *arguments: Any, **keywords: Any) -> Any:
+        before(req)
+        return method(req, *arguments, **keywords)
+
+    setattr(owner, name, preceded)
+
+
+# -- requests
+
+
+class Request:
+    """A request that has not met the radix cache yet.
+
+    Its page hashes begin with its ``extra_key`` and its ``cache_salt``, and go on with its tokens.
+    """
+
+    def __init__(self, request: Any, scheduler: Any) -> None:
+        self._request = request
+        self._scheduler = scheduler
+
+    @property
+    def key(self) -> str:
+        return self._request.extra_key or ""
+
+    @property
+    def lora_id(self) -> str | None:
+        """Returns what stands for its LoRA in the key: a random id, or a hash of name and path."""
+        return self._request.lora_id or None
+
+    @property
+    def has_own_embeddings(self) -> bool:
+        request = self._request
+        return request.input_embeds is not None or request.positional_embed_overrides is not None
+
+    def media_beside_tokens(self) -> list[int]:
+        """Returns the hashes of the media that neither the tokens nor the salt tell of.
+
+        Most models put the hash of a medium's features in the place of its tokens. 1.0 itself
+        salts the requests of the other models.
+        """
+        request = self._request
+        if request.multimodal_inputs is None or hasattr(request, "bind_multimodal_cache_namespace"):
+            return []
+        hashes = [int(item.pad_value) for item in request.multimodal_inputs.mm_items]
+        return [] if set(hashes) <= set(request.origin_input_ids) else hashes
+
+    def lora(self) -> Any:
+        """Returns its LoRA, as loaded into host memory."""
+        return self._scheduler.tp_worker.model_runner.lora_manager.loras[self.lora_id]
+
+    def set_key(self, key: str) -> None:
+        """Keeps the name of its LoRA in KV events, which SGLang looks up by the key."""
+        scheduler, request = self._scheduler, self._request
+        request.extra_key = key
+        if self.lora_id:
+            scheduler._record_kv_event_lora_name(request, None)
+
+
+def lora_settings(lora: Any) -> dict[str, Any]:
+    return {"config": lora.config.hf_config, "added_tokens": lora.config.added_tokens_config}
+
+
+def lora_tensors(lora: Any) -> Iterator[tuple[str, Any]]:
+    for layer in lora.layers:
+        yield from layer.weights.items()
+    yield from lora.embedding_layers.items()
+    yield from lora.added_tokens_embeddings.items()
