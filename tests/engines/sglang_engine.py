@@ -1,51 +1,177 @@
-"""An SGLang engine in a process of its own, on a CPU: two generations of one prompt.
+"""An SGLang engine in a process of its own, on a CPU.
 
-Run as a program with the engine's arguments in JSON, and tests/engines/sglang_cpu on PYTHONPATH;
-prints one line of JSON for each generation.
+Importing SGLang takes far longer than starting a tiny engine, and an engine has three processes.
+So one fork server imports it, and all these processes are forked.
 """
 
 from __future__ import annotations
 
 import json
-import sys
-import time
-from typing import Any
+import multiprocessing
+import os
+import secrets
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest import mock
 
-PROMPT = "The quick brown fox jumps over the lazy dog. " * 14
-BACKUP_TIMEOUT_S = 60.0
+from sglang_pages import PAGE, backend, with_stand_ins
 
+from p2pkv.testing.cluster import Cluster, wait_for
 
-def main(model: str, arguments: dict[str, Any]) -> None:
-    import sglang
-
-    engine = sglang.Engine(
-        model_path=model,
-        device="cpu",
-        dtype="float32",
-        attention_backend="torch_native",
-        sampling_backend="pytorch",
-        disable_overlap_schedule=True,
-        mem_fraction_static=0.1,
-        max_total_tokens=4096,
-        context_length=1024,
-        page_size=16,
-        log_level="info",
-        **arguments,
-    )
-    for _ in range(2):
-        begin = time.perf_counter()
-        (result,) = engine.generate([PROMPT], {"temperature": 0, "max_new_tokens": 12})
-        said = {
-            "tokens": result["output_ids"],
-            "prompt": result["meta_info"]["prompt_tokens"],
-            "cached": result["meta_info"]["cached_tokens"],
-            "details": result["meta_info"].get("cached_tokens_details"),
-            "seconds": time.perf_counter() - begin,
-        }
-        print("SAID " + json.dumps(said), flush=True)
-    sys.stdin.readline()  # whoever started this has seen that all is stored
-    engine.shutdown()
+ON_A_CPU = {
+    "device": "cpu", "dtype": "float32", "attention_backend": "torch_native",
+    "sampling_backend": "pytorch", "disable_overlap_schedule": True, "mem_fraction_static": 0.1,
+    "max_total_tokens": 4096, "context_length": 1024, "page_size": PAGE,
+    "skip_tokenizer_init": True, "log_level": "info", "sleep_on_idle": True,
+}  # fmt: skip
+HICACHE = {
+    "enable_hierarchical_cache": True, "hicache_io_backend": "direct", "hicache_ratio": 2.0,
+    "hicache_mem_layout": "page_first_direct", "hicache_write_policy": "write_through",
+    "hicache_storage_prefetch_policy": "wait_complete",
+}  # fmt: skip
+ENVIRONMENT = {
+    "SGLANG_USE_CPU_ENGINE": "1", "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1",
+    "GLOO_SOCKET_IFNAME": "lo", "SGLANG_HOST_IP": "127.0.0.1",
+}  # fmt: skip
+PRELOADED = ["sglang.srt.entrypoints.engine", "sglang.srt.models.registry"]
 
 
-if __name__ == "__main__":
-    main(sys.argv[1], json.loads(sys.argv[2]))
+def with_p2pkv(cluster: Cluster, zero_copy: bool = True, **options: Any) -> dict[str, Any]:
+    """Returns the arguments of an engine that stores its pages in the cluster."""
+    extra = backend(cluster, zero_copy, **options) | {"prefetch_threshold": PAGE}
+    return HICACHE | {
+        "hicache_storage_backend": "dynamic",
+        "hicache_storage_backend_extra_config": json.dumps(extra),
+    }
+
+
+class Answer(NamedTuple):
+    tokens: list[int]
+    loaded: int
+    """The tokens of the prompt that have come from the store."""
+
+
+class Engine:
+    """The test's side. The engine starts beside the test, and the first call waits for it."""
+
+    def __init__(self, model: Path, log: Path, **arguments: Any) -> None:
+        self._log = log
+        log.touch()
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload(PRELOADED)
+        self._calls, theirs = context.Pipe()
+        given = ON_A_CPU | {"model_path": str(model)} | arguments
+        self._process = context.Process(target=main, args=(given, theirs, log))
+        with theirs, mock.patch.dict(os.environ, with_stand_ins() | ENVIRONMENT):
+            self._process.start()
+
+    @property
+    def log(self) -> str:
+        return self._log.read_text(errors="replace")
+
+    def call(self, name: str, **arguments: Any) -> Any:
+        """Calls a method of ``Served``."""
+        try:
+            self._calls.send((name, arguments))
+            return self._calls.recv()
+        except (EOFError, OSError):
+            raise AssertionError(f"the engine has ended:\n{self.log[-8000:]}") from None
+
+    def ask(self, prompt: list[int], **request: Any) -> Answer:
+        """The pages stay in the engine's own cache, and may not be saved yet."""
+        answer: Answer = self.call("generate", input_ids=prompt, **request)
+        return answer
+
+    def flush(self) -> None:
+        """SGLang refuses a flush while it has pages to save, so this waits for them too."""
+        wait_for(lambda: self.call("flush"), "the engine does not become idle", 120.0)
+
+    def serve(self, prompt: list[int], **request: Any) -> Answer:
+        """Afterwards the engine has saved what it saves, and has no pages itself."""
+        answer = self.ask(prompt, **request)
+        self.flush()
+        return answer
+
+    def compute(self, prompt: list[int], **request: Any) -> list[int]:
+        """Returns the right answer: under a new salt, no cache has a page of the prompt."""
+        return self.serve(prompt, cache_salt=secrets.token_hex(), **request).tokens
+
+    def close(self) -> None:
+        self._calls.close()
+        self._process.join(120)
+        self._process.kill()
+
+
+class Served:
+    """The engine's side."""
+
+    def __init__(self, arguments: dict[str, Any]) -> None:
+        import sglang
+
+        self.engine = sglang.Engine(**arguments)
+
+    def generate(self, **request: Any) -> Answer:
+        greedy = {"temperature": 0, "max_new_tokens": 8, "ignore_eos": True}
+        result = self.engine.generate(sampling_params=greedy, **request)
+        details = result["meta_info"].get("cached_tokens_details") or {}
+        return Answer(result["output_ids"], details.get("storage") or 0)
+
+    def flush(self) -> bool:
+        return bool(self.engine.flush_cache().success)
+
+    def method(self, name_of_method: str, **arguments: Any) -> None:
+        """Calls a method of SGLang's Engine, which must succeed."""
+        result = getattr(self.engine, name_of_method)(**arguments)
+        assert result[0] if isinstance(result, tuple) else getattr(result, "success", True), result
+
+    def update_from_disk(self, path: str, flush: bool) -> bool:
+        from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqInput
+
+        request = UpdateWeightFromDiskReqInput(model_path=path, flush_cache=flush)
+        return bool(self._manager("update_weights_from_disk", request, None)[0])
+
+    def update_from_tensors(self, path: str, only: str = "", loader: str | None = None) -> None:
+        """Sends the tensors whose names contain ``only``, in two buckets."""
+        from safetensors.torch import load_file
+
+        tensors = [
+            pair for pair in load_file(f"{path}/model.safetensors").items() if only in pair[0]
+        ]
+        for bucket in filter(None, (tensors[::2], tensors[1::2])):
+            self.method(
+                "update_weights_from_tensor", named_tensors=bucket, load_format=loader,
+                flush_cache=False,
+            )  # fmt: skip
+
+    def attach(self, extra: str) -> bool:
+        """Returns False while the engine is not idle."""
+        return bool(self._manager("attach_hicache_storage", "dynamic", extra).success)
+
+    def detach(self) -> None:
+        result = self._manager("detach_hicache_storage")
+        assert result.success, result
+
+    def clear_storage(self) -> None:
+        assert self._manager("clear_hicache_storage").success
+
+    def _manager(self, name: str, *arguments: Any) -> Any:
+        call = getattr(self.engine.tokenizer_manager, name)(*arguments)
+        return self.engine.loop.run_until_complete(call)
+
+
+def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
+    with log.open("a") as lines:
+        os.dup2(lines.fileno(), 1)
+        os.dup2(lines.fileno(), 2)
+    multiprocessing.set_start_method("fork", force=True)
+    with mock.patch.object(multiprocessing, "set_start_method"):  # SGLang would choose "spawn".
+        served = Served(arguments)
+    try:
+        with suppress(EOFError):
+            while True:
+                name, given = calls.recv()
+                calls.send(getattr(served, name)(**given))
+    finally:
+        served.engine.shutdown()

@@ -1,4 +1,5 @@
-"""Host pools of SGLang, and a program that stores or loads pages by its own backend for Mooncake.
+"""What the tests with SGLang share, and a program that stores or loads pages by SGLang's own
+backend for Mooncake.
 
     p2pkv mooncake-shim -- python sglang_pages.py store
 
@@ -8,7 +9,9 @@ with tests/engines/sglang_cpu on PYTHONPATH; prints one line of JSON.
 from __future__ import annotations
 
 import json
+import os
 import sys
+from pathlib import Path
 from typing import Any
 
 LAYERS, HEADS, WIDTH, PAGE, TOKENS = 2, 4, 16, 16, 512
@@ -17,6 +20,26 @@ MOONCAKE = {
     "master_server_address": "unused:1", "metadata_server": "P2PHANDSHAKE", "protocol": "tcp",
     "local_hostname": "localhost", "global_segment_size": 0, "check_server": False,
 }  # fmt: skip
+STAND_INS = Path(__file__).parent / "sglang_cpu"
+PATIENCE = {"lookup_timeout_s": 5.0, "transfer_timeout_s": 10.0, "compute_bytes_per_s": 0}
+
+
+def with_stand_ins() -> dict[str, str]:
+    """Returns the environment of a process that is to do without a GPU."""
+    paths = filter(None, [str(STAND_INS), os.environ.get("PYTHONPATH")])
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+
+
+def backend(cluster: Any, zero_copy: bool = True, **options: Any) -> dict[str, Any]:
+    """Returns what ``--hicache-storage-backend-extra-config`` says to use the cluster."""
+    where = {"etcd_endpoints": ",".join(cluster.etcd.endpoints), "cluster": cluster.name}
+    return {
+        "backend_name": "p2pkv",
+        "module_path": "p2pkv.adapters.sglang",
+        "class_name": "P2PKVStorage",
+        "interface_v1": int(zero_copy),
+        "p2pkv": {"cache": PATIENCE, **where, **options},
+    }
 
 
 def host_pool(layout: str = "page_first", dtype: Any = None, heads: int = HEADS) -> Any:

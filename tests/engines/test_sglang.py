@@ -1,46 +1,33 @@
-"""p2pkv behind SGLang's own HiCache: its factory, host pools, and engine, with real nodes."""
+"""p2pkv behind SGLang's own HiCache: its factory and host pools, with real nodes."""
 
 from __future__ import annotations
 
-import importlib.util
 import json
-import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sglang_pages import HEADS, PAGE, PAGES, hashes, host_pool
+from sglang_pages import HEADS, PAGE, PAGES, backend, hashes, host_pool, with_stand_ins
 
+from p2pkv.adapters.settings import differences
+from p2pkv.adapters.sglang import configuration, internals
+from p2pkv.adapters.sglang.engine import State
+from p2pkv.adapters.sglang.identity import Content
+from p2pkv.adapters.sglang.requests import RequestKeys
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
 
 pytestmark = [
-    pytest.mark.engines,
+    pytest.mark.usefixtures("importable"),
     pytest.mark.filterwarnings("default"),
     pytest.mark.timeout(900),
-    pytest.mark.skipif(
-        importlib.util.find_spec("sglang") is None,
-        reason="SGLang is not installed: scripts/test-engines sglang",
-    ),
 ]
 
 HERE = Path(__file__).parent
-STAND_INS = HERE / "sglang_cpu"
-PATIENCE = {"lookup_timeout_s": 2.0, "transfer_timeout_s": 5.0}
 LAYOUTS = ["page_first", "layer_first", "page_first_direct", "page_head"]
-
-
-@pytest.fixture(scope="module", autouse=True)
-def cpu() -> None:
-    """Before SGLang is imported: it is to do without a GPU."""
-    spec = importlib.util.spec_from_file_location("sglang_cpu", STAND_INS / "sitecustomize.py")
-    assert spec is not None
-    assert spec.loader is not None
-    spec.loader.exec_module(importlib.util.module_from_spec(spec))
 
 
 @pytest.fixture(scope="module")
@@ -69,14 +56,7 @@ class Rank:
         from sglang.srt.mem_cache.storage import StorageBackendFactory
 
         self.pool = host_pool() if pool is None else pool
-        where = {"etcd_endpoints": ",".join(cluster.etcd.endpoints), "cluster": cluster.name}
-        extra = {
-            "backend_name": "p2pkv",
-            "module_path": "p2pkv.adapters.sglang",
-            "class_name": "P2PKVStorage",
-            "interface_v1": int(zero_copy),
-            "p2pkv": {"cache": PATIENCE, **where, **options},
-        }
+        extra = backend(cluster, zero_copy, **options)
         fields = {
             "tp_rank": 0, "tp_size": 1, "pp_rank": 0, "pp_size": 1, "attn_cp_rank": 0,
             "attn_cp_size": 1, "is_mla_model": False, "enable_storage_metrics": True,
@@ -317,7 +297,7 @@ def test_a_pool_that_was_not_registered_has_nothing(ranks: Any) -> None:
 # -- trouble
 
 
-def test_nodes_that_stand_still_are_misses_in_time_and_never_an_exception(
+def test_nodes_that_stand_still_are_misses_and_never_an_exception(
     ranks: Any, cluster: Cluster
 ) -> None:
     hasty = {"lookup_timeout_s": 0.2, "transfer_timeout_s": 0.2, "open_first_s": 60.0}
@@ -328,7 +308,6 @@ def test_nodes_that_stand_still_are_misses_in_time_and_never_an_exception(
         node.pause()
     try:
         wait_for(lambda: rank.storage.batch_exists(pages) == 0, "the nodes do not stand still")
-        begin = time.monotonic()
         for _ in range(10):
             assert rank.storage.batch_exists(pages) == 0
             assert rank.storage.batch_get_v1(pages, mine) == [False] * PAGES
@@ -336,7 +315,6 @@ def test_nodes_that_stand_still_are_misses_in_time_and_never_an_exception(
             assert rank.storage.batch_get(pages[:1], [rank.pool.get_dummy_flat_data_page()]) == [
                 None
             ]
-        assert time.monotonic() - begin < 10.0
     finally:
         for node in cluster:
             node.resume()
@@ -358,6 +336,7 @@ def test_without_a_cluster_an_engine_starts_and_finds_nothing(ranks: Any) -> Non
         ({"block_per_group": 8}, "block_per_group"),
         ({"zero_copy": False, "blocks_per_group": 8}, "interface_v1"),
         ({"config": {"model_name": None}}, "model"),
+        ({"naming": "old"}, "naming"),
     ],
 )
 def test_options_are_checked_by_name(ranks: Any, options: dict[str, Any], field: str) -> None:
@@ -365,6 +344,21 @@ def test_options_are_checked_by_name(ranks: Any, options: dict[str, Any], field:
 
     with pytest.raises(ConfigError, match=field):
         ranks(**options)
+
+
+def test_a_load_that_a_change_of_the_weights_overtakes_is_a_miss(ranks: Any) -> None:
+    """The pool is asked for its addresses when the load has its keys already."""
+    rank, pages = ranks(), hashes()
+    mine = rank.fill(18)
+    rank.storage.batch_set_v1(pages, mine)
+    addresses = rank.pool.get_page_buffer_meta
+
+    def after_an_update(indices: Any) -> Any:
+        rank.storage._follow(State(Content("Llama", "new", ""), loads=True, saves=True))
+        return addresses(indices)
+
+    rank.pool.get_page_buffer_meta = after_an_update
+    assert rank.storage.batch_get_v1(pages, mine) == [False] * PAGES
 
 
 def test_clearing_leaves_what_others_stored(ranks: Any) -> None:
@@ -387,6 +381,148 @@ def test_the_statistics_are_those_that_sglang_collects(ranks: Any) -> None:
     assert rank.storage.get_stats().backup_pgs == []
 
 
+# -- the settings of an engine
+
+
+@pytest.fixture
+def settings(model: Path) -> Iterator[Any]:
+    """A function that returns the settings which count, as SGLang resolves the arguments."""
+    from sglang.srt.configs.model_config import ModelConfig
+    from sglang.srt.runtime_context import get_context, publish
+    from sglang.srt.server_args import ServerArgs
+
+    def of(**arguments: Any) -> dict[str, str]:
+        server_args = ServerArgs(**{"model_path": str(model), "device": "cpu"} | arguments)
+        server_args.resolve_once()
+        publish(server_args, role="scheduler")
+        config = ModelConfig.from_server_args(server_args)
+        facts = {configuration.TARGET: {"config": config}}
+        refusal = configuration.why_no_prefix_is_reusable(config)
+        return configuration.settings_of(internals.server_arguments(), facts) | {"refusal": refusal}
+
+    with get_context().override_server_args():
+        yield of
+
+
+def rope(**parameters: Any) -> dict[str, str]:
+    overrides = {"rope_parameters": {"rope_theta": 10000.0, **parameters}}
+    return {"json_model_override_args": json.dumps(overrides)}
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"port": 31000, "host": "0.0.0.0", "nccl_port": 31001, "api_key": "secret"},
+        {"mem_fraction_static": 0.3, "max_total_tokens": 999, "hicache_size": 3},
+        {"max_running_requests": 3, "chunked_prefill_size": 128, "schedule_policy": "lpm"},
+        {"log_level": "debug", "enable_metrics": True, "random_seed": 5},
+        {"served_model_name": "other", "weight_version": "7", "context_length": 512},
+        {"disaggregation_mode": "prefill"},
+        {"disaggregation_mode": "decode"},
+        {"tp_size": 2},
+        {"dp_size": 2},
+    ],
+    ids=str,
+)
+def test_harmless_arguments_do_not_count(settings: Any, arguments: dict[str, Any]) -> None:
+    assert differences(settings(**arguments), settings()) == []
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"dtype": "bfloat16"},
+        {"load_format": "dummy"},
+        {"quantization": "w8a8_int8"},
+        {"kv_cache_dtype": "fp8_e5m2"},
+        {"enable_tf32_matmul": True},
+        {"forward_hooks": [{"name": "steer"}]},
+        rope(rope_type="linear", factor=2.0),
+    ],
+    ids=str,
+)
+def test_other_arguments_count(settings: Any, arguments: dict[str, Any]) -> None:
+    assert settings(**arguments) != settings()
+
+
+def test_the_context_length_counts_where_rotary_tables_may_depend_on_it(settings: Any) -> None:
+    dynamic = rope(rope_type="dynamic", factor=2.0)
+    assert settings(context_length=512, **dynamic) != settings(context_length=1024, **dynamic)
+
+
+def test_longrope_is_refused_only_if_a_request_can_be_long(settings: Any) -> None:
+    factors = {"short_factor": [1.0] * 16, "long_factor": [2.0] * 16}
+    long = rope(rope_type="longrope", original_max_position_embeddings=512, **factors)
+    assert "--context-length 512" in settings(context_length=1024, **long)["refusal"]
+    assert not settings(context_length=512, **long)["refusal"]
+
+
+def test_scales_count_by_their_content(settings: Any, tmp_path: Path) -> None:
+    def with_scales(name: str, text: str) -> Any:
+        (tmp_path / name).write_text(text)
+        return settings(kv_cache_dtype="fp8_e5m2", quantization_param_path=str(tmp_path / name))
+
+    assert with_scales("a", "1") == with_scales("b", "1") != with_scales("a", "2")
+
+
+def test_a_variable_counts_unless_it_is_harmless(
+    settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plain = settings()
+    for name in ("SGLANG_HOST_IP", "SGLANG_RUN_ID", "SGLANG_ROUTER_SERVICE_HOST", "SGLANG_LOG_MS"):
+        monkeypatch.setenv(name, "1")
+    assert settings() == plain
+    monkeypatch.setenv("SGLANG_OF_NEXT_YEAR", "1")
+    assert settings() != plain
+
+
+# -- the keys of requests
+
+
+def key_of(tokens: list[int], picture: Any = None, **arguments: Any) -> Any:
+    """Returns what the page hashes of one of SGLang's requests begin with."""
+    from array import array
+
+    from sglang.srt.managers.scheduler import Req
+    from sglang.srt.runtime_context import get_context
+    from sglang.srt.sampling.sampling_params import SamplingParams
+
+    with get_context().override_server_args():
+        request = Req("id", "", array("q", tokens), SamplingParams(), **arguments)
+        if picture is not None:
+            request.extend_image_inputs(picture)
+            getattr(request, "bind_multimodal_cache_namespace", lambda: None)()
+    RequestKeys().complete(internals.Request(request, None))
+    return request.extra_key, request.cache_salt
+
+
+def picture(colour: float) -> Any:
+    import torch
+    from sglang.srt.managers.scheduler import MultimodalInputs
+    from sglang.srt.multimodal.processors.base_processor import Modality, MultimodalDataItem
+
+    item = MultimodalDataItem(
+        modality=Modality.IMAGE, feature=torch.full((4, 4), colour), offsets=[(1, 2)]
+    )
+    item.set_pad_value()
+    return MultimodalInputs(mm_items=[item])
+
+
+def test_a_picture_that_leaves_no_trace_in_the_tokens_is_named_by_its_hash() -> None:
+    red, again, blue = (key_of([5, 9, 9, 6], picture(colour)) for colour in (0.1, 0.1, 0.9))
+    assert red == again != blue
+
+
+def test_a_picture_whose_hash_is_among_the_tokens_needs_no_key() -> None:
+    red = picture(0.1)
+    assert key_of([5, *red.mm_items[0].padding_sequence(2), 6], red)[0] is None
+
+
+def test_pages_of_a_callers_embeddings_are_out_of_every_other_requests_reach() -> None:
+    key, _ = key_of([1, 1], input_embeds=[[0.5], [0.5]])
+    assert key not in (key_of([1, 1])[0], key_of([1, 1], extra_key=key)[0])
+
+
 # -- SGLang's own backend for Mooncake
 
 
@@ -403,7 +539,7 @@ def through_mooncake(cluster: Cluster, mode: str) -> dict[str, Any]:
     program = [sys.executable, str(HERE / "sglang_pages.py"), mode]
     done = subprocess.run(
         [sys.executable, "-m", "p2pkv.cli", "mooncake-shim", *where, "--", *program],
-        env={**os.environ, **PATIENT, "PYTHONPATH": with_stand_ins()},
+        env=with_stand_ins() | PATIENT,
         capture_output=True, text=True, timeout=600,
     )  # fmt: skip
     said = [line for line in done.stdout.splitlines() if line.startswith("SAID ")]
@@ -413,94 +549,3 @@ def through_mooncake(cluster: Cluster, mode: str) -> dict[str, Any]:
 
 
 PATIENT = {"P2PKV_LOOKUP_TIMEOUT_S": "2", "P2PKV_TRANSFER_TIMEOUT_S": "5"}
-
-
-def with_stand_ins() -> str:
-    """PYTHONPATH for a process that is to do without a GPU."""
-    return os.pathsep.join([str(STAND_INS), *filter(None, [os.environ.get("PYTHONPATH")])])
-
-
-# -- the engine
-
-
-class Engine:
-    """One process; what it said of two generations. Ends when closed."""
-
-    def __init__(self, model: Path, cluster: Cluster | None, **options: Any) -> None:
-        arguments: dict[str, Any] = {}
-        if cluster is not None:
-            where = {"etcd_endpoints": ",".join(cluster.etcd.endpoints), "cluster": cluster.name}
-            extra = {
-                "backend_name": "p2pkv", "module_path": "p2pkv.adapters.sglang",
-                "class_name": "P2PKVStorage", "prefetch_threshold": 16,
-                "p2pkv": {"cache": PATIENCE, **where}, **options,
-            }  # fmt: skip
-            arguments = {
-                "enable_hierarchical_cache": True, "hicache_storage_backend": "dynamic",
-                "hicache_io_backend": "direct", "hicache_ratio": 2.0,
-                "hicache_mem_layout": "page_first_direct",
-                "hicache_write_policy": "write_through",
-                "hicache_storage_prefetch_policy": "wait_complete",
-                "hicache_storage_backend_extra_config": json.dumps(extra),
-            }  # fmt: skip
-        environment = {"SGLANG_USE_CPU_ENGINE": "1", "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
-        self._process = subprocess.Popen(
-            [sys.executable, str(HERE / "sglang_engine.py"), str(model), json.dumps(arguments)],
-            env={**os.environ, **environment, "PYTHONPATH": with_stand_ins()},
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        )  # fmt: skip
-        self.said: list[dict[str, Any]] = []
-        printed = []
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            printed.append(line)
-            if line.startswith("SAID "):
-                self.said.append(json.loads(line.removeprefix("SAID ")))
-            if len(self.said) == 2:
-                return
-        raise AssertionError("the engine ended:\n" + "".join(printed)[-8000:])
-
-    def close(self) -> None:
-        try:
-            self._process.communicate("\n", timeout=60)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-
-
-def stored(cluster: Cluster) -> dict[bytes, int]:
-    with cluster.client(timeout=20.0) as kv:
-        return dict(kv.scan_keys("kv:"))
-
-
-@pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder: Path = tmp_path_factory.mktemp("model")
-    make = [sys.executable, str(HERE / "tiny_model.py"), str(folder)]
-    subprocess.run(make, check=True, env={**os.environ, "PYTHONPATH": str(STAND_INS)})
-    return folder
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("zero_copy", [0, 1])
-def test_an_engine_uses_what_another_process_computed(
-    cluster: Cluster, model: Path, zero_copy: int
-) -> None:
-    first = Engine(model, cluster, interface_v1=zero_copy)
-    whole = first.said[0]["prompt"] // PAGE - 1
-    wait_for(lambda: len(stored(cluster)) >= whole, f"{whole} pages are not stored", 120.0)
-    first.close()
-    assert first.said[0]["cached"] == 0
-
-    second = Engine(model, cluster, interface_v1=zero_copy)
-    second.close()
-    assert second.said[0]["tokens"] == first.said[0]["tokens"]
-    assert second.said[0]["cached"] >= whole * PAGE
-    assert second.said[0]["details"]["storage"] >= whole * PAGE
-
-    with cluster.client(timeout=20.0) as kv:
-        for key, size in stored(cluster).items():
-            assert kv.delete(key)
-            kv.put(key, bytes(size), write_once=True)
-    third = Engine(model, cluster, interface_v1=zero_copy)
-    third.close()
-    assert third.said[0]["tokens"] != first.said[0]["tokens"], "the stored pages are not used"

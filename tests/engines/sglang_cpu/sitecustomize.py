@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import importlib.abc
 import importlib.util
+import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
@@ -71,6 +73,27 @@ def never_pin(module: Any) -> None:
     base.__init__ = __init__
 
 
+class TorchWithoutPins:
+    """Stands for ``torch`` in a module that asks for pinned tensors without looking for a GPU."""
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(sys.modules["torch"], name)
+        if name not in ("tensor", "zeros"):
+            return found
+        return lambda *args, **kwargs: found(*args, **{**kwargs, "pin_memory": False})
+
+
+def never_pin_loras(module: Any) -> None:
+    module.torch.Tensor.pin_memory = lambda tensor: tensor
+    module.torch = TorchWithoutPins()
+
+
+def find_ninja() -> None:
+    """SGLang compiles its hash function, and the environment of a test is not activated."""
+    with suppress(ImportError):
+        os.environ["PATH"] += os.pathsep + importlib.import_module("ninja").BIN_DIR
+
+
 def define_operators() -> None:
     import torch
 
@@ -82,11 +105,16 @@ def define_operators() -> None:
 
 
 AFTER: dict[str, Callable[[ModuleType], None]] = {
+    "sglang.srt.lora.backend.torch_backend": never_pin_loras,
+    "sglang.srt.lora.layers": never_pin_loras,
     "sglang.srt.mem_cache.pool_host.base": never_pin,
     "sglang.srt.mem_cache.pool_host.common": stand_in_for_pinned_memory,
     "sglang.srt.mem_cache.pool_host.mha": stand_in_for_copies,
 }
-BEFORE: dict[str, Callable[[], None]] = {"torchvision": define_operators}
+BEFORE: dict[str, Callable[[], None]] = {
+    "sglang.srt.mem_cache.cpp_utils.native_hash": find_ninja,
+    "torchvision": define_operators,
+}
 
 
 class Finder(importlib.abc.MetaPathFinder):

@@ -1,0 +1,312 @@
+"""Whether the adapter fits the installed SGLang, without a model or a GPU.
+
+SGLang's own radix cache, cache controller and host pool run here on a real node. The test plays the
+scheduler's part. What the adapter uses of the scheduler is compared with SGLang's source.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import pkgutil
+import re
+from array import array
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from threading import Event
+from typing import Any
+
+import pytest
+from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
+
+from p2pkv.adapters.sglang import configuration, hits, internals
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.cluster import Cluster, wait_for
+
+pytestmark = [
+    pytest.mark.usefixtures("importable"),
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.timeout(600),
+]
+
+PAGES = 6
+PROMPT = array("q", range(PAGES * PAGE))
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(1, etcd=etcd, reset_after_s=600.0, fence_after_s=500.0) as cluster:
+        yield cluster
+
+
+class Tree:
+    """SGLang's cache of one engine, with the adapter as its storage."""
+
+    def __init__(self, server_args: Any) -> None:
+        import torch
+        from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator
+        from sglang.srt.mem_cache.cache_init_params import CacheInitParams
+        from sglang.srt.mem_cache.memory_pool import MHATokenToKVPool, ReqToTokenPool
+        from sglang.srt.mem_cache.registry import TreeCacheBuildContext, create_unified_radix_cache
+
+        self.device = MHATokenToKVPool(
+            TOKENS, PAGE, torch.float32, HEADS, WIDTH, LAYERS, "cpu", False
+        )
+        self.slots = PagedTokenToKVPoolAllocator(
+            TOKENS, PAGE, torch.float32, "cpu", self.device, False
+        )
+        parameters = CacheInitParams(
+            disable=False, req_to_token_pool=ReqToTokenPool(4, TOKENS, "cpu", False),
+            token_to_kv_pool_allocator=self.slots, page_size=PAGE,
+            tp_cache_group=torch.distributed.group.WORLD,
+        )  # fmt: skip
+        without_host_memory = TreeCacheBuildContext(
+            server_args=server_args, params=parameters, is_hybrid_swa=False, is_hybrid_ssm=False,
+            enable_hierarchical_cache=False, disable_radix_cache=False, tp_worker=None,
+            model_config=None, tp_size=1, tp_rank=0, tp_group=None,
+        )  # fmt: skip
+        self.cache = create_unified_radix_cache(without_host_memory)
+        self.cache.init_hicache(server_args, parameters)
+        self.controller = self.cache.cache_controller
+
+    def until(self, condition: Callable[[], Any], what: str) -> None:
+        """Does what the scheduler does in each step."""
+
+        def step() -> Any:
+            self.cache.check_hicache_events()
+            return condition()
+
+        wait_for(step, what)
+
+    def compute(self) -> Any:
+        """Fills and caches the pages of the prompt, and waits for their save. Returns them."""
+        from sglang.srt.mem_cache.base_prefix_cache import InsertParams
+        from sglang.srt.mem_cache.radix_cache import RadixKey
+
+        slots = self.slots.alloc(len(PROMPT))
+        for layer in (*self.device.k_buffer, *self.device.v_buffer):
+            layer.uniform_()
+        cache = self.cache
+        cache.insert(InsertParams(key=RadixKey(PROMPT), value=slots))
+        self.until(lambda: not (cache.ongoing_write_through or cache.ongoing_backup), "no save")
+        return self.contents(slots)
+
+    def contents(self, slots: Any) -> Any:
+        import torch
+
+        return torch.stack([each[slots] for each in (*self.device.k_buffer, *self.device.v_buffer)])
+
+    def match(self) -> Any:
+        from sglang.srt.mem_cache.base_prefix_cache import MatchPrefixParams
+        from sglang.srt.mem_cache.radix_cache import RadixKey
+
+        return self.cache.match_prefix(MatchPrefixParams(key=RadixKey(PROMPT)))
+
+    def queue(self, name: str) -> Any:
+        """Begins the prefetch of a request with the prompt. Returns the request's handle."""
+        from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle
+
+        handle = CacheRequestHandle(rid=name, attempt_id=0)
+        self.cache.prefetch_from_storage(handle, self.match().last_host_node, PROMPT)
+        assert self.cache.has_ongoing_prefetch(handle)
+        return handle
+
+    def fetch(self, name: str = "request") -> int:
+        """Returns the tokens of the prompt that are in host memory after a prefetch."""
+        handle = self.queue(name)
+        self.until(lambda: self.cache.check_prefetch_progress(handle), "the prefetch does not end")
+        return int(self.match().host_hit_length)
+
+    def load(self) -> Any:
+        """Returns the pages of the prompt, brought from host memory to the device."""
+        node = self.match().best_match_node
+        assert self.cache.load_back(node)
+        self.cache.ready_to_load_host_cache()
+        self.until(lambda: not self.cache.ongoing_load_back, "the pages do not reach the device")
+        root = self.cache.root_node_handle(None)
+        return self.contents(self.cache.tree_core.collect_full_device_indices(node, root))
+
+    def before_loads(self, act: Callable[[], object]) -> None:
+        """Has SGLang's thread act between a lookup and its load, before all earlier acts."""
+        get = self.controller.page_get_func
+
+        def act_and_get(*arguments: Any) -> Any:
+            act()
+            return get(*arguments)
+
+        self.controller.page_get_func = act_and_get
+
+    @property
+    def used_host_tokens(self) -> int:
+        pool = self.controller.mem_pool_host
+        return int(pool.size - pool.available_size())
+
+
+@pytest.fixture
+def zero_copy() -> bool:
+    return True
+
+
+@pytest.fixture
+def trees(cluster: Cluster, zero_copy: bool) -> Iterator[tuple[Tree, Tree]]:
+    import torch
+    from sglang.srt.runtime_context import SpawnRanks, get_context, publish
+
+    with cluster.client(timeout=60.0) as kv:
+        kv.delete_range("kv:")
+    extra = backend(cluster, zero_copy) | {"prefetch_threshold": PAGE}
+    arguments = get_context().override_server_args(
+        device="cpu", page_size=PAGE, served_model_name="tiny", enable_hierarchical_cache=True,
+        hicache_ratio=2.0, hicache_io_backend="direct", hicache_mem_layout="page_first_direct",
+        hicache_write_policy="write_through", hicache_storage_prefetch_policy="wait_complete",
+        hicache_storage_backend="dynamic", hicache_storage_backend_extra_config=json.dumps(extra),
+    )  # fmt: skip
+    with ExitStack() as stack:
+        publish(stack.enter_context(arguments), role="scheduler", ranks=SpawnRanks(0))
+        torch.distributed.init_process_group(
+            "gloo", store=torch.distributed.HashStore(), rank=0, world_size=1
+        )
+        stack.callback(torch.distributed.destroy_process_group)
+        made = Tree(get_context().server_args), Tree(get_context().server_args)
+        for tree in made:
+            stack.callback(tree.controller.detach_storage_backend)
+        yield made
+
+
+def keys(cluster: Cluster) -> list[bytes]:
+    with cluster.client(timeout=60.0) as kv:
+        return [key for key, _ in kv.scan_keys("kv:")]
+
+
+@pytest.mark.parametrize("zero_copy", [True, False])
+def test_a_miss_a_save_and_a_hit(trees: tuple[Tree, Tree], cluster: Cluster) -> None:
+    writer, reader = trees
+    assert reader.fetch("first") == 0
+    computed = writer.compute()
+    assert len(keys(cluster)) == PAGES
+    assert reader.fetch("second") == len(PROMPT)
+    assert reader.load().equal(computed)
+
+
+def test_a_load_that_fails_ends_the_hit_before_the_lost_page(
+    trees: tuple[Tree, Tree], cluster: Cluster
+) -> None:
+    writer, reader = trees
+    computed = writer.compute()
+    (lost,) = (key for key in keys(cluster) if key.endswith(hashes(PAGES)[4].encode()))
+    with cluster.client(timeout=60.0) as kv:
+        reader.before_loads(lambda: kv.delete(lost))
+        assert reader.fetch() == 4 * PAGE
+    assert reader.load().equal(computed[:, : 4 * PAGE])
+    reader.until(lambda: reader.used_host_tokens == 4 * PAGE, "host memory is not given back")
+
+
+def test_a_request_that_is_aborted_during_its_load_leaves_nothing_behind(
+    trees: tuple[Tree, Tree],
+) -> None:
+    """A request that is preempted is queued again in the same way."""
+    from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
+
+    writer, reader = trees
+    computed, loading, aborted = writer.compute(), Event(), Event()
+    reader.before_loads(aborted.wait)
+    reader.before_loads(loading.set)
+    handle = reader.queue("request")
+    try:
+        reader.until(loading.is_set, "the load does not begin")
+        reader.cache.finish(handle, CacheRequestOutcome.ABORT)
+    finally:
+        aborted.set()
+    reader.until(lambda: reader.used_host_tokens == 0, "host memory is not given back")
+    assert reader.fetch("again") == len(PROMPT)
+    assert reader.load().equal(computed)
+
+
+# -- what the adapter uses beyond the storage interface
+
+MEMBERS = {
+    "managers.scheduler:Scheduler": """tp_worker draft_worker tree_cache weight_updater forward_ct
+        decode_offload_manager init_request_dispatcher _request_dispatcher _add_request_to_queue
+        _prefetch_kvcache _record_kv_event_lora_name""",
+    "managers.scheduler:Req": """extra_key lora_id input_embeds positional_embed_overrides
+        multimodal_inputs origin_input_ids""",
+    "managers.scheduler:SchedulerWeightUpdaterManager": "_session offload_tags",
+    "managers.tp_worker:TpModelWorker": "model_runner weight_update_runners",
+    "speculative.base_spec_worker:BaseSpecWorker": "weight_update_runners",
+    "model_executor.model_runner:ModelRunner": """model model_config load_config kv_cache_dtype
+        lora_manager""",
+    "configs.model_config:ModelConfig": """model_path revision hf_config hf_text_config context_len
+        embedding_model_spec""",
+    "configs.embedding_model_spec:EmbeddingModelSpec": "bidirectional_attention",
+    "configs.load_config:LoadConfig": "load_format download_dir",
+    "disaggregation.decode_kvcache_offload_manager:DecodeKVCacheOffloadManager": "ongoing_backup",
+    "lora.lora_manager:LoRAManager": "loras",
+    "lora.lora:LoRAAdapter": "config layers embedding_layers added_tokens_embeddings",
+    "lora.lora:LoRALayer": "weights",
+    "lora.lora_config:LoRAConfig": "hf_config added_tokens_config",
+    "managers.mm_schedule": "embedding_cache",
+    "mem_cache.multimodal_cache:MultiModalStaticCache": "clear",
+}
+
+
+def of_sglang(name: str) -> Any:
+    return pkgutil.resolve_name(f"sglang.srt.{name}")
+
+
+@pytest.mark.parametrize("owner", MEMBERS)
+def test_the_members_that_the_adapter_uses_exist(owner: str) -> None:
+    found = of_sglang(owner)
+    known = {*dir(found), *getattr(found, "__annotations__", ())}
+    known.update(re.findall(r"self\.(\w+)", inspect.getsource(found)))
+    assert set(MEMBERS[owner].split()) - known == set()
+
+
+def test_the_scheduler_calls_what_the_adapter_wraps_by_its_name() -> None:
+    scheduler = of_sglang("managers.scheduler:Scheduler")
+    assert scheduler.__module__ == internals.SCHEDULER_MODULE
+    source = inspect.getsource(scheduler)
+    for call in ("_request_dispatcher(", "_add_request_to_queue(", "_prefetch_kvcache("):
+        assert f"self.{call}" in source
+    assert "self.tree_cache.reset()" in inspect.getsource(scheduler.flush_cache)
+    start = inspect.getsource(scheduler.__init__)
+    order = [
+        "init_model_worker(",
+        "build_kv_cache(",
+        "init_weight_updater(",
+        "init_request_dispatcher(",
+    ]
+    assert sorted(order, key=start.index) == order
+    assert of_sglang("constants:GPU_MEMORY_TYPE_WEIGHTS") == "weights"
+    assert of_sglang(f"managers.io_struct:{internals.SWITCHES_ROLE}")
+
+
+def test_every_request_that_reaches_the_weight_updater_is_taken_for_an_update() -> None:
+    source = inspect.getsource(of_sglang("managers.scheduler:Scheduler").init_request_dispatcher)
+    routes = dict(re.findall(r"(\w+),\s+self\.weight_updater\.(\w+)", source))
+    assert all(map(internals.TOUCHES_WEIGHTS, routes))
+    writers = {routes[kind] for kind in routes if internals.WRITES_WEIGHTS(kind)}
+    assert set(routes.values()) - writers == {
+        "init_weights_update_group", "destroy_weights_update_group", "end_weight_update",
+        "get_weights_by_name", "check_weights", "release_memory_occupation",
+        "resume_memory_occupation",
+    }  # fmt: skip
+
+
+def test_the_arguments_that_the_adapter_reads_exist() -> None:
+    from sglang.srt.runtime_context import get_context
+
+    with get_context().override_server_args(device="cpu"):
+        arguments = internals.server_arguments()
+    assert {name.rpartition(".")[0] for name in arguments} >= set(configuration.HARMLESS_ARGUMENTS)
+    assert set(arguments) >= {
+        "parallel.pp_size", "parallel.ep_size", "model.trust_remote_code",
+        "model.weight_cache_mode", "exec.moe.enable_eplb",
+    }  # fmt: skip
+    assert set(internals.FILES_OF_LOADERS) <= set(of_sglang("configs.load_config:LoadFormat"))
+    assert internals.version()
+
+
+def test_a_policy_of_hits_that_sglang_has_is_known() -> None:
+    for policy in of_sglang("mem_cache.hicache_storage:PoolHitPolicy"):
+        transfer = of_sglang("mem_cache.hicache_storage:PoolTransfer")("swa", hit_policy=policy)
+        assert hits.served([True], internals.wanted(transfer)) == {1}

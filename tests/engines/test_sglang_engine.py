@@ -1,0 +1,406 @@
+"""Whole SGLang engines on one cluster: equal ones share their pages, and no other ones do.
+
+Three engines serve most tests. ``old`` and ``twin`` have equal weights, and ``new`` differs from
+them in one tensor. Only ``twin`` is ever updated.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+import tiny_model
+from sglang_engine import HICACHE, Answer, Engine, with_p2pkv
+from sglang_pages import PAGE, with_stand_ins
+
+from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.etcd_server import EtcdCluster
+from p2pkv.testing.cluster import Cluster, wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
+
+PROMPT = random.Random(0).choices(range(2, 512), k=6 * PAGE + 3)
+LONGER = PROMPT + random.Random(1).choices(range(2, 512), k=4 * PAGE)
+WHOLE = 6 * PAGE
+"""So many tokens of the prompt fill pages."""
+CHANGED = "model.layers.0.self_attn.o_proj.weight"
+"""The one tensor in which the new weights differ."""
+LORAS = {"enable_lora": True, "lora_backend": "torch_native", "max_lora_rank": 4,
+         "lora_target_modules": ["o_proj"]}  # fmt: skip
+
+Start = Callable[..., Engine]
+
+
+class Folders(NamedTuple):
+    old: Path
+    copy: Path
+    new: Path
+    lora: Path
+
+
+def write_lora(folder: Path, seed: int, alpha: int = 8) -> Path:
+    import torch
+    from safetensors.torch import save_file
+
+    torch.manual_seed(seed)
+    name = f"base_model.model.{CHANGED.removesuffix('.weight')}"
+    shapes = {"lora_A": (4, tiny_model.HIDDEN), "lora_B": (tiny_model.HIDDEN, 4)}
+    config = {"peft_type": "LORA", "r": 4, "lora_alpha": alpha, "target_modules": ["o_proj"]}
+    folder.mkdir(exist_ok=True)
+    tensors = {f"{name}.{half}.weight": torch.randn(shape) for half, shape in shapes.items()}
+    save_file(tensors, folder / "adapter_model.safetensors")
+    (folder / "adapter_config.json").write_text(json.dumps(config))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory: pytest.TempPathFactory) -> Folders:
+    from safetensors.torch import load_file, save_file
+
+    home = tmp_path_factory.mktemp("models")
+    made = Folders(*(home / name for name in Folders._fields))
+    subprocess.run(
+        [sys.executable, tiny_model.__file__, str(made.old)], check=True, env=with_stand_ins()
+    )
+    shutil.copytree(made.old, made.copy)
+    shutil.copytree(made.old, made.new)
+    tensors = load_file(made.old / "model.safetensors")
+    tensors[CHANGED] = -tensors[CHANGED]
+    save_file(tensors, made.new / "model.safetensors")
+    return made
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
+    with Cluster(1, etcd=etcd, reset_after_s=600.0, fence_after_s=500.0) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _emptied(cluster: Cluster) -> None:
+    with cluster.client(timeout=60.0) as kv:
+        kv.delete_range("kv:")
+
+
+def stored(cluster: Cluster) -> dict[bytes, int]:
+    with cluster.client(timeout=60.0) as kv:
+        return dict(kv.scan_keys("kv:"))
+
+
+def starter(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
+    with ExitStack() as engines:
+
+        def start(model: Path, **arguments: Any) -> Engine:
+            engine = Engine(model, tmp_path_factory.mktemp("engine") / "log", **arguments)
+            engines.callback(engine.close)
+            return engine
+
+        yield start
+
+
+start = pytest.fixture(starter, name="start")
+start_for_all = pytest.fixture(starter, name="start_for_all", scope="module")
+
+
+@pytest.fixture(scope="module")
+def old(start_for_all: Start, folders: Folders, cluster: Cluster) -> Engine:
+    paths = [f"style={write_lora(folders.lora, seed=1)}"]
+    engine = start_for_all(
+        folders.old, served_model_name="chat", lora_paths=paths, **LORAS, **with_p2pkv(cluster)
+    )
+    engine.flush()
+    return engine
+
+
+@pytest.fixture(scope="module")
+def updatable(start_for_all: Start, folders: Folders, cluster: Cluster, old: Engine) -> Engine:
+    """It starts when ``old`` has read its LoRA, and finds another one under that name and path."""
+    harmless = {
+        "served_model_name": "other", "random_seed": 7, "max_total_tokens": 2048,
+        "context_length": 512, "max_running_requests": 3, "chunked_prefill_size": 4 * PAGE,
+        "log_requests": True, "hicache_ratio": 3.0, "watchdog_timeout": 999,
+        "lora_paths": [f"style={write_lora(folders.lora, seed=2)}"],
+    }  # fmt: skip
+    return start_for_all(folders.copy, **LORAS, **with_p2pkv(cluster) | harmless)
+
+
+@pytest.fixture
+def twin(updatable: Engine, folders: Folders) -> Iterator[Engine]:
+    yield updatable
+    updatable.flush()
+    assert updatable.call("update_from_disk", path=str(folders.copy), flush=True)
+
+
+@pytest.fixture(scope="module")
+def new(start_for_all: Start, folders: Folders, cluster: Cluster) -> Engine:
+    return start_for_all(folders.new, served_model_name="chat", **with_p2pkv(cluster))
+
+
+def shares(writer: Engine, reader: Engine) -> bool:
+    """Returns True if the reader loads a new prompt of the writer. Its answer must be right."""
+    prompt = random.sample(PROMPT, len(PROMPT))
+    print(f"prompt = {prompt}")
+    writer.serve(prompt)
+    answer = reader.serve(prompt)
+    assert answer.tokens == reader.compute(prompt)
+    assert answer.loaded in (0, WHOLE)
+    return answer.loaded == WHOLE
+
+
+# -- what an engine has loaded
+
+
+def test_equal_weights_share_whatever_their_folder_name_and_harmless_settings(
+    old: Engine, twin: Engine
+) -> None:
+    assert shares(old, twin)
+    assert shares(twin, old)
+
+
+def test_one_other_tensor_under_the_same_served_name_shares_nothing(
+    new: Engine, old: Engine
+) -> None:
+    assert old.compute(PROMPT) != new.compute(PROMPT)
+    assert not shares(old, new)
+
+
+@pytest.mark.parametrize("zero_copy", [False, True])
+def test_the_answer_comes_from_the_stored_pages(
+    start: Start, folders: Folders, cluster: Cluster, old: Engine, zero_copy: bool
+) -> None:
+    engine = old if zero_copy else start(folders.old, **with_p2pkv(cluster, zero_copy))
+    right = engine.serve(PROMPT)
+    assert (right.loaded, engine.serve(PROMPT)) == (0, Answer(right.tokens, WHOLE))
+    with cluster.client(timeout=60.0) as kv:
+        for key, size in stored(cluster).items():
+            assert kv.delete(key)
+            kv.put(key, bytes(size), write_once=True)
+    assert engine.serve(PROMPT).tokens != right.tokens
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        ({"load_format": "dummy"}, "named by a sample of this rank's memory"),
+        ({"json_model_override_args": '{"rms_norm_eps": 0.5}'}, "rms_norm_eps: 0.5, not 1e-06"),
+    ],
+    ids=["dummy", "override"],
+)
+def test_the_same_folder_loaded_in_another_way_shares_nothing(
+    start: Start, folders: Folders, cluster: Cluster, old: Engine, arguments: Any, said: str
+) -> None:
+    other = start(folders.old, **arguments, **with_p2pkv(cluster))
+    assert not shares(other, old)
+    assert not shares(old, other)
+    assert shares(other, other)
+    assert said in other.log
+
+
+def test_a_model_that_reads_its_prompt_both_ways_saves_nothing(
+    start: Start, folders: Folders, cluster: Cluster
+) -> None:
+    engine = start(
+        folders.old, json_model_override_args='{"prefix_lm": true}', **with_p2pkv(cluster)
+    )
+    assert not shares(engine, engine)
+    assert not stored(cluster)
+    assert engine.log.count("nothing is loaded or saved: the model reads its prompt both") == 1
+
+
+# -- what belongs to a request
+
+
+def test_a_lora_is_named_by_its_content(old: Engine, twin: Engine, tmp_path: Path) -> None:
+    of_old = old.serve(PROMPT, lora_path="style").tokens
+    of_twin = twin.serve(PROMPT, lora_path="style")
+    assert of_twin == Answer(twin.compute(PROMPT, lora_path="style"), 0)
+    assert of_twin.tokens != of_old
+    assert twin.serve(PROMPT).loaded == 0
+
+    for name, alpha in (("equal", 8), ("scaled", 16)):
+        path = str(write_lora(tmp_path / name, seed=1, alpha=alpha))
+        twin.call("method", name_of_method="load_lora_adapter", lora_name=name, lora_path=path)
+    assert twin.serve(PROMPT, lora_path="equal") == Answer(of_old, WHOLE)
+    assert twin.serve(PROMPT, lora_path="scaled").loaded == 0
+
+
+def test_salts_keep_requests_apart(old: Engine, twin: Engine) -> None:
+    old.serve(PROMPT, cache_salt="a")
+    assert [twin.serve(PROMPT, cache_salt=s).loaded for s in (None, "b", "a")] == [0, 0, WHOLE]
+
+
+# -- weights that change
+
+
+def by_tensors(engine: Engine, folder: Path, **arguments: Any) -> None:
+    engine.call("method", name_of_method="begin_weight_update")
+    engine.call("update_from_tensors", path=str(folder), **arguments)
+    engine.call("method", name_of_method="end_weight_update")
+
+
+def from_disk(engine: Engine, folder: Path, flush: bool = True) -> None:
+    assert engine.call("update_from_disk", path=str(folder), flush=flush)
+
+
+def after_a_release(engine: Engine, folder: Path) -> None:
+    engine.call("method", name_of_method="release_memory_occupation")
+    engine.call("method", name_of_method="resume_memory_occupation", tags=["weights"])
+    by_tensors(engine, folder)
+    engine.call(
+        "method", name_of_method="resume_memory_occupation", tags=["kv_cache", "cuda_graph"]
+    )
+
+
+@pytest.mark.parametrize("update", [from_disk, by_tensors, after_a_release])
+def test_an_updated_engine_leaves_its_peers_for_those_with_its_new_weights(
+    old: Engine, twin: Engine, new: Engine, folders: Folders, cluster: Cluster, update: Any
+) -> None:
+    of_old = twin.serve(PROMPT).tokens
+    before = stored(cluster)
+    update(twin, folders.new)
+    assert stored(cluster) == before
+    answer = twin.serve(PROMPT)
+    assert answer.loaded == 0
+    assert answer.tokens != of_old
+    assert new.serve(PROMPT) == Answer(answer.tokens, WHOLE)
+    assert old.serve(PROMPT) == Answer(of_old, WHOLE)
+    assert shares(new, twin)
+
+
+def test_pages_of_the_old_weights_that_no_flush_has_removed_are_not_saved(
+    twin: Engine, new: Engine, folders: Folders, cluster: Cluster
+) -> None:
+    other = PROMPT[::-1]
+    of_new = new.serve(other).tokens
+    twin.ask(PROMPT)
+    from_disk(twin, folders.new, flush=False)
+    assert twin.ask(other) == Answer(of_new, WHOLE)
+    mixed = twin.serve(LONGER).tokens
+    assert twin.serve(LONGER) == Answer(new.compute(LONGER), 0)
+    assert new.serve(LONGER).tokens != mixed
+    assert shares(twin, new)
+    assert "none is saved until /flush_cache" in twin.log
+
+
+def test_nothing_is_loaded_or_saved_amid_an_update(
+    old: Engine, twin: Engine, folders: Folders, cluster: Cluster
+) -> None:
+    old.serve(PROMPT)
+    before = stored(cluster)
+    twin.call("method", name_of_method="begin_weight_update")
+    twin.call("update_from_tensors", path=str(folders.new))
+    answer = twin.serve(LONGER)
+    twin.call("method", name_of_method="end_weight_update")
+    assert (answer.loaded, stored(cluster)) == (0, before)
+
+
+@pytest.mark.parametrize("loader", [None, "direct"])
+def test_an_update_of_one_tensor_is_noticed(
+    start: Start, folders: Folders, cluster: Cluster, old: Engine, loader: str | None
+) -> None:
+    engine = start(folders.old, **with_p2pkv(cluster))
+    by_tensors(engine, folders.new, only=CHANGED, loader=loader)
+    assert not shares(old, engine)
+    assert not shares(engine, old)
+    assert shares(engine, engine)
+
+
+def test_a_failed_update_and_a_sleep_change_nothing(
+    old: Engine, twin: Engine, tmp_path: Path
+) -> None:
+    twin.call("method", name_of_method="release_memory_occupation")
+    twin.call("method", name_of_method="resume_memory_occupation")
+    assert not twin.call("update_from_disk", path=str(tmp_path), flush=True)
+    assert shares(old, twin)
+    assert shares(twin, old)
+
+
+def test_an_update_succeeds_while_the_store_is_away(
+    twin: Engine, new: Engine, folders: Folders, cluster: Cluster
+) -> None:
+    (node,) = cluster
+    twin.flush()
+    new.flush()
+    node.pause()
+    try:
+        from_disk(twin, folders.new)
+    finally:
+        node.resume()
+    wait_for(lambda: shares(new, twin), "the updated engine finds no pages", 120.0)
+
+
+def test_clearing_deletes_the_pages_of_the_present_weights_only(
+    old: Engine, twin: Engine, folders: Folders, cluster: Cluster
+) -> None:
+    old.serve(PROMPT)
+    of_old = stored(cluster)
+    from_disk(twin, folders.new)
+    twin.serve(PROMPT)
+    assert len(stored(cluster)) == 2 * len(of_old)
+    twin.call("clear_storage")
+    assert stored(cluster) == of_old
+
+
+# -- backends that come and go, and their options
+
+
+def attach(engine: Engine, cluster: Cluster, **options: Any) -> None:
+    extra = with_p2pkv(cluster, **options)["hicache_storage_backend_extra_config"]
+    wait_for(lambda: engine.call("attach", extra=extra), "the backend is not attached", 120.0)
+
+
+def test_a_backend_that_is_attached_again_knows_of_updates_meanwhile(
+    twin: Engine, new: Engine, folders: Folders, cluster: Cluster
+) -> None:
+    twin.call("detach")
+    from_disk(twin, folders.new)
+    for options, expected in (({"model": "x"}, False), ({"namespace": "x"}, False), ({}, True)):
+        attach(twin, cluster, **options)
+        assert shares(new, twin) == expected
+        if options:
+            assert shares(twin, twin)
+            twin.call("detach")
+
+
+def test_the_first_backend_of_a_running_engine_trusts_no_files(
+    start: Start, folders: Folders, cluster: Cluster, old: Engine
+) -> None:
+    engine = start(folders.old, **HICACHE)
+    engine.ask(PROMPT)
+    by_tensors(engine, folders.new)
+    attach(engine, cluster)
+    engine.serve(LONGER)
+    assert not stored(cluster)
+    assert not shares(old, engine)
+    assert shares(engine, engine)
+
+
+def test_legacy_naming_has_the_released_keys_until_the_weights_change(
+    start: Start, folders: Folders, cluster: Cluster, new: Engine
+) -> None:
+    engine = start(folders.old, **with_p2pkv(cluster, naming="legacy", model="tiny"))
+    engine.serve(PROMPT)
+    half = (
+        PAGE * tiny_model.LAYERS * tiny_model.HIDDEN * tiny_model.KV_HEADS // tiny_model.HEADS * 4
+    )
+    released = Fingerprint(
+        model="tiny", dtype="float32", block_tokens=PAGE, hash_seed="sha256",
+        layout="sglang/page_first_direct/direct",
+        extra=(("bytes", f"{half}+{half}"), ("kind", "MHATokenToKVPoolHost"), ("namespace", ""),
+               ("pool", "kv")),
+    )  # fmt: skip
+    prefix = BlockKeys(released).prefix.encode()
+    before = stored(cluster)
+    assert {key[: len(prefix)] for key in before} == {prefix}
+    from_disk(engine, folders.new)
+    assert engine.serve(PROMPT) == Answer(new.compute(PROMPT), 0)
+    assert {key for key in stored(cluster) if key.startswith(prefix)} == set(before)
+    assert engine.serve(PROMPT).loaded == WHOLE
