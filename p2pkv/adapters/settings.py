@@ -11,6 +11,7 @@ import enum
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from fnmatch import translate
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -65,7 +66,7 @@ def _walk(
     if left_out(name) or id(value) in above:
         return
     parts = _parts(value)
-    if not parts:
+    if parts is None:
         yield name, _text(name, value)
         return
     for key, part in parts.items():
@@ -84,7 +85,12 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)
     # Engines keep what they derive beside the declared fields, so all attributes count.
-    fields = dict(getattr(value, "__dict__", {}))
+    # A cached property does not: it follows from the others, and is there only once it was used.
+    fields = {
+        name: part
+        for name, part in getattr(value, "__dict__", {}).items()
+        if not isinstance(getattr(type(value), name, None), cached_property)
+    }
     if dataclasses.is_dataclass(value):
         fields |= {f.name: getattr(value, f.name, None) for f in dataclasses.fields(value)}
     return fields or None

@@ -14,7 +14,8 @@ from p2pkv.adapters.announcing import check_same, others_of_model
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.usage import Reporter
-from p2pkv.adapters.vllm.identity import fingerprint
+from p2pkv.adapters.vllm import fingerprints
+from p2pkv.adapters.vllm.block_names import BlockNames
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.pins import Pins
@@ -116,7 +117,8 @@ class Bench:
         self.pool = Pool(pool)
         lookups = Lookups(self.store, 0.0, Tally())  # type: ignore[arg-type]
         self.scheduling = Scheduling(lookups, options, BLOCK, **roles)
-        self.scheduling.begin(FINGERPRINT, range(ranks), Pins(self.pool, ranks, 0.5))
+        self.names = BlockNames(BLOCK)
+        self.scheduling.begin(FINGERPRINT, range(ranks), Pins(self.pool, ranks, 0.5), self.names)
         self.now = 0
 
     def matched(self, request: Request, own_blocks: int = 0) -> int | None:
@@ -369,15 +371,30 @@ def test_saves_that_find_no_room_are_dropped_and_counted() -> None:
     assert bench.scheduling.take_dropped() == 0
 
 
-def test_what_is_held_stays_held_if_the_workers_are_told_again() -> None:
-    bench = Bench()
-    r = request(10)
-    bench.admit(r)
-    (save,) = bench.compute(r, 10)
-    bench.scheduling.begin(FINGERPRINT, [0], Pins(bench.pool, 1, 0.5))
+def test_after_an_update_answers_are_forgotten_and_running_requests_save_no_more() -> None:
+    bench = Bench(stored=1)
+    running, waiting = request(10, request_id="running"), request(10, request_id="waiting")
+    bench.admit(running)
+    (save,) = bench.compute(running, 6)
+    assert bench.matched(waiting) == BLOCK
+    bench.names.weights_changed()
+    bench.scheduling.move_to(fingerprints.with_weights(FINGERPRINT, "new"))
+    assert bench.matched(waiting) == 0
+    running.num_tokens, running.block_hashes = 12, chain(3)
+    assert bench.compute(running, 2) == []
     assert bench.scheduling.busy
     bench.scheduling.arrived((), {save.job: 1})
-    assert bench.pool.held[10] == 0
+    assert not any(bench.pool.held)
+
+
+def test_blocks_that_were_released_early_are_not_released_again_by_their_report() -> None:
+    bench, r = Bench(), request(10)
+    bench.admit(r)
+    (save,) = bench.compute(r, 10)
+    bench.scheduling.release_blocks()
+    assert not bench.scheduling.busy
+    bench.scheduling.arrived((), {save.job: 1})
+    assert not any(bench.pool.held)
 
 
 def test_a_consumer_saves_nothing() -> None:
@@ -484,14 +501,15 @@ FACTS = [WorkerFacts(0, 4096, "cpu,LBHNC")]
 
 
 def made(options: Options = OPTIONS, seed: str = "s", facts: Any = FACTS, tokens: int = 16,
-         **changes: Any) -> Fingerprint:  # fmt: skip
-    return fingerprint(engine(**changes), tokens, facts, seed, options)
+         weights: str = "w", settings: Any = None, **changes: Any) -> Fingerprint:  # fmt: skip
+    by_name = fingerprints.of_connector(engine(**changes), tokens, facts, seed, options)
+    return fingerprints.chosen(options, by_name, "Llama", weights, settings or {})
 
 
 @pytest.mark.parametrize(
     "other",
     [
-        {"model": "qwen"}, {"revision": "v2"}, {"dtype": "float16"}, {"quantization": "fp8"},
+        {"weights": "v2"}, {"settings": {"a": "1"}}, {"dtype": "float16"}, {"quantization": "fp8"},
         {"tensor_parallel_size": 2}, {"pipeline_parallel_size": 2}, {"cache_dtype": "fp8"},
         {"decode_context_parallel_size": 2}, {"prefix_caching_hash_algo": "sha256_cbor"},
         {"seed": "t"}, {"tokens": 32}, {"facts": [WorkerFacts(0, 4096, "cuda,LBHNC")]},
@@ -504,9 +522,22 @@ def test_engines_that_differ_do_not_share(other: dict[str, Any]) -> None:
     assert made(**other).digest() != made().digest()
 
 
-def test_the_same_model_under_another_path_can_be_named() -> None:
-    options = Options(model="llama-3")
-    assert made(options, model="/a/llama").digest() == made(options, model="/b/llama").digest()
+def test_the_path_and_the_revision_of_equal_weights_do_not_count() -> None:
+    assert made(model="/a/llama").digest() == made(model="/b/llama", revision="v2").digest()
+
+
+def test_the_legacy_naming_and_its_pins_are_those_of_the_last_release(monkeypatch) -> None:
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    legacy, released = Options(naming="legacy"), "d0bce434b2e1a369"
+    assert made(legacy).digest() == made(legacy, weights="v2").digest() == released
+    assert made(Options(fingerprint=released)) == made()
+    named = Options(naming="legacy", model="llama-3")
+    assert made(named, model="/a/llama").digest() == made(named, model="/b/llama").digest()
+    assert made(legacy, model="/a/llama").digest() != released
+
+
+def test_updated_weights_give_the_fingerprint_of_an_engine_that_started_with_them() -> None:
+    assert fingerprints.with_weights(made(), "v2").digest() == made(weights="v2").digest()
 
 
 def test_the_hash_seed_is_the_one_that_vllm_takes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -526,7 +557,7 @@ def test_a_demanded_fingerprint_is_checked() -> None:
 
 
 def test_what_keeps_engines_of_one_model_apart_is_told() -> None:
-    mine, half, other = made(), made(dtype="float16"), made(model="qwen")
+    mine, half, other = made(), made(dtype="float16"), made(Options(model="qwen"))
     records = {f.digest(): f for f in (mine, half, other)}
     (line,) = others_of_model(mine, records)
     assert half.digest() in line
@@ -537,7 +568,7 @@ def test_a_digest_that_another_engine_has_is_refused() -> None:
     check_same(made(), None)
     check_same(made(), made())
     with pytest.raises(ConfigError, match="model"):
-        check_same(made(), made(model="qwen"))
+        check_same(made(), made(Options(model="qwen")))
 
 
 # -- options

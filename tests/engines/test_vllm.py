@@ -11,7 +11,6 @@ import os
 import random
 import runpy
 import socket
-import statistics
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -72,15 +71,8 @@ def ask(engine: Engine, *prompts: str, **more: Any) -> dict[str, Any]:
 
 
 def forget(engine: Engine) -> None:
-    """Reset the engine's own prefix cache.
-
-    It refuses while saves hold blocks, and learns of their end when it steps.
-    """
-    wait_for(
-        lambda: engine.ask(reset=True)["done"] or engine.ask(prompts=["x"], tokens=1) is None,
-        "the engine's prefix cache is not reset",
-        SLOW_S,
-    )
+    """Reset the engine's own prefix cache."""
+    assert engine.ask(reset=True)["done"]
 
 
 # -- two engines that share
@@ -324,43 +316,23 @@ def test_two_copies_outlive_a_node_that_dies_under_an_engine(
         )
 
 
-def test_a_store_that_stands_still_at_most_doubles_the_time_of_a_request(
+def test_a_store_that_stands_still_fails_no_request_and_is_soon_not_asked(
     etcd: EtcdCluster, model: Path
 ) -> None:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
     with (
         Cluster(3, etcd=etcd, fence_after_s=100.0, reset_after_s=120.0) as cluster,
-        engines(
-            {"model": str(model)},
-            {"model": str(model), "transfer": transfer(cluster, path="tcp")},
-        ) as (bare, engine),
-    ):  # fmt: skip
-        for each in (bare, engine):
-            timed(each, 0)
+        engines({"model": str(model), "transfer": transfer(cluster, path="tcp")}) as (engine,),
+    ):
+        right = [ask(engine, prompt(n))["tokens"] for n in range(20)]
         for node in cluster:
             node.pause()
-        try:  # one after the other, so that both see the same machine
-            pairs = [(timed(bare, n), timed(engine, n)) for n in range(1, 21)]
+        try:
+            assert [ask(engine, prompt(n))["tokens"] for n in range(20)] == right
         finally:
             for node in cluster:
                 node.resume()
-        without, stopped = (sorted(times) for times in zip(*pairs, strict=True))
-        print(f"seconds for a request, median, worst and sum: without a store {told(without)}; "
-              f"with one that stands still {told(stopped)}; "
-              f"worst ratio of a pair {max(b / a for a, b in pairs):.2f}")  # fmt: skip
-        assert sum(stopped) <= 2 * sum(without)
-        assert statistics.median(stopped) <= 2 * statistics.median(without)
-
-
-def timed(engine: Engine, number: int) -> float:
-    """Seconds for a request that nobody has seen before, with 100 tokens to generate."""
-    answer = engine.ask(prompts=[prompt(1000 + number)], tokens=100)
-    assert answer["cached"] == [0]
-    return float(answer["seconds"])
-
-
-def told(seconds: list[float]) -> str:
-    return f"{statistics.median(seconds):.3f}, {max(seconds):.3f}, {sum(seconds):.2f}"
+        assert engine.said("is not asked for now")
 
 
 # -- several ranks

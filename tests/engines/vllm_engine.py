@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import os
 import sys
-import time
 from typing import Any
 
 import msgspec
@@ -95,10 +94,8 @@ def generate(llm: Any, order: dict[str, Any]) -> dict[str, Any]:
         temperature=0, max_tokens=order.get("tokens", 12), logprobs=1, ignore_eos=True,
         extra_args={"kv_transfer_params": params} if params else None,
     )  # fmt: skip
-    begin = time.perf_counter()
     outputs = llm.generate(order["prompts"], sampling, use_tqdm=False)
     return {
-        "seconds": time.perf_counter() - begin,
         "tokens": [list(o.outputs[0].token_ids) for o in outputs],
         "logprobs": [
             [max(p.logprob for p in step.values()) for step in o.outputs[0].logprobs]

@@ -27,6 +27,8 @@ class Request:
     block_hashes: list[bytes] = field(default_factory=list)
     kv_transfer_params: dict[str, Any] | None = None
     skip_reading_prefix_cache: bool = False
+    lora_request: Any = None
+    mm_features: list[Any] = field(default_factory=list)
 
 
 def request(tokens: int, **changes: Any) -> Request:

@@ -2,18 +2,22 @@
 
 ``P2PKVConnector`` is what vLLM is told to use::
 
-    --kv-transfer-config '{"kv_connector": "P2PKVConnector",
-                           "kv_connector_module_path": "p2pkv.adapters.vllm",
-                           "kv_role": "kv_both", "kv_load_failure_policy": "recompute"}'
+    --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both",
+                           "kv_load_failure_policy": "recompute"}'
 
 It stands on two halves that know nothing of vLLM's classes: ``scheduling`` decides which blocks
 are loaded and saved, ``working`` moves them. ``P2PKVTier`` is a tier below vLLM's own offload to
-host memory, on ``tiering``. vLLM itself is imported with these two classes only.
+host memory, on ``tiering``. Both take the names of their blocks from ``identity``. vLLM itself is
+imported with these two classes only.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+from importlib import import_module
 from typing import Any
+
+from p2pkv.engine_versions import importing
 
 _FOUND_IN = {
     "P2PKVConnector": "p2pkv.adapters.vllm.connector",
@@ -24,9 +28,19 @@ _FOUND_IN = {
 def __getattr__(name: str) -> Any:
     if name not in _FOUND_IN:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from importlib import import_module
+    with importing("vllm"):
+        return getattr(import_module(_FOUND_IN[name]), name)
 
-    return getattr(import_module(_FOUND_IN[name]), name)
+
+def register() -> None:
+    """Makes the connector known to vLLM by its name. vLLM calls this as a plugin, in every process.
+
+    The connector is imported only when an engine asks for it.
+    """
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    with suppress(ValueError):  # it is registered already
+        KVConnectorFactory.register_connector("P2PKVConnector", __name__, "P2PKVConnector")
 
 
-__all__ = ["P2PKVConnector", "P2PKVTier"]
+__all__ = ["P2PKVConnector", "P2PKVTier", "register"]

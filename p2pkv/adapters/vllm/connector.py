@@ -1,33 +1,37 @@
 """``P2PKVConnector``: the two halves, as vLLM wants them. Needs vLLM.
 
-vLLM makes one object in the scheduler's process and one in each worker's. The memory of the
-engine is known to the workers alone, so they say how it looks (the "handshake" of vLLM) before
-anything is loaded or saved; keys, and so everything else, depend on it.
+vLLM makes one object in the scheduler's process and one in each worker's. Only the workers
+know how the engine's memory looks, and keys depend on it, so the scheduler's half asks them at the
+start. It does so through the core and not by vLLM's handshake, of which a MultiConnector has only
+one for all its members before vLLM 0.35.
 """
 
 from __future__ import annotations
 
 import platform
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
-    KVConnectorHandshakeMetadata,
     KVConnectorMetadata,
+    KVConnectorRole,
     SupportsHMA,
 )
 from vllm.v1.core.kv_cache_utils import DEFAULT_NONE_HASH_SEED, resolve_kv_cache_block_sizes
-from vllm.v1.kv_cache_interface import FullAttentionSpec, UniformTypeKVCacheSpecs
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.vllm import fingerprints, register, versions
+from p2pkv.adapters.vllm.cacheable import check_cacheable
+from p2pkv.adapters.vllm.core import Core
 from p2pkv.adapters.vllm.events import Events
-from p2pkv.adapters.vllm.identity import fingerprint
+from p2pkv.adapters.vllm.identity import Identity
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
@@ -41,6 +45,7 @@ from p2pkv.adapters.watching import Watcher
 from p2pkv.errors import ConfigError, P2PKVError
 
 log = logs.logger(LOG)
+register()  # a MultiConnector looks its members up by name, also where plugins are turned off
 
 SETTLE_TIMEOUT_S = 30.0
 """Every transfer has a shorter deadline of its own."""
@@ -51,13 +56,6 @@ class Plan(KVConnectorMetadata):
 
     def __init__(self, step: StepPlan) -> None:
         self.step = step
-
-
-class Handshake(KVConnectorHandshakeMetadata):
-    """A worker's facts on their way to the scheduler."""
-
-    def __init__(self, facts: WorkerFacts) -> None:
-        self.facts = facts
 
 
 class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
@@ -73,21 +71,28 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         super().__init__(vllm_config, role, kv_cache_config)
         transfer = vllm_config.kv_transfer_config
         self._options: Options = read(transfer.kv_connector_extra_config)
-        check_cacheable(kv_cache_config)
+        check_cacheable(kv_cache_config, vllm_config)
         self._options.check_events(vllm_config.kv_events_config)
         self._events: Events | None = None
         self._tally = Tally()
         self._notices = Notices(log)
         self._working: Working | None = None
         self._facts: WorkerFacts | None = None
-        self._pool: Any = None
+        self._core = Core.of_caller() if role == KVConnectorRole.SCHEDULER else None
+        self._identity: Identity | None = None
+        self._just_updated = False
+        """The weights have changed, and no request has been computed with the new ones yet."""
+        self._pausing = False
         block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
         if block_tokens != hash_tokens:
             raise ConfigError(f"blocks of {block_tokens} tokens are hashed by {hash_tokens}")
         self._block_tokens: int = block_tokens
         self._cache = self._options.open(log)
         lookups = Lookups(self._cache, self._options.lookup_wait_s, self._tally)
-        recomputes = transfer.kv_load_failure_policy == "recompute"
+        self._cache.usage.model = fingerprints.model_name(vllm_config.model_config, self._options)
+        # A member of a MultiConnector has a policy of its own, which vLLM ignores.
+        engine = self._core.config if self._core is not None else vllm_config
+        recomputes = engine.kv_transfer_config.kv_load_failure_policy == "recompute"
         self._scheduling = Scheduling(
             lookups,
             self._options,
@@ -98,7 +103,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             pace=Pace(self._cache.config.compute_bytes_per_s),
             recomputes=recomputes,
         )
-        if not recomputes:
+        if not recomputes and self._core is not None:
             log.warning(
                 'kv_load_failure_policy is not "recompute": a failed load fails its request'
             )
@@ -111,19 +116,30 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     # -- the scheduler's half
 
     def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
-        self._pool = gpu_block_pool
+        if self._core is None:
+            log.warning("nothing is loaded or saved: the scheduler has no EngineCore to ask")
+            return
+        facts = self._core.ask_workers(_facts_of)
+        by_name = fingerprints.of_connector(
+            self._vllm_config, self._block_tokens, facts, DEFAULT_NONE_HASH_SEED, self._options
+        )
+        identity = Identity(self._core, self._cache, self._options, by_name, self._block_tokens)
+        self._identity = identity
+        pins = Pins(gpu_block_pool, len(facts), self._options.saving_share_max)
+        ranks = [fact.rank for fact in facts]
+        self._scheduling.begin(identity.fingerprint, ranks, pins, identity.names)
+        self._core.around("reset_prefix_cache", self._reset_prefix_cache)
+        self._core.around("_reset_caches", self._reset_for_pause)
         if medium := self._options.events_medium:
             watcher = Watcher(self._cache.client, self._options.events_blocks_max)
             self._events = Events(watcher, gpu_block_pool, self._block_tokens, medium)
 
-    def set_xfer_handshake_metadata_pp_aware(self, metadata: Mapping[Any, Handshake]) -> None:
-        facts = [handshake.facts for handshake in metadata.values()]
-        made = fingerprint(
-            self._vllm_config, self._block_tokens, facts, DEFAULT_NONE_HASH_SEED, self._options
-        )
-        self._cache.announce(made)
-        pins = Pins(self._pool, len(facts), self._options.saving_share_max)
-        self._scheduling.begin(made, [fact.rank for fact in facts], pins)
+    def _follow_weights(self) -> None:
+        if self._identity is not None and self._identity.refresh():
+            self._scheduling.move_to(self._identity.fingerprint)
+            self._just_updated = True
+            if self._events is not None:
+                self._events.forget_all()
 
     def on_new_request(self, request: Any) -> None:
         self._scheduling.queued(request)
@@ -131,6 +147,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
+        self._follow_weights()
         tokens = self._scheduling.matched(request, num_computed_tokens, clock.monotonic())
         return tokens, bool(tokens)
 
@@ -138,6 +155,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduling.allocated(request, blocks.get_block_ids()[0], num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> Plan:
+        if scheduler_output.num_scheduled_tokens:
+            self._follow_weights()
+            self._just_updated = False
         if self._events is not None:
             self._events.begin_step()
         state = scheduler_output.kv_connector_block_state
@@ -173,12 +193,44 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """The engine goes on stepping until it has its blocks back."""
         return self._scheduling.busy
 
-    def reset_cache(self) -> bool:
-        """Delete what engines with this fingerprint have saved, as after a change of weights."""
-        prefix = self._scheduling.prefix
+    def has_pending_block_frees(self) -> bool:
+        """vLLM preempts no request while saves are about to give blocks back."""
+        return self._scheduling.frees_blocks_soon
+
+    # -- resets
+
+    def _reset_prefix_cache(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
+        """vLLM refuses a reset while saves hold blocks. Their end is reported by a step, and an
+        engine in its caller's process makes none between two calls of ``generate``."""
+        assert self._core is not None
+        can_succeed = self._core.idle or arguments.get("reset_running_requests")
+        if can_succeed and self._scheduling.busy and all(self._core.ask_workers(_end_saves)):
+            self._scheduling.release_blocks()
+        return call()
+
+    def _reset_for_pause(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
+        self._pausing = True
         try:
-            if prefix:
-                self._cache.client.delete_range(prefix)
+            return call()
+        finally:
+            self._pausing = False
+
+    def reset_cache(self) -> bool:
+        """Deletes the blocks with this engine's fingerprint, if a user has asked for that.
+
+        A pause, a sleep and the reset that belongs to an update of the weights delete nothing:
+        other engines still use those blocks, and they can never be found for other weights.
+        """
+        if self._pausing or self._identity is None:
+            return True
+        self._follow_weights()
+        if self._just_updated or self._identity.may_be_updated:
+            self._just_updated = False
+            log.info("the store is not cleared after an update: its keys follow the weights")
+            return True
+        self._scheduling.forget_stored()
+        try:
+            self._cache.client.delete_range(self._scheduling.prefix)
         except P2PKVError as e:
             log.warning("the cache was not reset: %s", e)
             return False
@@ -189,7 +241,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         config = self._kv_cache_config
         group = config.kv_cache_groups[0]
-        pages = pages_of(kv_caches, group.layer_names, config.num_blocks, _page_bytes(group))
+        sizes = {name: spec.page_size_bytes for name, spec in versions.layer_specs(group).items()}
+        pages = pages_of(kv_caches, group.layer_names, config.num_blocks, sizes)
         replicas = int(getattr(config, "kv_tp_replicas", 1))
         parallel = self._vllm_config.parallel_config
         rank = parallel.rank % parallel.world_size
@@ -224,9 +277,6 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def restore_kv_caches(self) -> None:
         """Nothing: the memory is where it was, and what is saved of it lies in host memory."""
-
-    def get_handshake_metadata(self) -> Handshake | None:
-        return Handshake(self._facts) if self._facts is not None else None
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._working is not None:
@@ -293,34 +343,25 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             log.warning("shutdown: %s", e)
 
 
-def check_cacheable(config: Any) -> None:
-    """Whether all of a model's state is in blocks that can be found by hash.
-
-    Raises ConfigError.
-    """
-    groups = config.kv_cache_groups
-    if len(groups) != 1 or tuple(config.prefix_cacheable_group_ids) != (0,):
-        raise ConfigError(
-            f"the model has {len(groups)} groups of layers with caches of different kinds; p2pkv "
-            "saves one: start vLLM with --disable-hybrid-kv-cache-manager"
-        )
-    spec = groups[0].kv_cache_spec
-    kinds = (
-        list(spec.kv_cache_specs.values()) if isinstance(spec, UniformTypeKVCacheSpecs) else [spec]
-    )
-    other = {type(kind).__name__ for kind in kinds if not isinstance(kind, FullAttentionSpec)}
-    if other:
-        raise ConfigError(
-            f"the model has a cache of kind {', '.join(sorted(other))}; p2pkv saves full "
-            "attention: start vLLM with --disable-hybrid-kv-cache-manager"
-        )
+def _workers_halves(connector: Any) -> Iterator[P2PKVConnector]:
+    """Yields the connector itself if it is ours, and those of its members that are."""
+    if isinstance(connector, P2PKVConnector):
+        yield connector
+    for member in getattr(connector, "sub_connectors", ()):
+        yield from _workers_halves(member)
 
 
-def _page_bytes(group: Any) -> dict[str, int]:
-    """Bytes of a block in each layer."""
-    spec = group.kv_cache_spec
-    specs = spec.kv_cache_specs if isinstance(spec, UniformTypeKVCacheSpecs) else {}
-    return {name: int(specs.get(name, spec).page_size_bytes) for name in group.layer_names}
+def _facts_of(worker: Any) -> WorkerFacts:
+    """Runs in a worker."""
+    facts = next(_workers_halves(get_kv_transfer_group()))._facts
+    assert facts is not None, "vLLM gives the workers their caches before it makes the scheduler"
+    return facts
+
+
+def _end_saves(worker: Any) -> bool:
+    """Runs in a worker. Returns True once no save reads the engine's memory any more."""
+    halves = _workers_halves(get_kv_transfer_group())
+    return all(half._working is None or half._working.flush(SETTLE_TIMEOUT_S) for half in halves)
 
 
 def _refused(request: str, digest: str) -> None:

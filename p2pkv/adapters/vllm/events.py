@@ -12,6 +12,7 @@ from typing import Any
 from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored
 from vllm.v1.core import kv_cache_utils as hashing
 
+from p2pkv.adapters.vllm import versions
 from p2pkv.adapters.vllm.scheduling import Stored
 from p2pkv.adapters.watching import Watcher
 
@@ -31,7 +32,11 @@ class Events:
     def begin_step(self) -> None:
         """When vLLM clears its own cache, routers forget the engine's blocks of every medium."""
         if any(isinstance(event, AllBlocksCleared) for event in self._pool.kv_event_queue):
-            self._watcher.remove_all()
+            self.forget_all()
+
+    def forget_all(self) -> None:
+        """Takes back all blocks that routers were told of."""
+        self._watcher.remove_all()
 
     def take(self, stored: Iterable[Stored]) -> list[Any]:
         """Removals come first: a block that is found after a clearing must be told anew."""
@@ -47,6 +52,7 @@ class Events:
     def _stored(self, request: Any, run: range) -> Any:
         chain, lora = request.block_hashes, request.lora_request
         convert = hashing.maybe_convert_block_hash
+        ends = range((run.start + 1) * self._block, (run.stop + 1) * self._block, self._block)
         return BlockStored(
             block_hashes=[convert(chain[i]) for i in run],
             parent_block_hash=convert(chain[run.start - 1]) if run.start else None,
@@ -56,6 +62,7 @@ class Events:
             medium=self._medium,
             lora_name=lora and lora.name,
             extra_keys=self._extra_keys(request, run),
+            **versions.event_fields(self._pool, request, ends),
         )
 
     def _extra_keys(self, request: Any, run: range) -> Any:
@@ -63,7 +70,7 @@ class Events:
         extras, image = [], 0
         for i in run:
             tokens = i * self._block, (i + 1) * self._block
-            extra, image = hashing.generate_block_hash_extra_keys(request, *tokens, image)
+            extra, image = versions.extra_hash_keys(self._pool, request, *tokens, image)
             extras.append(extra)
         return hashing.to_event_extra_keys(extras)
 

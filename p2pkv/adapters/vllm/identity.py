@@ -1,69 +1,180 @@
-"""Which engines may share blocks: the fingerprint of a vLLM engine."""
+"""The fingerprint and the block names of a running engine, which follow its weights.
+
+Anything that a user has the core do may have changed the weights, so the workers are asked for
+their digest before the next block is looked up or saved. The core's thread waits for the answer:
+no block is ever named by weights that are gone. An update deletes nothing and needs no store.
+"""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Sequence
+import enum
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.settings import digest_of, flatten
+from p2pkv.adapters.vllm import fingerprints, inspection
+from p2pkv.adapters.vllm.block_names import BlockNames, ByContent
+from p2pkv.adapters.vllm.core import Core
+from p2pkv.adapters.vllm.harmless import HARMLESS
+from p2pkv.adapters.vllm.loras import Loras
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import LOG, WorkerFacts
-from p2pkv.errors import ConfigError
+from p2pkv.adapters.vllm.plans import LOG
+from p2pkv.adapters.weights import unique
 
 log = logs.logger(LOG)
 
-RANDOM = "random"
-"""Instead of a seed that is another one in every process."""
+READ_ONLY_CALLS = ("has_incomplete_weight_update", "compute_weight_checksums", "synchronize_device")
+"""These methods of a worker change no weights. Health checks call the first one all the time."""
+
+Call = Callable[[], Any]
 
 
-def fingerprint(
-    engine: Any, block_tokens: int, facts: Sequence[WorkerFacts], seed: str, options: Options
-) -> Fingerprint:
-    """That of an engine, by its VllmConfig and what its workers said.
+class Doubt(enum.IntEnum):
+    """Why the weights may no longer be those of the fingerprint. The higher value wins."""
 
-    ``seed``: that of the block hashes, where the environment has none.
-    Raises ConfigError if the options demand another one.
+    NONE = 0
+    WAS_IDLE = 1
+    """A trainer that shares the model's memory may have written to it. A spot check tells."""
+    CACHE_RESET = 2
+    """A trainer resets the cache after it has written. All parameters are read."""
+    WORKERS_CALLED = 3
+    """A user has had the workers run something. All parameters are read."""
+
+
+class Identity:
+    """All calls come from the core's thread. Raises ConfigError if the options demand another
+    fingerprint.
+
+    ``by_name``: the engine's fingerprint as far as it does not depend on the workers' reports.
+    ``offloads``: the engine keeps blocks in a connector, which a plain reset does not clear.
     """
-    model, parallel, cache = engine.model_config, engine.parallel_config, engine.cache_config
-    algorithm = cache.prefix_caching_hash_algo
-    context = int(getattr(parallel, "decode_context_parallel_size", 1))
-    context *= int(getattr(parallel, "prefill_context_parallel_size", 1))
-    made = Fingerprint(
-        model=(options.model or f"{model.model}@{model.revision or 'main'}")[:512],
-        dtype=f"{model.dtype}/{cache.cache_dtype}",
-        block_tokens=block_tokens,
-        layout="vllm",
-        tensor_parallel=parallel.tensor_parallel_size,
-        pipeline_parallel=parallel.pipeline_parallel_size,
-        context_parallel=context,
-        hash_seed=f"{algorithm}:{_seed(algorithm, seed)}",
-        extra=(
-            ("namespace", options.namespace),
-            ("quantization", str(model.quantization)),
-            ("memory", "|".join(sorted({fact.layout for fact in facts}))),
-        ),
-    )
-    check_demanded(made, options)
-    return made
 
-
-def check_demanded(made: Fingerprint, options: Options) -> None:
-    """Raises ConfigError if the options demand another one."""
-    if options.fingerprint not in ("", made.digest()):
-        raise ConfigError(
-            f"fingerprint = {options.fingerprint!r}: this engine has {made.digest()}: {made}"
+    def __init__(
+        self,
+        core: Core,
+        cache: Cache,
+        options: Options,
+        by_name: Fingerprint,
+        hash_tokens: int,
+        *,
+        offloads: bool = False,
+    ) -> None:
+        self._core, self._cache, self._offloads = core, cache, offloads
+        config = core.config
+        reports = core.ask_workers(inspection.report, _started_ns(config))
+        settings = _merged([report.settings for report in reports])
+        self._weights = self._first_weights = _combined([report.weights for report in reports])
+        self._first = self.fingerprint = fingerprints.chosen(
+            options, by_name, str(config.model_config.architecture), self._weights, settings
         )
+        self._doubt = Doubt.NONE
+        self._loras = Loras(flatten({"lora": config.lora_config}, HARMLESS))
+        not_reusable = max(report.not_reusable for report in reports)
+        if not_reusable:
+            log.warning("nothing is loaded or saved: %s", not_reusable)
+        by_content = options.naming == "content"
+        self.names = BlockNames(
+            hash_tokens,
+            reusable=not not_reusable,
+            media_hashed=_hashes_media(config),
+            loras=ByContent(self._loras.digest, core.hash_blocks) if by_content else None,
+            warn=lambda text: log.warning("%s", text),
+        )
+        cache.usage.model = by_name.model
+        cache.announce(self.fingerprint, settings=settings if by_content else None)
+        core.around("add_request", self._add_request)
+        core.around("collective_rpc", self._call_workers)
+        core.around("reset_prefix_cache", self._reset_cache)
+        core.around("add_lora", self._add_lora)
+        core.around("remove_lora", self._remove_lora)
+
+    def refresh(self) -> bool:
+        """Brings the fingerprint up to date, unless the engine is paused. Returns True if it has
+        changed. Costs nothing unless something has put the weights in doubt."""
+        if not self._doubt or self._core.paused:
+            return False
+        thorough, self._doubt = self._doubt > Doubt.WAS_IDLE, Doubt.NONE
+        try:
+            weights = _combined(self._core.ask_workers(inspection.weights_digest, thorough))
+        except Exception:  # if a worker has died, the engine learns of it in its own way
+            log.exception("the workers do not tell their weights, so no blocks are shared")
+            weights = unique()
+        if weights == self._weights:
+            return False
+        self._weights = weights
+        unchanged = weights == self._first_weights
+        self.fingerprint = (
+            self._first if unchanged else fingerprints.with_weights(self._first, weights)
+        )
+        self.names.weights_changed()
+        self._cache.announce_update(self.fingerprint)
+        return True
+
+    @property
+    def may_be_updated(self) -> bool:
+        """True if the workers have run something whose effect ``refresh`` has yet to see."""
+        return self._doubt is Doubt.WORKERS_CALLED
+
+    # -- what the core is asked to do
+
+    def _add_request(self, call: Call, arguments: dict[str, Any]) -> Any:
+        if self._core.idle:
+            self._doubt = max(self._doubt, Doubt.WAS_IDLE)
+        return call()
+
+    def _call_workers(self, call: Call, arguments: dict[str, Any]) -> Any:
+        if arguments["method"] in READ_ONLY_CALLS:
+            return call()
+        self._doubt = Doubt.WORKERS_CALLED
+        result = call()
+        self._core.ask_workers(inspection.update_ended)
+        return result
+
+    def _reset_cache(self, call: Call, arguments: dict[str, Any]) -> Any:
+        self._doubt = max(self._doubt, Doubt.CACHE_RESET)
+        cleared = call()
+        if cleared and (arguments.get("reset_connector") or not self._offloads):
+            self.names.cache_cleared()
+        return cleared
+
+    def _add_lora(self, call: Call, arguments: dict[str, Any]) -> Any:
+        began_ns = time.time_ns()
+        added = call()
+        self._loras.loaded(arguments["lora_request"], began_ns)
+        return added
+
+    def _remove_lora(self, call: Call, arguments: dict[str, Any]) -> Any:
+        removed = call()
+        self._loras.removed(arguments["lora_id"])
+        return removed
 
 
-def _seed(algorithm: str, default: str) -> str:
-    """As vLLM chooses it, which it has not done yet at this time."""
-    seed = os.environ.get("PYTHONHASHSEED")
-    if seed is None and algorithm.startswith("xxhash"):
-        log.warning(
-            "block hashes by %s have a random seed: nothing is shared with other engines. Set "
-            "PYTHONHASHSEED, or take sha256", algorithm,
-        )  # fmt: skip
-        return RANDOM
-    return default if seed is None else seed
+def _started_ns(config: Any) -> int | None:
+    """vLLM names an engine by the time of day at which its configuration was made."""
+    return int(config.instance_id) if config.instance_id.isdecimal() else None
+
+
+def _hashes_media(config: Any) -> bool:
+    media = config.model_config.multimodal_config
+    return bool(
+        not media or media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching
+    )
+
+
+def _combined(digests: Sequence[str]) -> str:
+    """Workers that agree give one digest, so that it does not depend on their number."""
+    if len(set(digests)) == 1:
+        return digests[0]
+    return digest_of({str(rank): digest for rank, digest in enumerate(digests)})
+
+
+def _merged(of_workers: Sequence[dict[str, str]]) -> dict[str, str]:
+    names = {name for settings in of_workers for name in settings}
+    return {
+        name: " | ".join(dict.fromkeys(settings.get(name, "not set") for settings in of_workers))
+        for name in names
+    }

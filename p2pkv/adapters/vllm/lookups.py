@@ -65,6 +65,9 @@ class Lookups:
         """The next question of this request is a new one."""
         self._found.pop(request, None)
 
+    def forget_all(self) -> None:
+        self._found.clear()
+
     def finished(self, request: str) -> None:
         self.forget(request)
         self._cache.finished(request)

@@ -19,8 +19,10 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Times in seconds, sizes in bytes."""
 
     model: str = ""
-    """Name of the model for the cache; empty: the engine's, with its revision. To be set where
-    engines have the same model under different paths, and changed when its weights change."""
+    """A name for the model in logs and metrics. Engines with different ones share nothing."""
+    naming: Literal["content", "legacy"] = "content"
+    """What stands for the model in keys: its weights and settings, or, as in p2pkv 0.2.0, only its
+    path and revision or the option ``model``."""
     namespace: str = ""
     """Engines with different ones share nothing."""
     fingerprint: str = ""

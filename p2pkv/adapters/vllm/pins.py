@@ -39,6 +39,16 @@ class Pins:
         """Whether it is held, so that it is being saved."""
         return block in self._blocks
 
+    @property
+    def hold_alone(self) -> bool:
+        """True if some block is held by nobody else, so that the end of its save will free it."""
+        return any(self._pool.blocks[block].ref_cnt == 1 for block in self._blocks)
+
+    def release_all(self) -> None:
+        """No worker reads any of the blocks any more. Later reports of their jobs are ignored."""
+        for job in list(self._held):
+            self.done(job, self._workers)
+
     def take(self, job: int, blocks: list[int]) -> None:
         """Hold them; no more than there is room for, and none that is held."""
         self._pool.touch([self._pool.blocks[block] for block in blocks])

@@ -4,8 +4,8 @@ Of a request there are, in this order: blocks that the engine has itself; blocks
 the store, and loaded; the rest, which is computed, and saved when it is full. A request waits
 beside the others while it is looked up and loaded. What fails is computed: a load is tried once.
 
-Only the workers know how bytes lie in a block. They tell the scheduler before anything is loaded,
-and it becomes part of the fingerprint.
+Keys consist of the fingerprint, which follows the engine's weights, and of the names that
+``block_names`` gives to the blocks of a request.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.vllm.block_names import BlockNames, Origin
 from p2pkv.adapters.vllm.lookups import Found, Lookups
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.pins import Pins
@@ -26,6 +27,9 @@ HANDOVER_LAST_NS = 100_000_000
 """Between two lookups of a consumer that waits for blocks; doubled each time."""
 LOAD_MIN_S = 0.25
 """No load is given up sooner: TCP takes about so long to send a lost packet again."""
+
+NO_NAME = b"\0"
+"""No block is saved under this name."""
 
 FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 """In a request's ``kv_transfer_params``: what a producer tells the consumer."""
@@ -56,10 +60,12 @@ class Stored(NamedTuple):
 class Tracked:
     """What is known of a request that was scheduled."""
 
-    __slots__ = ("gap", "load_blocks", "load_start", "loaded_at", "request", "saved")
+    __slots__ = ("gap", "load_blocks", "load_start", "loaded_at", "origin", "request", "saved")
 
     def __init__(self, request: Request) -> None:
         self.request = request
+        self.origin: Origin | None = None
+        """What began to compute it; None: its blocks must not be saved."""
         self.saved = 0
         """Blocks from the start that are in the store, on their way to it, or dropped."""
         self.gap: int | None = None
@@ -119,11 +125,15 @@ class Scheduling:
         self._writes = writes
         self._hands_over = hands_over
         self._fingerprint: Fingerprint | None = None
+        self._ranks: list[int] = []
         self._keys: list[BlockKeys] = []
+        self._names = BlockNames(block_tokens)
         self._pins: Pins | None = None
         self._tracked: dict[str, Tracked] = {}
         self._own: dict[str, int] = {}
         """Blocks that the engine has of requests that are not allocated yet."""
+        self._admitted: dict[str, int] = {}
+        """Likewise, of the requests that were allocated since the last plan."""
         self._handovers: dict[str, Handover] = {}
         self._loads: list[Transfer] = []
         self._jobs = 0
@@ -134,17 +144,41 @@ class Scheduling:
         """Not saved for want of room, since ``take_dropped``."""
         self._refused = refused
 
-    def begin(self, fingerprint: Fingerprint, ranks: Iterable[int], pins: Pins) -> None:
-        """Everything is known: from now on blocks are loaded and saved.
-
-        Told again, as after a sleep of the engine, it changes nothing: blocks may be held.
-        """
-        if self._pins is not None:
-            return
-        group = self._options.blocks_per_group
-        self._keys = [BlockKeys(fingerprint, rank, group) for rank in sorted(set(ranks))]
-        self._fingerprint = fingerprint
+    def begin(
+        self,
+        fingerprint: Fingerprint,
+        ranks: Iterable[int],
+        pins: Pins,
+        names: BlockNames | None = None,
+    ) -> None:
+        """Everything is known: from now on blocks are loaded and saved."""
+        self._ranks = sorted(set(ranks))
         self._pins = pins
+        self._names = names or self._names
+        self.move_to(fingerprint)
+
+    def move_to(self, fingerprint: Fingerprint) -> None:
+        """Keys have this fingerprint from now on. What is known of other keys is forgotten."""
+        group = self._options.blocks_per_group
+        self._keys = [BlockKeys(fingerprint, rank, group) for rank in self._ranks]
+        self._fingerprint = fingerprint
+        self.forget_stored()
+
+    def forget_stored(self) -> None:
+        """What was found or saved so far is no longer in the store."""
+        self._lookups.forget_all()
+        self._saving.clear()
+        self._in_store.clear()
+
+    def release_blocks(self) -> None:
+        """The workers have ended all saves, though no step has brought their reports yet."""
+        if self._pins is not None:
+            self._pins.release_all()
+        self._saving.clear()
+
+    @property
+    def frees_blocks_soon(self) -> bool:
+        return self._pins is not None and self._pins.hold_alone
 
     @property
     def busy(self) -> bool:
@@ -160,18 +194,19 @@ class Scheduling:
 
     def queued(self, request: Request) -> None:
         """Its blocks come up from disk while it waits, and those that the engine has are marked."""
-        if self._reads and self._keys and request.block_hashes:
-            self._lookups.prefetch(self._keys_of(request.block_hashes))
+        if self._reads and self._keys and (chain := self._names.of(request)):
+            self._lookups.prefetch(self._keys_of(chain))
 
     def matched(self, request: Request, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
-        usable = min((request.num_tokens - 1) // self._block, len(request.block_hashes))
+        chain = self._names.of(request)
+        usable = min((request.num_tokens - 1) // self._block, len(chain))
         own = self._own[request.request_id] = computed_tokens // self._block
         if not self._may_load(request) or own >= usable:
             return 0
         budget = self._budget_s(request, usable - own)
         found = self._lookups.found(
-            request.request_id, lambda: self._keys_of(request.block_hashes), len(self._keys), budget
+            request.request_id, lambda: self._keys_of(chain), len(self._keys), budget
         )
         if found is None or self._waits(request, found, min(self._promised(request), usable), now):
             return None
@@ -241,6 +276,9 @@ class Scheduling:
         self._handovers.pop(name, None)
         self._declined_blocks += self._declined.pop(name, 0)
         own = self._own.pop(name, None)
+        if own is not None:
+            self._admitted[name] = own
+            tracked.origin, tracked.gap = self._names.admit(request, reuses=own > 0), None
         if external_tokens and own is not None:
             self._load(tracked, blocks, own, own + external_tokens // self._block)
         elif own is not None:
@@ -263,7 +301,9 @@ class Scheduling:
         tracked.load_start = start
         tracked.load_blocks = list(blocks[start:stop])
         tracked.saved = stop
-        runs = runs_of(request.block_hashes, blocks, start, stop, self._options.blocks_per_group)
+        # If its names were lost since the lookup, the load misses and the blocks are computed.
+        chain = [*self._names.of(request), *[NO_NAME] * stop]
+        runs = runs_of(chain, blocks, start, stop, self._options.blocks_per_group)
         budget = self._budget_s(request, stop - start) if self._recomputes else None
         within_s = budget and max(budget, LOAD_MIN_S)
         self._loads.append(Transfer(self._job(), request.request_id, runs, within_s))
@@ -293,6 +333,7 @@ class Scheduling:
     ) -> StepPlan:
         """What is to be done in a step that computes so many tokens of each request."""
         loads, self._loads = self._loads, []
+        self._distrust_foreign_blocks(scheduled)
         saves = []
         if self._writes and self._pins is not None:
             for name, tokens in scheduled.items():
@@ -300,6 +341,15 @@ class Scheduling:
                 if save is not None:
                     saves.append(save)
         return StepPlan(self._fingerprint, loads, saves)
+
+    def _distrust_foreign_blocks(self, scheduled: Mapping[str, int]) -> None:
+        """Another connector may load blocks within the step that computes on top of them. Whether
+        that has failed is known only after our saves of the step have begun."""
+        admitted, self._admitted = self._admitted, {}
+        for name in admitted.keys() & scheduled.keys() & self._tracked.keys():
+            tracked = self._tracked[name]
+            if tracked.request.num_computed_tokens > admitted[name] * self._block:
+                tracked.origin = None
 
     def _save(
         self, name: str, tokens: int, blocks_of: Callable[[str], Sequence[int] | None]
@@ -315,12 +365,18 @@ class Scheduling:
         full = min(full, len(request.block_hashes))
         if full <= start:
             return None
-        blocks = blocks_of(name) or ()
+        if tracked.origin != self._names.origin(request):
+            tracked.origin = None
+            return None
+        chain, blocks = self._names.of(request), blocks_of(name) or ()
+        full = min(full, len(chain))
+        if full <= start:
+            return None
         tracked.saved = full
-        return self._hold(tracked, blocks, start, min(full, len(blocks)))
+        return self._hold(tracked, chain, blocks, start, min(full, len(blocks)))
 
     def _hold(
-        self, tracked: Tracked, blocks: Sequence[int], start: int, full: int
+        self, tracked: Tracked, chain: Sequence[bytes], blocks: Sequence[int], start: int, full: int
     ) -> Transfer | None:
         assert self._pins is not None
         request = tracked.request
@@ -334,7 +390,7 @@ class Scheduling:
             return None
         group = self._options.blocks_per_group
         job = self._job()
-        runs = runs_of(request.block_hashes, blocks, start, stop, group)
+        runs = runs_of(chain, blocks, start, stop, group)
         save = Transfer(job, request.request_id, runs, cost_s=self.pace.cost_s(0))
         self._pins.take(job, save.blocks)
         self._saving[job] = request, start, stop
@@ -382,8 +438,11 @@ class Scheduling:
         noted, self._in_store = self._in_store, []
         stored = []
         for request, start, stop in noted:
-            if start < stop <= len(request.block_hashes):
-                ranks = [keys.of(request.block_hashes, start, stop) for keys in self._keys]
+            chain = self._names.of(request)
+            if request.request_id not in self._tracked:
+                self._names.finished(request.request_id)
+            if start < stop <= len(chain):
+                ranks = [keys.of(chain, start, stop) for keys in self._keys]
                 stored.append(Stored(request, start, list(zip(*ranks, strict=True))))
         return stored
 
@@ -395,6 +454,7 @@ class Scheduling:
         self._handovers.pop(name, None)
         self._declined.pop(name, None)
         self._lookups.finished(name)
+        self._names.finished(name)
         if not self._hands_over or tracked is None or not self._keys:
             return None
         blocks = tracked.saved if tracked.gap is None else tracked.gap

@@ -10,20 +10,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from vllm.platforms import current_platform
-from vllm.v1.kv_offload.base import LookupResult, RequestOffloadingContext
+from vllm.v1.kv_offload.base import LookupResult
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.vllm.identity import check_demanded
+from p2pkv.adapters.vllm import fingerprints, versions
+from p2pkv.adapters.vllm.core import Core
+from p2pkv.adapters.vllm.identity import Identity
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.plans import LOG
+from p2pkv.adapters.vllm.tier_requests import TierRequest
 from p2pkv.adapters.vllm.tiering import Tiering
+from p2pkv.adapters.weights import unique
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
@@ -49,57 +53,130 @@ class P2PKVTier(SecondaryTierManager):
         locality: str | None = None,
         **options: Any,
     ) -> None:
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector)
-        chosen = read(options)
-        chosen.warn_unused(OF_THE_CONNECTOR, "in P2PKVTier")
-        made = tier_fingerprint(
-            offloading_spec.config, self._block_size_bytes, current_platform.device_type, chosen
+        theirs = versions.tier_arguments(options)
+        super().__init__(
+            offloading_spec, primary_kv_view, tier_type, backpressure_detector, **theirs
         )
-        check_demanded(made, chosen)
+        chosen, config = read(options), offloading_spec.config
+        chosen.warn_unused(OF_THE_CONNECTOR, "in P2PKVTier")
+        by_name = fingerprints.of_tier(
+            config, self._block_size_bytes, current_platform.device_type, chosen
+        )
         self._cache = chosen.open(log)
+        self._core = Core.of_caller()
+        self._identity: Identity | None = None
+        self._requests: dict[str, TierRequest] = {}
+        self._looked_up: set[str] = set()
+        """The requests that were brought up to date in this step."""
+        self._arriving: Any = None
+        """The request that the core is adding."""
+        if self._core is None:
+            made = self._without_engine(chosen, by_name)
+        else:
+            hash_tokens = config.cache.tokens_per_hash
+            self._identity = Identity(
+                self._core, self._cache, chosen, by_name, hash_tokens, offloads=True
+            )
+            self._core.around("add_request", self._add_request)
+            made = self._identity.fingerprint
+        self._tiering = Tiering(self._cache, primary_kv_view, BlockKeys(made, 0, 1), chosen.ttl_s)
+        self._loads: dict[int, dict[bytes, bytes]] = {}
+        """For each load, vLLM's keys of its chunks by their names."""
+
+    def _without_engine(self, options: Options, by_name: Fingerprint) -> Fingerprint:
+        """Returns the fingerprint of a tier that a program has made by itself. No weights can be
+        seen then, so only a name that the program gives can stand for them."""
+        weights = options.model or unique()
+        if options.naming == "content" and not options.model:
+            log.warning(
+                "there is no EngineCore to ask for the weights: set `model` to share blocks"
+            )
+        made = fingerprints.chosen(options, by_name, by_name.model, weights, {})
         self._cache.announce(made)
-        keys = BlockKeys(made, 0, 1)
-        self._tiering = Tiering(self._cache, primary_kv_view, keys, chosen.ttl_s)
-        self._loads: dict[int, list[bytes]] = {}
+        return made
+
+    # -- requests
+
+    def _add_request(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
+        self._arriving = arguments["request"]
+        try:
+            return call()
+        finally:
+            self._arriving = None
+
+    def on_new_request(self, req_context: Any) -> Any:
+        request = self._arriving
+        if self._identity is not None and request and request.request_id == req_context.req_id:
+            self._requests[req_context.req_id] = TierRequest(request, self._identity.names)
+            self._update(req_context.req_id)
+        return versions.tier_request_context()
+
+    def on_request_finished(self, req_context: Any) -> None:
+        self._tiering.finished(req_context.req_id)
+        if self._requests.pop(req_context.req_id, None) and self._identity is not None:
+            self._identity.names.finished(req_context.req_id)
+
+    def _update(self, request_id: str) -> None:
+        """Brings the fingerprint and a request's names up to date. A paused engine's weights cannot
+        be read, but it computes nothing either."""
+        request = self._requests.get(request_id)
+        if request is None or self._identity is None or self._core is None or self._core.paused:
+            return
+        if self._identity.refresh():
+            self._tiering.move_to(BlockKeys(self._identity.fingerprint, 0, 1))
+        request.update()
+
+    def _names(self, chunks: list[bytes], request_id: str, *, saving: bool) -> list[bytes | None]:
+        """Returns the name of each chunk, or None for one that must not be shared."""
+        if self._identity is None:
+            return list(chunks)
+        request = self._requests.get(request_id)
+        if request is None or (saving and not request.may_save):
+            return [None] * len(chunks)
+        return request.names(chunks)
+
+    # -- chunks
 
     def lookup(self, key: bytes, req_context: Any) -> LookupResult:
-        there = self._tiering.lookup(key, req_context.req_id)
+        if req_context.req_id not in self._looked_up:
+            self._looked_up.add(req_context.req_id)
+            self._update(req_context.req_id)
+        (name,) = self._names([key], req_context.req_id, saving=False)
+        there = name is not None and self._tiering.lookup(name, req_context.req_id)
         if there is None:
             return LookupResult.RETRY
         return LookupResult.HIT if there else LookupResult.MISS
 
     def submit_store(self, job_metadata: Any) -> None:
-        rows = [int(row) for row in job_metadata.chunk_ids]
-        self._tiering.store(job_metadata.job_id, list(job_metadata.keys), rows)
+        self._update(job_metadata.req_context.req_id)
+        names = self._names(list(job_metadata.keys), job_metadata.req_context.req_id, saving=True)
+        rows = _rows(names, job_metadata)
+        self._tiering.store(job_metadata.job_id, list(rows), list(rows.values()))
 
     def submit_load(self, job_metadata: Any) -> None:
         keys = list(job_metadata.keys)
-        self._loads[job_metadata.job_id] = keys
-        rows = [int(row) for row in job_metadata.chunk_ids]
-        self._tiering.load(job_metadata.job_id, keys, rows)
+        names = self._names(keys, job_metadata.req_context.req_id, saving=False)
+        rows = _rows(names, job_metadata)
+        self._loads[job_metadata.job_id] = {
+            n or key: key for n, key in zip(names, keys, strict=True)
+        }
+        self._tiering.load(job_metadata.job_id, list(rows), list(rows.values()))
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
         results = []
         for ended in self._tiering.take_ended():
-            keys = self._loads.pop(ended.job, None)
-            if keys is not None and not ended.whole:
-                self._tiering.missed(set(keys).difference(ended.good))
-            good: Collection[bytes] | None = ended.good if keys is not None else None
-            results.append(
-                JobResult(ended.job, ended.whole, good or None, ended.seconds, ended.size)
-            )
+            whole, good = ended.whole, None
+            if (keys := self._loads.pop(ended.job, None)) is not None:
+                self._tiering.missed(keys.keys() - ended.good)
+                whole, good = len(ended.good) == len(keys), [keys[name] for name in ended.good]
+            results.append(JobResult(ended.job, whole, good or None, ended.seconds, ended.size))
         return results
 
     def has_pending_work(self) -> bool:
         return self._tiering.busy
 
-    def on_new_request(self, req_context: Any) -> RequestOffloadingContext:
-        return RequestOffloadingContext()
-
-    def on_request_finished(self, req_context: Any) -> None:
-        self._tiering.finished(req_context.req_id)
-
     def on_schedule_end(self, context: Any) -> None:
+        self._looked_up.clear()
         self._tiering.step_ended()
 
     def drain_jobs(self) -> None:
@@ -113,29 +190,9 @@ class P2PKVTier(SecondaryTierManager):
             log.warning("shutdown: %s", e)
 
 
-def tier_fingerprint(config: Any, chunk_bytes: int, device: str, options: Options) -> Fingerprint:
-    """That of an engine by its OffloadingConfig.
-
-    vLLM says when the bytes of a chunk do not depend on how many ranks made them.
-    """
-    parallel = config.parallel
-    one = parallel.is_parallelism_agnostic or config.replicated_layout
-    groups = [(group.tokens_per_block, list(group.layer_names)) for group in config.groups]
-    return Fingerprint(
-        model=(options.model or config.model.name)[:512],
-        dtype=str(config.model.dtype),
-        block_tokens=config.cache.tokens_per_hash * config.cache.blocks_per_chunk,
-        layout="vllm-tier",
-        tensor_parallel=1 if one else parallel.tp_size,
-        pipeline_parallel=1 if one else parallel.pp_size,
-        context_parallel=1 if one else parallel.dcp_size * parallel.pcp_size,
-        extra=(
-            ("namespace", options.namespace),
-            ("memory", f"{device},{config.kv_cache_layout},{config.canonical_layout}"),
-            ("chunk_bytes", str(chunk_bytes)),
-            ("groups", str(groups)),
-        ),
-    )
+def _rows(names: list[bytes | None], job: Any) -> dict[bytes, int]:
+    """Returns the row of vLLM's memory for each chunk of a job that has a name."""
+    return {name: int(row) for name, row in zip(names, job.chunk_ids, strict=True) if name}
 
 
 __all__ = ["P2PKVTier"]

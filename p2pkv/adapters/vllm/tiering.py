@@ -72,6 +72,13 @@ class Tiering:
         self._running = 0
         self._ended: list[Ended] = []
 
+    def move_to(self, keys: BlockKeys) -> None:
+        """Chunks have these keys from now on. What is known of them so far is forgotten."""
+        self._keys = keys
+        self._chunks.clear()
+        self._to_ask.clear()
+        self._answers = SimpleQueue()
+
     def _names(self, chunks: Iterable[bytes]) -> list[bytes]:
         """Keys: of a chunk alone nobody knows which run it belongs to."""
         return [name for chunk in chunks for name in self._keys.of_group(chunk, [chunk])]

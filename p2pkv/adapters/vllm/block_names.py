@@ -1,0 +1,155 @@
+"""The names of a request's blocks within a fingerprint, and whether they may be saved. Pure.
+
+vLLM's own hashes name most blocks. But they were made for one process: they know a LoRA by its name
+and path, and may know a picture by a mere number. And the engine's own cache still holds blocks of
+the old weights after an update, until somebody resets it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+MEDIA_HASH = re.compile(r"(.*:)?[0-9a-f]{64,}")
+"""vLLM puts a tag, or the name of a LoRA, before the hash of a medium."""
+NO_LORA = ""
+
+
+class Origin(NamedTuple):
+    """What computes a request's blocks at some time."""
+
+    updates: int
+    """How often the engine's weights have changed."""
+    lora: str | None
+    """The digest of the request's adapter, NO_LORA, or None for an adapter that is not known."""
+
+
+class ByContent(NamedTuple):
+    """How to name the blocks of LoRA requests by the adapter's content."""
+
+    digest: Callable[[Any], str | None]
+    """Gives the digest of a LoRARequest's adapter, or None."""
+    hash_blocks: Callable[[Any], list[bytes]]
+    """Gives vLLM's hashes of the full blocks of a request beyond those that it has."""
+
+
+class _Rehashed:
+    """Looks like a request whose adapter has its digest for a name, for vLLM to hash."""
+
+    def __init__(self, request: Any, digest: str) -> None:
+        self._request = request
+        self.lora_request = SimpleNamespace(lora_name=digest, lora_path="")
+        self.block_hashes: list[bytes] = []
+        self.made_from: list[bytes] = []
+        """The request's own hashes that these stand for. A streaming request takes some back."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._request, name)
+
+
+class BlockNames:
+    """``hash_tokens``: the tokens that one of vLLM's hashes covers.
+
+    ``reusable``: False for a model whose blocks must serve no other request. ``media_hashed``:
+    False for an engine that numbers media. ``loras``: None leaves LoRA blocks with vLLM's hashes.
+    ``warn`` is given each reason for not sharing blocks, once.
+    """
+
+    def __init__(
+        self,
+        hash_tokens: int,
+        *,
+        reusable: bool = True,
+        media_hashed: bool = True,
+        loras: ByContent | None = None,
+        warn: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        self._hash_tokens = hash_tokens
+        self._reusable = reusable
+        self._media_hashed = media_hashed
+        self._loras = loras
+        self._warn = warn
+        self._warned: set[str] = set()
+        self._updates = 0
+        self._rehashed: dict[str, _Rehashed] = {}
+        self._cached: dict[tuple[str, str] | None, Origin | None] = {}
+        """What has computed the blocks in the engine's own cache, by the name and path of their
+        LoRA. None stands for a mixture."""
+
+    def of(self, request: Any) -> Sequence[bytes]:
+        """Returns the names of the request's full blocks, up to the first that has none."""
+        lora = self.origin(request).lora
+        if not self._reusable or lora is None:
+            return ()
+        names = request.block_hashes if lora == NO_LORA else self._with_lora(request, lora)
+        unnamed = [m.mm_position.offset for m in request.mm_features or () if not self._named(m)]
+        return names[: min(unnamed) // self._hash_tokens] if unnamed else names
+
+    def _named(self, medium: Any) -> bool:
+        if not self._media_hashed:
+            why = "vLLM hashes none with --no-enable-prefix-caching and --mm-processor-cache-gb 0"
+        elif not MEDIA_HASH.fullmatch(medium.identifier):
+            why = "its caller gave it an id, which other callers may use for other media"
+        else:
+            return True
+        self._warn_once(f"nothing is loaded or saved from a medium without a hash on: {why}")
+        return False
+
+    def _with_lora(self, request: Any, digest: str) -> list[bytes]:
+        assert self._loras is not None
+        own, known = request.block_hashes, self._rehashed.get(request.request_id)
+        if (
+            known is None
+            or known.lora_request.lora_name != digest
+            or known.made_from != own[: len(known.made_from)]
+        ):
+            known = self._rehashed[request.request_id] = _Rehashed(request, digest)
+        if len(known.made_from) < len(own):
+            known.block_hashes += self._loras.hash_blocks(known)
+            del known.block_hashes[len(own) :]
+            known.made_from = list(own)
+        return known.block_hashes
+
+    def finished(self, request_id: str) -> None:
+        self._rehashed.pop(request_id, None)
+
+    # -- whether blocks may be saved
+
+    def origin(self, request: Any) -> Origin:
+        """Returns what computes the request now. Its blocks may be saved while this stays as
+        ``admit`` has returned it."""
+        lora = request.lora_request
+        digest = self._loras.digest(lora) if lora is not None and self._loras else NO_LORA
+        return Origin(self._updates, digest)
+
+    def admit(self, request: Any, *, reuses: bool) -> Origin | None:
+        """The engine begins to compute a request; ``reuses``: on top of blocks of its own cache.
+
+        Returns the origin of its blocks, or None if they may stand on those of other weights.
+        """
+        origin, lora = self.origin(request), request.lora_request
+        kind = lora and (lora.lora_name, lora.lora_path)
+        if self._cached.setdefault(kind, origin) == origin:
+            return origin
+        self._cached[kind] = None
+        if not reuses:
+            return origin
+        self._warn_once(
+            "vLLM's own cache may hold blocks of weights that it no longer has, so nothing that "
+            "builds on it is saved: call reset_prefix_cache with reset_connector after an update"
+        )
+        return None
+
+    def weights_changed(self) -> None:
+        self._updates += 1
+
+    def cache_cleared(self) -> None:
+        """The engine's own cache is empty."""
+        self._cached.clear()
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._warn(text)

@@ -1,0 +1,126 @@
+"""Which engines may share blocks: the fingerprint of a vLLM engine.
+
+It is made in two steps. The fingerprint *by name* has the model's name and the shape of a block.
+It was the whole fingerprint in p2pkv 0.2.0, so it must stay as it is: users have pinned it, and
+``naming = "legacy"`` finds the blocks that were stored under it. The fingerprint *by content*
+replaces the name with the digests of the weights and the settings.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
+from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.plans import LOG, WorkerFacts
+from p2pkv.errors import ConfigError
+
+log = logs.logger(LOG)
+
+RANDOM = "random"
+"""Instead of a seed that is another one in every process."""
+
+
+def model_name(model: Any, options: Options) -> str:
+    """Returns the name under which users know the model of a ModelConfig."""
+    return (options.model or f"{model.model}@{model.revision or 'main'}")[:512]
+
+
+def of_connector(
+    engine: Any, block_tokens: int, facts: Sequence[WorkerFacts], seed: str, options: Options
+) -> Fingerprint:
+    """Returns the fingerprint by name, from the VllmConfig and what the workers said.
+
+    ``seed``: that of the block hashes, where the environment has none.
+    """
+    model, parallel, cache = engine.model_config, engine.parallel_config, engine.cache_config
+    algorithm = cache.prefix_caching_hash_algo
+    context = int(getattr(parallel, "decode_context_parallel_size", 1))
+    context *= int(getattr(parallel, "prefill_context_parallel_size", 1))
+    return Fingerprint(
+        model=model_name(model, options),
+        dtype=f"{model.dtype}/{cache.cache_dtype}",
+        block_tokens=block_tokens,
+        layout="vllm",
+        tensor_parallel=parallel.tensor_parallel_size,
+        pipeline_parallel=parallel.pipeline_parallel_size,
+        context_parallel=context,
+        hash_seed=f"{algorithm}:{_seed(algorithm, seed)}",
+        extra=(
+            ("namespace", options.namespace),
+            ("quantization", str(model.quantization)),
+            ("memory", "|".join(sorted({fact.layout for fact in facts}))),
+        ),
+    )
+
+
+def of_tier(config: Any, chunk_bytes: int, device: str, options: Options) -> Fingerprint:
+    """Returns the fingerprint by name, from the OffloadingConfig.
+
+    vLLM says when the bytes of a chunk do not depend on how many ranks made them.
+    """
+    parallel = config.parallel
+    one = parallel.is_parallelism_agnostic or config.replicated_layout
+    groups = [(group.tokens_per_block, list(group.layer_names)) for group in config.groups]
+    return Fingerprint(
+        model=(options.model or config.model.name)[:512],
+        dtype=str(config.model.dtype),
+        block_tokens=config.cache.tokens_per_hash * config.cache.blocks_per_chunk,
+        layout="vllm-tier",
+        tensor_parallel=1 if one else parallel.tp_size,
+        pipeline_parallel=1 if one else parallel.pp_size,
+        context_parallel=1 if one else parallel.dcp_size * parallel.pcp_size,
+        extra=(
+            ("namespace", options.namespace),
+            ("memory", f"{device},{config.kv_cache_layout},{config.canonical_layout}"),
+            ("chunk_bytes", str(chunk_bytes)),
+            ("groups", str(groups)),
+        ),
+    )
+
+
+def chosen(
+    options: Options,
+    by_name: Fingerprint,
+    architecture: str,
+    weights: str,
+    settings: Mapping[str, str],
+) -> Fingerprint:
+    """Returns the fingerprint that the options ask for. Raises ConfigError if they demand another.
+
+    A pinned fingerprint by name is accepted too, so that an upgrade stops no engine.
+    """
+    made = by_name
+    if options.naming == "content":
+        extra = (*by_name.extra, (WEIGHTS, weights), (SETTINGS, digest_of(settings)))
+        made = replace(by_name, model=(options.model or architecture)[:512], extra=extra)
+    if options.fingerprint not in ("", made.digest(), by_name.digest()):
+        raise ConfigError(
+            f"fingerprint = {options.fingerprint!r}: this engine has {made.digest()}: {made}"
+        )
+    return made
+
+
+def with_weights(fingerprint: Fingerprint, weights: str) -> Fingerprint:
+    """Returns the fingerprint of the same engine with other weights."""
+    others = (pair for pair in fingerprint.extra if pair[0] != WEIGHTS)
+    return replace(fingerprint, extra=(*others, (WEIGHTS, weights)))
+
+
+def _seed(algorithm: str, default: str) -> str:
+    """As vLLM chooses it, which it has not done yet at this time."""
+    seed = os.environ.get("PYTHONHASHSEED")
+    if seed is None and algorithm.startswith("xxhash"):
+        log.warning(
+            "block hashes by %s have a random seed: nothing is shared with other engines. Set "
+            "PYTHONHASHSEED, or take sha256", algorithm,
+        )  # fmt: skip
+        return RANDOM
+    return default if seed is None else seed

@@ -1,0 +1,122 @@
+"""The digests of the LoRA adapters that an engine's workers hold.
+
+A worker reads an adapter's files when it first meets its id, and again whenever it has had to
+evict it. So once the files have changed, nobody knows which version a request gets, until the
+engine is told to load the adapter anew.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pkv.adapters import checkpoints, logs
+from p2pkv.adapters.checkpoints import UnknownWeights
+from p2pkv.adapters.settings import digest_of, flatten
+from p2pkv.adapters.vllm.plans import LOG
+
+log = logs.logger(LOG)
+
+BUDGET_BYTES = 128 << 20
+"""So much of an adapter is read, while the scheduler waits. Most adapters are read whole."""
+WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
+CONFIG_FILE = "adapter_config.json"
+HARMLESS = (
+    "request.lora_name", "request.lora_int_id", "request.lora_path", "request.base_model_name",
+    "request.load_inplace", "config.base_model_name_or_path", "config.revision",
+    "config.peft_version",
+)  # fmt: skip
+
+Stamp = tuple[tuple[int, int, int] | None, ...]
+"""Inode, size and ctime of each file of an adapter, or None for one that it does not have."""
+
+
+@dataclass
+class _Held:
+    digest: str | None
+    stamp: Stamp = ()
+
+
+class Loras:
+    """``settings``: those of the engine that count for every adapter."""
+
+    def __init__(self, settings: Mapping[str, str]) -> None:
+        self._settings = settings
+        self._held: dict[int, _Held] = {}
+
+    def digest(self, lora: Any) -> str | None:
+        """Returns the digest of the adapter that a LoRARequest gets, or None if it is not known."""
+        held = self._held.get(lora.lora_int_id)
+        if held is not None and held.digest is None:
+            return None
+        try:
+            folder = _folder(lora)
+            stamp = _stamp(folder)
+            if held is not None and held.stamp == stamp:
+                return held.digest
+            digest = self._read(lora, folder)
+            if held is not None and held.digest != digest:
+                raise UnknownWeights("its files have changed since the engine read them")
+        except UnknownWeights as why:
+            self._give_up(lora, str(why))
+            return None
+        self._held[lora.lora_int_id] = _Held(digest, stamp)
+        return digest
+
+    def loaded(self, lora: Any, began_ns: int) -> None:
+        """The workers were told at this time of day to load an adapter, and have done so."""
+        if lora.load_inplace:
+            self.removed(lora.lora_int_id)
+        if self.digest(lora) is not None and os.path.exists(lora.lora_path):
+            files = self._held[lora.lora_int_id].stamp
+            if any(ctime > began_ns for _, _, ctime in filter(None, files)):
+                self._give_up(lora, "its files changed while the engine read them")
+
+    def removed(self, lora_id: int) -> None:
+        self._held.pop(lora_id, None)
+
+    def _give_up(self, lora: Any, why: str) -> None:
+        self._held[lora.lora_int_id] = _Held(None)
+        log.warning(
+            "nothing is loaded or saved for LoRA %r until it is loaded anew: %s",
+            lora.lora_name,
+            why,
+        )
+
+    def _read(self, lora: Any, folder: Path) -> str:
+        """Raises UnknownWeights."""
+        weights = checkpoints.read(folder, formats=WEIGHT_FILES, budget=BUDGET_BYTES)
+        try:
+            config = msgspec.json.decode((folder / CONFIG_FILE).read_bytes(), type=dict[str, Any])
+        except (OSError, msgspec.DecodeError) as error:
+            raise UnknownWeights(f"its {CONFIG_FILE} cannot be read: {error}") from None
+        if isinstance(modules := config.get("target_modules"), list):
+            config["target_modules"] = set(map(str, modules))  # PEFT writes them in any order
+        facts = flatten({"request": lora, "config": config}, HARMLESS)
+        return digest_of({**self._settings, **facts, "weights": weights.digest()})
+
+
+def _folder(lora: Any) -> Path:
+    """Looks where vLLM does. Raises UnknownWeights."""
+    if type(lora).__name__ != "LoRARequest" or getattr(lora, "tensorizer_config_dict", None):
+        raise UnknownWeights("its weights do not come from its folder")
+    path = os.path.expanduser(lora.lora_path)
+    if os.path.isabs(path) or os.path.exists(path):
+        return Path(path)
+    return checkpoints.hub_snapshot(path, None)
+
+
+def _stamp(folder: Path) -> Stamp:
+    def of(name: str) -> tuple[int, int, int] | None:
+        try:
+            status = os.stat(folder / name)
+        except (OSError, ValueError):
+            return None
+        return status.st_ino, status.st_size, status.st_ctime_ns
+
+    return tuple(map(of, (CONFIG_FILE, *WEIGHT_FILES)))

@@ -1,0 +1,51 @@
+"""The names of a request's chunks in the tier, which vLLM tells only the request's id. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from p2pkv.adapters.vllm.block_names import BlockNames, Origin
+
+GROUP_BYTES = 4
+"""vLLM's key of a chunk is the hash of its last block, and then the number of its layers' group."""
+
+
+class TierRequest:
+    def __init__(self, request: Any, names: BlockNames) -> None:
+        self._request = request
+        self._names = names
+        self._places: dict[bytes, int] = {}
+        """The index of each block, by vLLM's hash."""
+        self._chain: Sequence[bytes] = ()
+        self._admitted = False
+        self._origin: Origin | None = None
+
+    def update(self) -> None:
+        """Notes the names of the blocks as they are now, and at the first call what computes them.
+
+        The tier does not learn which blocks the engine takes from its own caches, so it must
+        assume that there are some.
+        """
+        origin = self._names.admit(self._request, reuses=True)
+        if self._admitted and origin != self._origin:
+            origin = None
+        self._admitted, self._origin = True, origin
+        self._chain = self._names.of(self._request)
+
+    @property
+    def may_save(self) -> bool:
+        return self._origin is not None
+
+    def names(self, chunks: list[bytes]) -> list[bytes | None]:
+        """Returns the name of each chunk, or None for one that must not be shared."""
+        own, chain = self._request.block_hashes, self._chain
+        if chain is own:
+            return list(chunks)
+        if any(chunk[:-GROUP_BYTES] not in self._places for chunk in chunks):
+            self._places = {block: index for index, block in enumerate(own)}
+        places = (self._places.get(chunk[:-GROUP_BYTES], len(chain)) for chunk in chunks)
+        return [
+            chain[place] + chunk[-GROUP_BYTES:] if place < len(chain) else None
+            for place, chunk in zip(places, chunks, strict=True)
+        ]

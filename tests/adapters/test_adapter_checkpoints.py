@@ -1,0 +1,173 @@
+"""The digest of a checkpoint follows its content, and nothing else."""
+
+import json
+import os
+import random
+import struct
+import zipfile
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from safetensorside import write_safetensors
+
+from p2pkv.adapters import checkpoints, sampling
+from p2pkv.adapters.checkpoints import UnknownWeights
+
+TENSORS = {
+    f"layer.{n}": random.Random(n).randbytes(size) for n, size in enumerate([0, 9, 70_000] * 4)
+}
+SMALL_BUDGET = 40_000
+
+
+def digest(path, **more):
+    return checkpoints.read(path, **more).digest()
+
+
+def flipped(data, at):
+    return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return write_safetensors(tmp_path / "model" / "model.safetensors", TENSORS)
+
+
+@pytest.mark.parametrize("budget", [SMALL_BUDGET, checkpoints.BUDGET_BYTES])
+def test_path_shards_order_metadata_and_a_trainers_files_do_not_count(folder, tmp_path, budget):
+    names, other = sorted(TENSORS, reverse=True), tmp_path / "other"
+    for shard in range(3):
+        tensors = {name: TENSORS[name] for name in names[shard::3]}
+        write_safetensors(other / f"part-{shard}.safetensors", tensors, {"saved": "today"})
+    write_safetensors(other / "optimizer.safetensors", {"momentum": b"123"})
+    (other / "pytorch_model.bin").write_bytes(b"not loaded")
+    assert digest(other, budget=budget) == digest(folder, budget=budget)
+
+
+@pytest.mark.parametrize("name", [name for name, data in TENSORS.items() if data])
+def test_one_bit_counts_within_the_budget_and_one_tensor_beyond_it(folder, tmp_path, name):
+    data, file = TENSORS[name], tmp_path / "other" / "model.safetensors"
+    write_safetensors(file, TENSORS | {name: flipped(data, len(data) // 3)})
+    assert digest(file.parent) != digest(folder)
+    for changed in (bytes(len(data)), flipped(data, max(0, len(data) - 20))):
+        write_safetensors(file, TENSORS | {name: changed})
+        assert digest(file.parent, budget=SMALL_BUDGET) != digest(folder, budget=SMALL_BUDGET)
+
+
+def test_tensors_that_swap_their_names_count(tmp_path):
+    one = write_safetensors(tmp_path / "1" / "m.safetensors", {"k": b"1", "v": b"2"})
+    two = write_safetensors(tmp_path / "2" / "m.safetensors", {"k": b"2", "v": b"1"})
+    assert digest(one) != digest(two)
+
+
+def test_the_index_counts_where_it_chooses_between_two_files(tmp_path):
+    write_safetensors(tmp_path / "a.safetensors", {"w": b"1"})
+    write_safetensors(tmp_path / "sub" / "b.safetensors", {"w": b"2"})
+    write_safetensors(tmp_path / "c.safetensors", {"w": b"3"})
+    digests = set()
+    for file in ("a.safetensors", "sub/b.safetensors", "c.safetensors"):
+        index = json.dumps({"weight_map": {"w": file}})
+        (tmp_path / "model.safetensors.index.json").write_text(index)
+        digests.add(digest(tmp_path))
+    assert len(digests) == 3
+
+
+def test_no_more_is_read_than_the_budget_allows(tmp_path, monkeypatch):
+    write_safetensors(tmp_path / "m.safetensors", {str(n): bytes(50_000) for n in range(1000)})
+    sizes, pread = [], os.pread
+    monkeypatch.setattr(os, "pread", lambda fd, size, at: sizes.append(size) or pread(fd, size, at))
+    assert len(checkpoints.read(tmp_path, budget=10_000_000).tensors) == 1000
+    assert 9_000_000 < sum(sizes) <= 10_000_000
+
+
+def test_an_archive_of_torch_is_seen_whole_by_its_checksums(tmp_path):
+    def archive(name, data):
+        (tmp_path / name).mkdir()
+        with zipfile.ZipFile(tmp_path / name / "pytorch_model.bin", "w") as file:
+            file.writestr(f"{name}/data.pkl", b"never unpickled")
+            file.writestr(f"{name}/data/0", data)
+            file.writestr(f"{name}/.data/serialization_id", name)
+        return digest(tmp_path / name, budget=10_000)
+
+    data = TENSORS["layer.2"]
+    assert archive("a", data) == archive("b", data) != archive("c", flipped(data, 30_000))
+
+
+def test_a_file_of_another_format_is_read_whole(tmp_path):
+    file, data = tmp_path / "model.gguf", TENSORS["layer.2"]
+    file.write_bytes(data)
+    before = digest(file, budget=10_000)
+    file.write_bytes(flipped(data, 30_000))
+    assert digest(file, budget=10_000) != before
+
+
+def with_header(header):
+    text = json.dumps(header).encode()
+    return struct.pack("<Q", len(text)) + text
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"", b"\xff" * 20, b"version https://git-lfs", with_header([]), with_header({"w": 1}),
+        *(with_header({"w": {"dtype": "U8", "shape": [1], "data_offsets": offsets}})
+          for offsets in ([0, 1 << 60], [-5, 0], [1, 0])),
+    ],
+)  # fmt: skip
+def test_a_damaged_file_is_named(tmp_path, content):
+    (tmp_path / "model.safetensors").write_bytes(content)
+    with pytest.raises(UnknownWeights, match=f"the weights in '{tmp_path}' cannot be read"):
+        digest(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "path", ["s3://bucket/model", "/no/such/folder", os.path.dirname(__file__)]
+)
+def test_a_place_without_weights_is_named(path):
+    with pytest.raises(UnknownWeights, match="is no folder with weights"):
+        digest(path)
+
+
+def overwrite(base):
+    write_safetensors(base / "v1" / "model.safetensors", {"w": b"3"})
+
+
+def turn_link(base):
+    (base / "current").unlink()
+    (base / "current").symlink_to("v2")
+
+
+def rename_folder(base):
+    (base / "v1").rename(base / "v0")
+    (base / "v2").rename(base / "v1")
+
+
+@pytest.mark.parametrize("rollout", [overwrite, turn_link, rename_folder])
+def test_a_rollout_during_an_engines_start_is_noticed(tmp_path, rollout):
+    for version in (1, 2):
+        write_safetensors(tmp_path / f"v{version}" / "model.safetensors", {"w": b"%d" % version})
+    (tmp_path / "current").symlink_to("v1")
+    (tmp_path / "model").symlink_to("current")
+    started = (tmp_path / "model").lstat().st_ctime_ns
+    digest(tmp_path / "model", unchanged_since_ns=started)
+    while (tmp_path / "v2" / "..").stat().st_ctime_ns <= started:  # file times move in ticks
+        os.utime(tmp_path)
+    rollout(tmp_path)
+    with pytest.raises(UnknownWeights, match="has changed since the engine began to start"):
+        digest(tmp_path / "model", unchanged_since_ns=started)
+
+
+def test_the_files_beside_the_weights_that_engines_read_are_found(tmp_path):
+    for name in ("preprocessor_config.json", "hf_quant_config.json", "model.py", "README.md"):
+        (tmp_path / name).write_text(name)
+    data = {"preprocessor_config.json", "hf_quant_config.json"}
+    assert checkpoints.companions(tmp_path, code=False).keys() == data
+    assert checkpoints.companions(tmp_path, code=True).keys() == {*data, "model.py"}
+
+
+@given(st.integers(0, 1 << 40), st.integers(sampling.PIECE_BYTES_MIN, 1 << 30))
+def test_pieces_stay_within_tensor_and_quota_and_reach_its_end(size, quota):
+    number, each, step = sampling.pieces(size, quota)
+    assert number * each <= quota
+    assert number == 1 or step >= each
+    assert size - sampling.PIECES_MAX < (number - 1) * step + each <= size

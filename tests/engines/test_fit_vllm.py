@@ -1,0 +1,214 @@
+"""Both adapters under vLLM's own core, scheduler and cache manager, of any supported version.
+
+The worker never runs the model, so neither a GPU nor a build for CPUs is needed.
+"""
+
+import pytest
+import vllm_forks
+import vllm_models
+from vllm_forks import BLOCK, WHOLE, connector, core_of, generate, prompt, stored, tier, update
+
+from p2pkv.testing.cluster import Cluster
+
+pytestmark = pytest.mark.timeout(900)
+
+BLOCKS = 20
+"""The size of an engine's cache: two prompts fit, but not with 200 more tokens each."""
+
+
+def start(model, transfer, **arguments):
+    usual = {
+        "worker_cls": "vllm_stand_ins.WorkerWithoutKernels", "async_scheduling": False,
+        "num_gpu_blocks_override": BLOCKS, "max_model_len": 512,
+    }  # fmt: skip
+    return vllm_forks.Engine(model, transfer, **usual | arguments)
+
+
+@pytest.fixture(scope="module")
+def cluster(etcd):
+    with Cluster(1, etcd=etcd) as cluster:
+        yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _empty_store(cluster):
+    with cluster.client(timeout=60.0) as kv:
+        kv.delete_range("kv:")
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return vllm_models.tiny(tmp_path_factory.mktemp("old"))
+
+
+@pytest.fixture(scope="module")
+def new(tmp_path_factory):
+    return vllm_models.tiny(tmp_path_factory.mktemp("new"), seed=1)
+
+
+@pytest.fixture(scope="module")
+def plain(old):
+    with start(old, None) as engine:
+        yield engine
+
+
+@pytest.fixture(scope="module", params=[connector, tier], ids=["connector", "tier"])
+def adapter(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def engine(old, cluster, adapter):
+    with start(old, adapter(cluster)) as engine:
+        yield engine
+
+
+def test_blocks_are_saved_and_another_engine_loads_them(old, cluster, adapter, engine, plain):
+    right = plain.ask(prompt()).tokens
+    assert engine.ask(prompt()) == (right, 0)
+    assert len(stored(cluster)) == WHOLE // BLOCK
+    with start(old, adapter(cluster)) as other:
+        assert other.ask(prompt()) == (right, WHOLE)
+
+
+def replace_values(cluster, change, keys):
+    with cluster.client(timeout=60.0) as kv:
+        for key in keys:
+            value = change(kv[key])
+            kv.delete(key)
+            kv.put(key, value)
+
+
+def test_the_answer_depends_on_what_is_loaded(cluster, engine):
+    right = engine.ask(prompt()).tokens
+    replace_values(cluster, lambda value: bytes(len(value)), [min(stored(cluster))])
+    spoilt = engine.ask(prompt())
+    assert spoilt.cached == WHOLE
+    assert spoilt.tokens != right
+
+
+def test_a_load_that_fails_is_computed(cluster, engine):
+    right = engine.ask(prompt()).tokens
+    replace_values(cluster, lambda value: bytes(len(value) // 2), [min(stored(cluster))])
+    assert engine.ask(prompt()).tokens == right
+    assert "found and not loaded" in engine.log()
+
+
+def test_a_preempted_request_goes_on_from_the_store(engine, plain):
+    def crowd(llm):
+        scheduler, preempted = core_of(llm).scheduler, []
+        preempt = scheduler._preempt_request
+        scheduler._preempt_request = lambda r, *a, **k: preempted.append(r) or preempt(r, *a, **k)
+        answers = generate(llm, [prompt(1), prompt(2)], 200)
+        del scheduler._preempt_request
+        vllm_forks.end_saves(llm)
+        free = scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
+        return [answer.tokens for answer in answers], len(preempted), free
+
+    tokens, preemptions, free = engine.do(crowd)
+    right, _, all_free = plain.do(crowd)
+    assert preemptions
+    assert (tokens, free) == (right, all_free)
+    for seed in (1, 2):
+        again = engine.ask(prompt(seed))
+        assert again == (right[seed - 1][:8], WHOLE)
+
+
+def test_a_sleep_deletes_nothing(cluster, engine):
+    engine.ask(prompt())
+    before = stored(cluster)
+    engine.do(lambda llm: (llm.sleep(level=1), llm.wake_up()))
+    assert stored(cluster) == before
+    assert engine.ask(prompt(), forget=False).cached == WHOLE
+
+
+def test_an_updated_engine_moves_to_the_blocks_of_its_new_weights(
+    old, new, cluster, adapter, engine
+):
+    of_old = engine.ask(prompt()).tokens
+    with start(new, adapter(cluster)) as fresh:
+        of_new = fresh.ask(prompt())
+    assert of_new.cached == 0
+    assert of_new.tokens != of_old
+    engine.do(update, new)
+    assert engine.ask(prompt()) == (of_new.tokens, WHOLE)
+    engine.do(update, old)
+    assert engine.ask(prompt()) == (of_old, WHOLE)
+
+
+def members(*connectors):
+    return {
+        "kv_connector": "MultiConnector", "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"connectors": list(connectors)},
+    }  # fmt: skip
+
+
+def neighbour(**options):
+    return {
+        "kv_connector": "Neighbour", "kv_connector_module_path": "vllm_stand_ins",
+        "kv_role": "kv_both", "kv_connector_extra_config": options,
+    }  # fmt: skip
+
+
+def neighbour_is_greeted(llm):
+    everybody = core_of(llm).scheduler.connector.sub_connectors
+    return any(getattr(member, "greeted", False) for member in everybody)
+
+
+def test_the_connector_works_in_a_multi_connector_in_either_order(old, cluster, plain):
+    right, ours = plain.ask(prompt()).tokens, connector(cluster)
+    del ours["kv_load_failure_policy"]  # that of the MultiConnector counts
+    for order, cached in (((ours, neighbour()), 0), ((neighbour(), ours), WHOLE)):
+        with start(old, members(*order)) as engine:
+            assert engine.ask(prompt()) == (right, cached)
+            assert engine.do(neighbour_is_greeted)
+            assert "a failed load fails its request" not in engine.log()
+
+
+def test_blocks_that_another_connector_fails_to_load_are_not_saved(old, cluster, plain):
+    with start(old, members(neighbour(claims=2 * BLOCK), connector(cluster))) as engine:
+        right = plain.ask(prompt()).tokens
+        engine.ask(prompt())
+        assert engine.ask(prompt()).tokens == right
+        assert engine.ask(prompt()) == (right, WHOLE)
+
+
+def test_routers_hear_of_saved_blocks(old, cluster):
+    def heard(llm):
+        scheduler, events = core_of(llm).scheduler, []
+        scheduler.kv_event_publisher.publish = lambda batch: events.extend(batch.events)
+        generate(llm, [prompt()])
+        vllm_forks.end_saves(llm)
+        saves = [event for event in events if type(event).__name__ == "BlockStored"]
+        return {event.medium: event.block_hashes for event in saves}
+
+    publishing = {"enable_kv_cache_events": True, "publisher": "null"}
+    transfer = connector(cluster, events_medium="STORAGE")
+    with start(old, transfer, kv_events_config=publishing) as engine:
+        hashes = engine.do(heard)
+    assert len(hashes["STORAGE"]) == WHOLE // BLOCK
+    assert hashes["STORAGE"] == hashes["GPU"]
+
+
+def test_a_model_with_sliding_windows_is_refused_with_advice_that_works(tmp_path, cluster):
+    sliding = vllm_models.tiny(tmp_path / "sliding", "Mistral", sliding_window=64)
+    with pytest.raises(vllm_forks.Failed, match=r"ConfigError: .*SlidingWindow.*: use P2PKVTier"):
+        start(sliding, connector(cluster))
+    kinds = ["sliding_attention", "full_attention"]
+    mixed = vllm_models.tiny(
+        tmp_path / "mixed", "Ministral", sliding_window=64, layer_types=kinds, head_dim=32
+    )
+    with pytest.raises(vllm_forks.Failed, match="with --disable-hybrid-kv-cache-manager"):
+        start(mixed, connector(cluster), num_gpu_blocks_override=None)
+    with start(mixed, connector(cluster), disable_hybrid_kv_cache_manager=True) as engine:
+        assert engine.ask(prompt()).tokens == engine.ask(prompt()).tokens
+        assert engine.ask(prompt()).cached == WHOLE
+
+
+def test_a_prefix_lm_loads_and_saves_nothing(tmp_path, cluster, adapter):
+    fields = {"head_dim": 32, "H_cycles": 1, "L_cycles": 1, "num_key_value_heads": 4}
+    with start(vllm_models.tiny(tmp_path, "HrmText", **fields), adapter(cluster)) as engine:
+        assert [engine.ask(prompt()).cached for _ in range(2)] == [0, 0]
+        assert engine.log().count("reads its prompt in both directions") == 1
+    assert stored(cluster) == set()

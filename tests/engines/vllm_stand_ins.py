@@ -1,0 +1,203 @@
+"""Parts of vLLM that need a GPU or native kernels, for the engines of ``vllm_forks``.
+
+Importing this module also imports all that an engine needs, so that its forks do not have to.
+"""
+
+import ctypes
+import gc
+import sys
+import zlib
+from importlib.util import find_spec
+from unittest import mock
+
+import compressed_tensors  # noqa: F401
+import torch
+import vllm.entrypoints.llm
+import vllm.model_executor.models.llama  # noqa: F401
+from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
+from vllm.distributed.kv_transfer.kv_connector.v1 import base
+from vllm.model_executor.models import registry
+from vllm.platforms import CpuArchEnum, current_platform
+from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
+from vllm.v1.kv_offload.tiering import spec as tiering
+from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.worker.cpu_worker import CPUWorker
+
+from p2pkv.adapters.vllm.core import Core
+
+# vLLM collects garbage seven times in an engine's life, which takes a third of its start.
+gc.collect = lambda generation=2: 0
+# vLLM would start another Python to look at a model's class.
+registry._run_in_subprocess = lambda look: look()
+if find_spec("torchvision") is None:  # LLaVA imports these, and uses them for Pixtral only
+    for name in ("image_processing_pixtral", "processing_pixtral"):
+        sys.modules[f"transformers.models.pixtral.{name}"] = mock.MagicMock()
+if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # a wheel for GPUs
+    torch.ops._C.init_cpu_memory_env = lambda nodes: None
+    # Only on x86 does vLLM insist on Triton and on kernels of its own.
+    type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
+
+
+class WorkerWithoutKernels(CPUWorker):
+    """Loads the model and lays out its cache as vLLM does, but never runs the model.
+
+    For each token it writes one number of the embedding into every layer's cache. The next token
+    is a checksum of all that the cache holds for the sequence, so one wrong block changes it.
+    """
+
+    def compile_or_warm_up_model(self):
+        with mock.patch.object(self.model_runner, "warming_up_model"):
+            return super().compile_or_warm_up_model()
+
+    def execute_model(self, step):
+        if not has_kv_transfer_group():
+            return self._compute(step)
+        connector = get_kv_transfer_group()
+        connector.handle_preemptions(step.kv_connector_metadata)
+        connector.bind_connector_metadata(step.kv_connector_metadata)
+        connector.start_load_kv(None)
+        output = self._compute(step)
+        connector.wait_for_save()
+        results = connector.get_transfer_results(step.finished_req_ids)
+        output.kv_connector_output = KVConnectorOutput(
+            finished_sending=results.finished_sending or None,
+            finished_recving=results.finished_recving or None,
+            invalid_block_ids=connector.get_block_ids_with_load_errors(),
+            kv_connector_stats=connector.get_kv_connector_stats(),
+            kv_connector_worker_meta=connector.build_connector_worker_meta(),
+        )
+        connector.clear_connector_metadata()
+        return output
+
+    def _compute(self, step):
+        names = list(step.num_scheduled_tokens)
+        tokens = [self._next_token(name, step.num_scheduled_tokens[name]) for name in names]
+        output = {"req_ids": names, "sampled_token_ids": tokens}
+        if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
+            output["req_id_to_index"] = {name: index for index, name in enumerate(names)}
+        return ModelRunnerOutput(**output)
+
+    def _next_token(self, name, new_tokens):
+        # The scheduler lives in this process, and has counted the step's tokens as computed.
+        scheduler = Core.of_caller()._core.scheduler
+        request = scheduler.requests[name]
+        end, size = request.num_computed_tokens, self.cache_config.block_size
+        (table,) = scheduler.kv_cache_manager.get_block_ids(name)
+        positions = torch.arange(end)
+        blocks, offsets = torch.tensor(table)[positions // size], positions % size
+        new = slice(end - new_tokens, end)
+        embedding = self.get_model().model.embed_tokens.weight
+        checksum = 0
+        for cache in self.model_runner.kv_caches:
+            cache[blocks[new], 0, offsets[new], 0] = embedding[list(request.all_token_ids[new]), 0]
+            checksum = zlib.crc32(cache[blocks, 0, offsets, 0].numpy().tobytes(), checksum)
+        return [2 + checksum % 500] if end == request.num_tokens else []
+
+
+class HostOffloadingSpec(tiering.TieringOffloadingSpec):
+    """vLLM's tiering offload, whose copies between device and host are plain copies here."""
+
+    def get_worker(self, kv_caches):
+        with mock.patch.object(tiering, "CPUOffloadingWorker", HostCopies):
+            return self.create_worker(kv_caches)
+
+
+class HostCopies(OffloadingWorker):
+    def __init__(self, kv_caches, blocks_per_chunk, mmap_region, **_):
+        assert blocks_per_chunk == 1
+        self._region = mmap_region
+        self._pages = [
+            t.tensor.view(torch.int8).view(-1, t.page_size_bytes) for t in kv_caches.tensors
+        ]
+        self._rows = [mmap_region.create_next_worker_view(p.shape[1]) for p in self._pages]
+        self._ended = []
+
+    def _places(self, device, host):
+        """Yields for each page its address on the device and on the host, and its size."""
+        if hasattr(device, "ptrs"):
+            addresses = map(int, device.ptrs)
+        else:
+            addresses = (p[block].data_ptr() for p in self._pages for block in device.block_ids)
+        chunks = host.chunk_ids if hasattr(host, "chunk_ids") else host.block_ids
+        rows = [rows[chunk] for rows in self._rows for chunk in chunks]
+        for address, row in zip(addresses, rows, strict=True):
+            yield address, row.data_ptr(), row.numel()
+
+    def submit_store(self, job_id, device, host):
+        for on_device, on_host, size in self._places(device, host):
+            ctypes.memmove(on_host, on_device, size)
+        self._ended.append(TransferResult(job_id, True))
+        return True
+
+    def submit_load(self, job_id, host, device, **_):
+        for on_device, on_host, size in self._places(device, host):
+            ctypes.memmove(on_device, on_host, size)
+        self._ended.append(TransferResult(job_id, True))
+        return True
+
+    def get_finished(self):
+        ended, self._ended = self._ended, []
+        return ended
+
+    def wait(self, job_ids):
+        """Copies end before they return."""
+
+    def shutdown(self):
+        self._rows.clear()
+        self._region.cleanup()
+
+
+class Greeting(base.KVConnectorHandshakeMetadata):
+    pass
+
+
+class Neighbour(base.KVConnectorBase_V1, base.SupportsHMA):
+    """Another member of a MultiConnector. Like NIXL, it insists on its own handshake.
+
+    With ``claims`` it says that it loads so many tokens within the step, and fails to.
+    """
+
+    def __init__(self, vllm_config, role, kv_cache_config):
+        super().__init__(vllm_config, role, kv_cache_config)
+        self._claims = vllm_config.kv_transfer_config.kv_connector_extra_config.get("claims", 0)
+        self._claimed = []
+        self._failed = set()
+        self.greeted = False
+
+    def get_handshake_metadata(self):
+        return Greeting()
+
+    def set_xfer_handshake_metadata(self, metadata):
+        assert all(type(each) is Greeting for each in metadata.values())
+        self.greeted = True
+
+    def get_num_new_matched_tokens(self, request, num_computed_tokens):
+        return self._claims, False
+
+    def update_state_after_alloc(self, request, blocks, num_external_tokens):
+        if num_external_tokens:
+            self._claims, self._claimed = 0, blocks.get_block_ids()[0][:1]
+
+    def build_connector_meta(self, scheduler_output):
+        plan = base.KVConnectorMetadata()
+        plan.claimed, self._claimed = self._claimed, []
+        return plan
+
+    def start_load_kv(self, forward_context, **kwargs):
+        self._failed.update(self._get_connector_metadata().claimed)
+
+    def get_block_ids_with_load_errors(self):
+        failed, self._failed = self._failed, set()
+        return failed
+
+    def request_finished_all_groups(self, request, block_ids):
+        return False, None
+
+    def wait_for_layer_load(self, layer_name):
+        """It loads nothing."""
+
+    def save_kv_layer(self, layer_name, kv_layer, attn_metadata, **kwargs):
+        """It saves nothing."""
+
+    def wait_for_save(self):
+        """It saves nothing."""
