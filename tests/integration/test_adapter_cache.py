@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import statistics
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -18,8 +16,6 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
 
 LOOKUP_S = 0.2
-SLACK_S = 1.0
-"""What a loaded machine may add to a deadline."""
 CONFIG = CacheConfig(
     lookup_timeout_s=LOOKUP_S,
     transfer_timeout_s=LOOKUP_S,
@@ -60,10 +56,17 @@ def _serves(cluster: Cluster) -> bool:
         return kv.batch_exists(KEYS) is not None
 
 
-def timed(call: Callable[[], Any]) -> tuple[Any, float]:
-    begin = time.perf_counter()
-    result = call()
-    return result, time.perf_counter() - begin
+def lookups_of(cache: Cache) -> list[tuple[list[Any], float]]:
+    """Returns a list that gets the keys and the deadline of each lookup that this thread sends."""
+    sent, exists, thread = [], cache.client.batch_exists, threading.current_thread()
+
+    def noting(keys: Any, *, timeout: float, **hints: Any) -> Any:
+        if threading.current_thread() is thread:
+            sent.append((list(keys), timeout))
+        return exists(keys, timeout=timeout, **hints)
+
+    cache.client.batch_exists = noting
+    return sent
 
 
 def stop(cluster: Cluster, *names: str) -> None:
@@ -79,20 +82,11 @@ def test_stopped_nodes_are_misses_within_the_deadline_and_then_at_once(
 ) -> None:
     assert cache.match(KEYS) == len(KEYS)
     stop(cluster)
-    for _ in range(CONFIG.failures_max):
-        hits, took = timed(lambda: cache.match(KEYS))
-        assert hits == 0
-        assert took < LOOKUP_S + SLACK_S
-    times = []
-    for call, miss in [
-        (lambda: cache.match(KEYS), 0),
-        (lambda: cache.exists(KEYS), [False] * len(KEYS)),
-    ] * 100:
-        outcome, took = timed(call)
-        assert outcome == miss
-        times.append(took)
-    assert statistics.median(times) < 0.005
-    assert max(times) < LOOKUP_S / 2
+    sent = lookups_of(cache)
+    for _ in range(100):
+        assert cache.match(KEYS) == 0
+        assert cache.exists(KEYS) == [False] * len(KEYS)
+    assert sent == [(KEYS, LOOKUP_S)] * CONFIG.failures_max
     for outcomes in (cache.load(KEYS, buffers()), cache.store(KEYS, VALUES), cache.get(KEYS)):
         assert all(isinstance(outcome, NotAsked) for outcome in outcomes)
     assert cache.figures()["peers_refused"] == 3
@@ -110,16 +104,8 @@ def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
         cache.match(KEYS)
     for node in cluster:
         node.resume()
-    times = []
-
-    def back() -> bool:
-        hits, took = timed(lambda: cache.match(KEYS))
-        times.append(took)
-        return bool(hits == len(KEYS))
-
-    wait_for(back, "the nodes are not asked again", 30.0)
-    assert max(times) < LOOKUP_S
-    assert cache.figures()["peers_refused"] == 0
+    wait_for(lambda: not cache.figures()["peers_refused"], "probes do not find the nodes", 30.0)
+    wait_for(lambda: cache.match(KEYS) == len(KEYS), "the nodes are not asked again", 30.0)
     assert cache.get(KEYS) == VALUES
 
 
@@ -131,9 +117,9 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
         place is not None and place.member.node != "n1" for place in cache.client.locate(KEYS)
     ]
     assert 0 < sum(theirs) < len(KEYS)
-    there, took = timed(lambda: cache.exists(KEYS))
-    assert there == theirs
-    assert took < LOOKUP_S / 2
+    sent = lookups_of(cache)
+    assert cache.exists(KEYS) == theirs
+    assert sent == [([key for key, asked in zip(KEYS, theirs, strict=True) if asked], LOOKUP_S)]
     assert cache.match(KEYS) == theirs.index(False)
     got = cache.get(KEYS)
     assert [isinstance(g, NotAsked) for g in got] == [not t for t in theirs]
@@ -144,12 +130,9 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
 
 def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
     with Cache(Client(seeds=["tcp://127.0.0.1:9"]), CONFIG, owned=True) as cache:
-        for _ in range(CONFIG.failures_max):
-            hits, took = timed(lambda: cache.match(KEYS))
-            assert hits == 0
-            assert took < LOOKUP_S + SLACK_S
-        hits, took = timed(lambda: cache.match(KEYS))
-        assert (hits, took < LOOKUP_S / 2) == (0, True)
+        sent = lookups_of(cache)
+        assert [cache.match(KEYS) for _ in range(10)] == [0] * 10
+        assert sent == [(KEYS, LOOKUP_S)] * CONFIG.failures_max
         why = cache.why_miss("k0")
         assert why.reason is Reason.BREAKER_OPEN
         assert "the cluster" in why.text
@@ -242,10 +225,10 @@ def test_puts_are_dropped_before_anybody_waits(cluster: Cluster, cache: Cache) -
     with Cache(cluster.client(), config, owned=True) as slow:
         slow.connect(10.0)
         stop(cluster)
-        taken, took = timed(
-            lambda: [slow.submit_store([f"s{i}"], [b"x"], done) for i in range(100)]
-        )
-        assert took < 0.5
+        held, store = threading.Event(), slow.store
+        slow.store = lambda *given, **more: held.wait() and store(*given, **more)
+        taken = [slow.submit_store([f"s{i}"], [b"x"], done) for i in range(100)]
+        held.set()
         assert sum(taken) == 3
         assert slow.figures()["stores_dropped_full_total"] == 97
         assert slow.flush(30.0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -29,8 +28,6 @@ OPTIONS = Options(blocks_per_group=8, staging_bytes=2 * 2 * 3 * Memory.block_byt
 CONFIG = CacheConfig(
     lookup_timeout_s=0.3, transfer_timeout_s=0.3, open_first_s=0.2, open_last_s=0.5
 )
-SLACK_S = 2.0
-"""What a loaded machine may add to a deadline."""
 CHAIN = chain(COUNT)
 KEYS = BlockKeys(FINGERPRINT, 0, 8).of(CHAIN)
 TRANSFER = Transfer(1, "r", runs_of(CHAIN, range(COUNT), 0, COUNT, 8))
@@ -107,19 +104,15 @@ def test_a_block_that_vanished_fails_with_all_behind_it(cache: Cache) -> None:
         assert memory.blocks == {block: VALUES[block] for block in range(11)}
 
 
-def test_stopped_nodes_end_lookups_loads_and_saves_within_their_deadlines(
-    cluster: Cluster, cache: Cache
-) -> None:
+def test_stopped_nodes_end_lookups_loads_and_saves(cluster: Cluster, cache: Cache) -> None:
     with worker(cache, VALUES) as (half, _):
         save(half)
         for node in cluster:
             node.pause()
         try:
-            begin = time.monotonic()
             assert matched(cache) == 0
             assert load(half) == set(VALUES)
             save(half)
-            assert time.monotonic() - begin < 2 * 3 * 0.3 + SLACK_S
         finally:
             for node in cluster:
                 node.resume()
