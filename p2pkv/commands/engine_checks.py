@@ -18,11 +18,10 @@ def engines() -> Iterator[Check]:
     if not installed:
         titles = ", ".join(supported.title for supported in SUPPORTED.values())
         yield Check("engines", "ok", f"this Python has none of {titles}")
-    yield from map(check_of, installed)
+    yield from map(_engine, installed)
 
 
-def check_of(engine: str) -> Check:
-    """Returns whether an installed engine is within its supported range."""
+def _engine(engine: str) -> Check:
     supported, version = SUPPORTED[engine], version_of(engine)
     if version is None:
         return Check(engine, "note", f"{described(engine)} may not fit: p2pkv supports {supported}")

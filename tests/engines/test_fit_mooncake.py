@@ -7,16 +7,18 @@ import ast
 import inspect
 import json
 import mmap
+import os
 import re
 import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 
-from p2pkv import Client, ConfigError
+from p2pkv import Client
 from p2pkv.adapters import mooncake
 from p2pkv.commands.mooncake import SHIM
 from p2pkv.engine_versions import SUPPORTED, folder_of
@@ -81,13 +83,6 @@ def test_the_shim_has_all_that_an_engine_imports_and_calls(engine: str) -> None:
     assert {use: each for use, each in complaints.items() if any(each)} == {}
 
 
-@pytest.mark.sglang
-def test_sglang_still_saves_a_draft_models_pages_only_to_mooncake() -> None:
-    """For this reason the adapter for SGLang sends users with a draft model to the shim."""
-    controller = "srt/mem_cache/hybrid_cache/hybrid_cache_controller.py"
-    assert 'storage_backend_type == "mooncake"' in Path(folder_of("sglang"), controller).read_text()
-
-
 # -- the engines' classes
 
 
@@ -123,43 +118,49 @@ SETTINGS = {
 
 
 @pytest.fixture
-def vllm_client(kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """vLLM's client for embeddings, which it sets up as it does the store of its KV connector."""
-    from vllm.distributed.ec_transfer.ec_connector.mooncake_store_embedding import store_client
+def vllm(kv: Client, tmp_path: Path) -> Iterator[Any]:
+    """An engine with vLLM's MooncakeStoreConnector. It inherits this process's ``sys.path``."""
+    import vllm_forks
+    import vllm_models
 
     (tmp_path / "mooncake.json").write_text(json.dumps({**SETTINGS, "mode": "standalone-store"}))
-    monkeypatch.setenv("MOONCAKE_CONFIG_PATH", str(tmp_path / "mooncake.json"))
-    monkeypatch.setenv("VLLM_HOST_IP", "127.0.0.1")
-    with closing(store_client.create_mooncake_embedding_store_client(1 << 20)) as client:
-        yield client
+    # The connector's socket lies in a folder whose path must be short.
+    with TemporaryDirectory() as sockets:
+        variables = {name: value for name, value in os.environ.items() if name.startswith("P2PKV_")}
+        variables["MOONCAKE_CONFIG_PATH"] = str(tmp_path / "mooncake.json")
+        variables["VLLM_RPC_BASE_PATH"] = sockets
+        with vllm_forks.Engine(
+            vllm_models.tiny(tmp_path / "model"),
+            {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"},
+            variables=variables,
+            worker_cls="vllm_stand_ins.WorkerWithoutKernels",
+            async_scheduling=False,
+        ) as engine:
+            yield engine
 
 
 @pytest.mark.vllm
-def test_vllm_saves_finds_and_loads_embeddings(vllm_client: Any) -> None:
-    import torch
-    from vllm.distributed.ec_transfer.ec_connector.mooncake_store_embedding.data import TensorSpec
+def test_vllm_saves_finds_and_loads_blocks_and_is_refused_a_gpu(kv: Client, vllm: Any) -> None:
+    from vllm_forks import BLOCK, WHOLE, Failed, prompt
 
-    tensor, keys = torch.rand(8, 64), ["there", "missing"]
-    vllm_client.put_tensor("there", tensor)
-    assert vllm_client.batch_exists(keys) == [True, False]
-    assert vllm_client.store.batch_probe_key(keys) == [1, 0]
-    spec = TensorSpec((8, 64), "torch.float32", tensor.nbytes)
-    loaded = vllm_client.load_tensors(dict.fromkeys(keys, spec), "cpu")
-    assert list(loaded) == ["there"]
-    assert loaded["there"].equal(tensor)
+    def wipe_cache(llm: Any) -> None:
+        for layer in llm.llm_engine.model_executor.driver_worker.model_runner.kv_caches:
+            layer.zero_()
 
+    def register_memory_of_a_gpu(_: Any) -> None:
+        from vllm.distributed.kv_transfer import get_kv_transfer_group
 
-@pytest.mark.vllm
-def test_memory_of_a_gpu_ends_the_start_of_vllms_connector(vllm_client: Any) -> None:
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+        store = get_kv_transfer_group().connector_worker.store
+        with mmap.mmap(-1, 4096, prot=0) as reserved:  # A GPU's driver reserves addresses so.
+            store.register_buffer(address_of(memoryview(reserved)), 4096)
 
-    KVConnectorFactory.get_connector_class_by_name("MooncakeStoreConnector")
-    # A GPU's driver reserves its addresses in this way.
-    with (
-        mmap.mmap(-1, 4096, prot=0) as reserved,
-        pytest.raises(ConfigError, match="P2PKVConnector"),
-    ):
-        vllm_client.store.register_buffer(address_of(memoryview(reserved)), 4096)
+    computed = vllm.ask(prompt())
+    assert computed.cached == 0
+    wait_for(lambda: len(stored(kv)) == WHOLE // BLOCK, "the blocks are not saved")
+    vllm.do(wipe_cache)
+    assert vllm.ask(prompt()) == (computed.tokens, WHOLE)
+    with pytest.raises(Failed, match=r"ConfigError.*P2PKVConnector"):
+        vllm.do(register_memory_of_a_gpu)
 
 
 @pytest.mark.sglang

@@ -262,6 +262,7 @@ def test_basic_put_get_exist_operations(store: MooncakeDistributedStore) -> None
     assert store.get_size("key") == len(data)
     assert store.get("key") == data
     assert store.is_exist("key") == 1
+    assert store.batch_probe_key(["key", "none"]) == [1, 0]
     assert store.put("key", b"other") == 0
     assert store.get("key") == data
     assert store.upsert("key", b"other") == 0
