@@ -26,6 +26,8 @@ MEMORY_BUDGET_BYTES = 64 << 20
 """So much of a model's memory is read to learn whether it has changed."""
 SPOT_CHECK_TENSORS, SPOT_CHECK_BYTES = 8, 4096
 """A spot check reads so many parameters, and so much of each."""
+PATCH_CHECK_NUMBERS = 4096
+"""So many numbers of a loaded tensor are looked at to learn whether it is a sparse update."""
 UNREADABLE = "unreadable"
 NO_CHECKPOINT = Checkpoint({}, 256 << 10)
 
@@ -64,10 +66,13 @@ class Weights:
         self._all_names = frozenset(known.tensors)
         self._loaded_names: set[str] = set()
         """The tensors that have passed ``load_weights`` since the last digest."""
-        self._doubt = "" if checkpoint is not None or not self._hides_weights() else unique()
+        self._hidden = self._hides_weights()
+        self._doubt = unique() if checkpoint is None and self._hidden else ""
         """Not empty while neither the tensors nor the memory tell what the model holds."""
         self._complete_load = self._state() if checkpoint is not None else None
         """The digests of tensors and memory after the last complete load."""
+        self._just_loaded = False
+        """True from a complete load until the end of the update that has made it."""
         self._spots: list[str] = []
         self._spots_digest = self._digest = ""
         self.digest()
@@ -75,7 +80,7 @@ class Weights:
 
     def digest(self) -> str:
         """Returns the digest of the weights. Reads a sample of every parameter."""
-        self.update_ended()
+        self._just_loaded = False
         self._loaded_names.clear()
         tensors, memory = state = self._state()
         if self._doubt or state != self._complete_load:
@@ -91,22 +96,27 @@ class Weights:
 
         That notices a trainer that writes to the model's memory without telling the engine.
         """
-        if self._loaded_names or self._read_spots() != self._spots_digest:
+        if self._read_spots() != self._spots_digest:
             return self.digest()
         return self._digest
 
-    def update_ended(self) -> bool:
-        """If all tensors have been loaded anew, notes the memory before anything else changes it.
+    def update_ended(self, *, by_engine: bool = True) -> bool:
+        """Returns True if the update has loaded all tensors anew. May be called at any time.
 
-        Otherwise it does nothing and returns False, so it may be called at any time.
+        ``by_engine``: the engine has made the update itself, so all that it did to the memory
+        after the load was to pack the weights. Any other caller may have changed them.
         """
+        complete, self._just_loaded = self._just_loaded, False
+        if complete and by_engine:
+            self._complete_load = self._state()
+        return complete
+
+    def _note_if_complete(self) -> None:
         if self._all_names and self._all_names <= self._loaded_names:
             self._tensors = {name: self._tensors[name] for name in self._loaded_names}
             self._loaded_names.clear()
-            self._doubt = self._spots_digest = ""
+            self._doubt, self._just_loaded = "", True
             self._complete_load = self._state()
-            return True
-        return False
 
     def _state(self) -> tuple[str, str]:
         parameters = self._parameters()
@@ -140,31 +150,47 @@ class Weights:
             return
 
         def load_weights(weights: Iterable[Any], *arguments: Any, **keywords: Any) -> Any:
+            self._just_loaded, self._spots_digest = False, ""
             passing = self._passing(weights)
             try:
                 # A caller that gives a list may count on the model going through it twice.
                 given = passing if isinstance(weights, Iterator) else list(passing)
-                return load(given, *arguments, **keywords)
+                result = load(given, *arguments, **keywords)
             except BaseException:
                 self._distrust()
                 raise
+            self._note_if_complete()
+            return result
 
         self._model.load_weights = load_weights
 
     def _passing(self, weights: Iterable[Any]) -> Iterator[Any]:
         for item in weights:
             try:
-                name, tensor = item
-                self._tensors[name] = loaded_digest(tensor, self._quota)
-                self._loaded_names.add(name)
+                self._note(*item)
             except Exception as error:  # whatever a trainer sends, its update must not fail here
                 if not self._doubt:
                     log.warning("an update cannot be read, so no blocks are shared: %r", error)
                 self._distrust()
             yield item
 
+    def _note(self, name: str, tensor: Any) -> None:
+        import torch
+
+        if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.is_meta:
+            # An engine may record what the model does to such a tensor, to plan later updates, so
+            # it must not be touched. Only the memory will show what is loaded in this way.
+            if self._hidden:
+                self._distrust()
+        elif _is_patch(tensor):
+            changes = {"before": self._tensors.get(name, ""), "patch": _patch_digest(tensor)}
+            self._tensors[name] = digest_of(changes)
+        else:
+            self._tensors[name] = loaded_digest(tensor, self._quota)
+            self._loaded_names.add(name)
+
     def _distrust(self) -> None:
-        self._doubt, self._spots_digest = unique(), ""
+        self._doubt = unique()
         self._loaded_names.clear()
 
 
@@ -177,6 +203,21 @@ def loaded_digest(tensor: Any, quota: int) -> str:
     number, size, step = sampling.pieces(flat.numel(), quota)
     sample = flat.as_strided((number, size), (step, 1)).contiguous().cpu().reshape(-1).numpy()
     return sampling.tensor_digest(SAFETENSORS_DTYPES.get(dtype, dtype), tensor.shape, [sample.data])
+
+
+def _is_patch(tensor: Any) -> bool:
+    """vLLM sends a sparse update as whole tensors, in which NaN stands for "unchanged"."""
+    flat = tensor.detach().reshape(-1)
+    some = flat[:: flat.numel() // PATCH_CHECK_NUMBERS | 1]
+    return bool(tensor.is_floating_point() and some.float().isnan().any())
+
+
+def _patch_digest(tensor: Any) -> str:
+    """Reads every number that the patch changes, since a sample could miss them all."""
+    flat = tensor.detach().reshape(-1)
+    places = (~flat.isnan()).nonzero().reshape(-1)
+    parts = {"places": places, "values": flat[places]}
+    return digest_of({name: loaded_digest(part, part.nbytes) for name, part in parts.items()})
 
 
 def _memory_digest(parameter: Any, quota: int) -> str:

@@ -6,7 +6,18 @@ The worker never runs the model, so neither a GPU nor a build for CPUs is needed
 import pytest
 import vllm_forks
 import vllm_models
-from vllm_forks import BLOCK, WHOLE, connector, core_of, generate, prompt, stored, tier, update
+from vllm_forks import (
+    BLOCK,
+    WHOLE,
+    connector,
+    core_of,
+    generate,
+    members,
+    prompt,
+    stored,
+    tier,
+    update,
+)
 
 from p2pkv.testing.cluster import Cluster
 
@@ -134,14 +145,6 @@ def test_an_updated_engine_moves_to_the_blocks_of_its_new_weights(
     assert engine.ask(prompt()) == (of_new.tokens, WHOLE)
     engine.do(update, old)
     assert engine.ask(prompt()) == (of_old, WHOLE)
-
-
-def members(*connectors):
-    return {
-        "kv_connector": "MultiConnector", "kv_role": "kv_both",
-        "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {"connectors": list(connectors)},
-    }  # fmt: skip
 
 
 def neighbour(**options):

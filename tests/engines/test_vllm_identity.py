@@ -18,6 +18,7 @@ from vllm_forks import (
     end_saves,
     generate,
     greedy,
+    members,
     once,
     prompt,
     stored,
@@ -226,12 +227,17 @@ def test_what_the_engines_own_cache_has_of_old_weights_is_not_saved(
 
 
 @both_adapters
-def test_a_request_that_runs_through_an_update_saves_nothing_more(old, new, cluster, adapter):
+@pytest.mark.parametrize("state", ["UNPAUSED", "PAUSED_NEW"])
+def test_a_request_that_runs_through_an_update_saves_nothing_more(
+    old, new, cluster, adapter, state
+):
     def through_update(llm):
         llm.llm_engine.add_request("r", prompt(), greedy(100))
-        (request,) = core_of(llm).scheduler.requests.values()
+        scheduler = core_of(llm).scheduler
+        (request,) = scheduler.requests.values()
         while request.num_output_tokens < 10:
             llm.llm_engine.step()
+        scheduler.set_pause_state(type(scheduler.pause_state)[state])  # a pause may drain requests
         update(llm, new)
         while llm.llm_engine.has_unfinished_requests():
             llm.llm_engine.step()
@@ -241,6 +247,18 @@ def test_a_request_that_runs_through_an_update_saves_nothing_more(old, new, clus
         engine.do(through_update)
     assert len(stored(cluster)) == WHOLE // BLOCK
     assert len({key[:21] for key in stored(cluster)}) == 1
+
+
+def test_what_another_connector_has_of_old_weights_is_not_saved(old, new, cluster):
+    offload = tier(cluster)
+    offload["kv_connector_extra_config"]["secondary_tiers"] = []
+    with Engine(old, members(offload, connector(cluster))) as engine:
+        engine.ask(prompt())
+        before = stored(cluster)
+        engine.do(update, new)
+        assert engine.ask(prompt()).cached == WHOLE
+        assert engine.ask(prompt(), forget=False).cached == WHOLE
+    assert stored(cluster) == before
 
 
 def test_resets_pauses_and_updates_need_no_store_and_no_step(old, new, of_new, cluster):

@@ -62,14 +62,51 @@ def test_a_partial_update_is_shared_with_those_who_made_the_same(started):
     assert len({*digests, started(0)[1].digest(), started(1)[1].digest()}) == 4
 
 
-def test_a_write_to_the_memory_is_noticed_also_right_after_a_complete_update(started):
+def test_a_write_to_the_memory_is_noticed_also_within_a_complete_update(started):
     model, weights = started(0)
     model.load_weights(tensors(1).items())
-    weights.update_ended()
     model.large.neg_()
+    assert weights.update_ended(by_engine=False)
     assert weights.spot_check() != started(1)[1].digest()
     model.large.neg_()
     assert weights.spot_check() == started(1)[1].digest()
+
+
+def test_what_the_engine_does_to_the_memory_in_its_own_update_is_packing(started):
+    model, weights = started(0)
+    model.load_weights(tensors(1).items())
+    model.large.neg_()
+    assert weights.update_ended()
+    assert weights.spot_check() == started(1)[1].digest()
+
+
+def test_a_sparse_update_builds_on_the_weights_before_it(started):
+    def patched(seed, place):
+        model, weights = started(seed)
+        patch = {name: torch.full(t.shape, torch.nan) for name, t in tensors(0).items()}
+        patch["large"][place] = 1
+        model.load_weights(patch.items())
+        return weights.digest()
+
+    assert patched(0, (99, 9)) == patched(0, (99, 9))
+    assert len({patched(0, (99, 9)), patched(1, (99, 9)), patched(0, (99, 10))}) == 3
+
+
+def test_tensors_with_which_an_engine_traces_the_load_are_not_touched(started):
+    class Tracing(torch.Tensor):
+        calls = 0
+
+        @classmethod
+        def __torch_function__(cls, function, types, args=(), kwargs=None):
+            cls.calls += 1
+            return torch.zeros(())
+
+    model, weights = started(0)
+    before = weights.digest()
+    model.scale.copy_ = lambda tensor: None
+    model.load_weights([("scale", torch.zeros(()).as_subclass(Tracing))])
+    assert Tracing.calls == 1  # that of the model itself
+    assert weights.spot_check() == before
 
 
 def test_an_update_that_fails_leaves_a_digest_of_its_own_until_a_complete_one(started):

@@ -154,6 +154,15 @@ def tier(cluster, **options):
     }  # fmt: skip
 
 
+def members(*connectors):
+    """Returns a ``kv_transfer_config`` with a MultiConnector."""
+    return {
+        "kv_connector": "MultiConnector", "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {"connectors": list(connectors)},
+    }  # fmt: skip
+
+
 def stored(cluster):
     """Returns the keys of all blocks."""
     with cluster.client(timeout=60.0) as kv:

@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 MEDIA_HASH = re.compile(r"(.*:)?[0-9a-f]{64,}")
 """vLLM puts a tag, or the name of a LoRA, before the hash of a medium."""
 NO_LORA = ""
+FOREIGN_LOADS_MAX = 100_000
+"""So many loads by other connectors are remembered. Beyond that, every cached block is doubted."""
 
 
 class Origin(NamedTuple):
@@ -77,6 +79,8 @@ class BlockNames:
         self._cached: dict[tuple[str, str] | None, Origin | None] = {}
         """What has computed the blocks in the engine's own cache, by the name and path of their
         LoRA. None stands for a mixture."""
+        self._foreign: set[bytes] = set()
+        """vLLM's hash of the first block of each load by another connector."""
 
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, up to the first that has none."""
@@ -142,12 +146,28 @@ class BlockNames:
         )
         return None
 
+    def foreign_load(self, request: Any, first_block: int) -> None:
+        """Another connector loads a request's blocks from this one on. They may come from other
+        weights, or turn out to have failed, and they stay in the engine's own cache."""
+        if len(self._foreign) <= FOREIGN_LOADS_MAX:
+            self._foreign.update(request.block_hashes[first_block : first_block + 1])
+        self._warn_once("blocks that another connector loads are not saved, nor those behind them")
+
+    def builds_on_foreign(self, request: Any, own_blocks: int) -> bool:
+        """Returns True if the engine may have taken such blocks from its cache for the request."""
+        if len(self._foreign) > FOREIGN_LOADS_MAX:
+            return own_blocks > 0
+        return bool(self._foreign) and not self._foreign.isdisjoint(
+            request.block_hashes[:own_blocks]
+        )
+
     def weights_changed(self) -> None:
         self._updates += 1
 
     def cache_cleared(self) -> None:
         """The engine's own cache is empty."""
         self._cached.clear()
+        self._foreign.clear()
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warned:

@@ -221,9 +221,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         A pause, a sleep and the reset that belongs to an update of the weights delete nothing:
         other engines still use those blocks, and they can never be found for other weights.
         """
-        if self._pausing or self._identity is None:
+        if self._pausing or self._identity is None or self._core is None:
             return True
-        self._follow_weights()
+        if not self._core.paused:
+            self._follow_weights()
         if self._just_updated or self._identity.may_be_updated:
             self._just_updated = False
             log.info("the store is not cleared after an update: its keys follow the weights")

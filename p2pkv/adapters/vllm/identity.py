@@ -29,6 +29,8 @@ log = logs.logger(LOG)
 
 READ_ONLY_CALLS = ("has_incomplete_weight_update", "compute_weight_checksums", "synchronize_device")
 """These methods of a worker change no weights. Health checks call the first one all the time."""
+UPDATE_CALLS = ("reload_weights", "update_weights", "finish_weight_update")
+"""With these methods of a worker vLLM updates the weights itself."""
 
 Call = Callable[[], Any]
 
@@ -93,9 +95,13 @@ class Identity:
         core.around("remove_lora", self._remove_lora)
 
     def refresh(self) -> bool:
-        """Brings the fingerprint up to date, unless the engine is paused. Returns True if it has
-        changed. Costs nothing unless something has put the weights in doubt."""
-        if not self._doubt or self._core.paused:
+        """Brings the fingerprint up to date, and returns True if it has changed. Costs nothing
+        unless something has put the weights in doubt.
+
+        A paused engine may have given their memory away, so call this only if it is not paused, or
+        computes all the same.
+        """
+        if not self._doubt:
             return False
         thorough, self._doubt = self._doubt > Doubt.WAS_IDLE, Doubt.NONE
         try:
@@ -131,7 +137,7 @@ class Identity:
             return call()
         self._doubt = Doubt.WORKERS_CALLED
         result = call()
-        self._core.ask_workers(inspection.update_ended)
+        self._core.ask_workers(inspection.update_ended, arguments["method"] in UPDATE_CALLS)
         return result
 
     def _reset_cache(self, call: Call, arguments: dict[str, Any]) -> Any:
@@ -154,8 +160,10 @@ class Identity:
 
 
 def _started_ns(config: Any) -> int | None:
-    """vLLM names an engine by the time of day at which its configuration was made."""
-    return int(config.instance_id) if config.instance_id.isdecimal() else None
+    """vLLM names an engine by the time of day at which its configuration was made, and appends
+    the rank of data parallelism."""
+    digits = config.instance_id.partition("_")[0]
+    return int(digits) if digits.isdecimal() else None
 
 
 def _hashes_media(config: Any) -> bool:

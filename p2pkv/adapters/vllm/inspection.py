@@ -60,10 +60,10 @@ def weights_digest(worker: Any, thorough: bool) -> str:
         return unique()
 
 
-def update_ended(worker: Any) -> None:
+def update_ended(worker: Any, by_engine: bool) -> None:
     """See ``Weights.update_ended``. If this fails, so does the next digest, which is logged."""
     with suppress(Exception):
-        vars(worker.get_model())[WEIGHTS_ATTRIBUTE].update_ended()
+        vars(worker.get_model())[WEIGHTS_ATTRIBUTE].update_ended(by_engine=by_engine)
 
 
 def _weights(worker: Any, checkpoint: Callable[[], Checkpoint | None]) -> Weights:

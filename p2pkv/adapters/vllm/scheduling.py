@@ -132,8 +132,9 @@ class Scheduling:
         self._tracked: dict[str, Tracked] = {}
         self._own: dict[str, int] = {}
         """Blocks that the engine has of requests that are not allocated yet."""
-        self._admitted: dict[str, int] = {}
-        """Likewise, of the requests that were allocated since the last plan."""
+        self._admitted: list[tuple[Tracked, int, int]] = []
+        """The requests that were allocated since the last plan, with the blocks that the engine
+        had of each, and the tokens that it has together with our load."""
         self._handovers: dict[str, Handover] = {}
         self._loads: list[Transfer] = []
         self._jobs = 0
@@ -277,7 +278,7 @@ class Scheduling:
         self._declined_blocks += self._declined.pop(name, 0)
         own = self._own.pop(name, None)
         if own is not None:
-            self._admitted[name] = own
+            self._admitted.append((tracked, own, own * self._block + external_tokens))
             tracked.origin, tracked.gap = self._names.admit(request, reuses=own > 0), None
         if external_tokens and own is not None:
             self._load(tracked, blocks, own, own + external_tokens // self._block)
@@ -333,7 +334,7 @@ class Scheduling:
     ) -> StepPlan:
         """What is to be done in a step that computes so many tokens of each request."""
         loads, self._loads = self._loads, []
-        self._distrust_foreign_blocks(scheduled)
+        self._distrust_foreign_blocks()
         saves = []
         if self._writes and self._pins is not None:
             for name, tokens in scheduled.items():
@@ -342,13 +343,16 @@ class Scheduling:
                     saves.append(save)
         return StepPlan(self._fingerprint, loads, saves)
 
-    def _distrust_foreign_blocks(self, scheduled: Mapping[str, int]) -> None:
-        """Another connector may load blocks within the step that computes on top of them. Whether
-        that has failed is known only after our saves of the step have begun."""
-        admitted, self._admitted = self._admitted, {}
-        for name in admitted.keys() & scheduled.keys() & self._tracked.keys():
-            tracked = self._tracked[name]
-            if tracked.request.num_computed_tokens > admitted[name] * self._block:
+    def _distrust_foreign_blocks(self) -> None:
+        """A request that starts with more tokens than we know of has them from another member of a
+        MultiConnector."""
+        admitted, self._admitted = self._admitted, []
+        for tracked, own, tokens in admitted:
+            if tracked.request.num_computed_tokens > tokens:
+                self._names.foreign_load(tracked.request, own)
+                tracked.origin = None
+        for tracked, own, _ in admitted:
+            if self._names.builds_on_foreign(tracked.request, own):
                 tracked.origin = None
 
     def _save(

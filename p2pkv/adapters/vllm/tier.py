@@ -118,7 +118,7 @@ class P2PKVTier(SecondaryTierManager):
 
     def _update(self, request_id: str) -> None:
         """Brings the fingerprint and a request's names up to date. A paused engine's weights cannot
-        be read, but it computes nothing either."""
+        be read, so they stay in doubt."""
         request = self._requests.get(request_id)
         if request is None or self._identity is None or self._core is None or self._core.paused:
             return
@@ -131,7 +131,7 @@ class P2PKVTier(SecondaryTierManager):
         if self._identity is None:
             return list(chunks)
         request = self._requests.get(request_id)
-        if request is None or (saving and not request.may_save):
+        if request is None or (saving and (self._identity.may_be_updated or not request.may_save)):
             return [None] * len(chunks)
         return request.names(chunks)
 
