@@ -94,7 +94,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
-          image: p2pkv:0.1.0
+          image: p2pkv:0.3.0
           args: [node, --log-format=json]
           envFrom:
             - configMapRef: {name: p2pkv-client}
