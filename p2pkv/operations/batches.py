@@ -14,7 +14,7 @@ from p2pkv.operations.outcomes import name_of, over_own_limit
 from p2pkv.operations.retries import Keyed
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.requests import Reply, Request, Source
+from p2pkv.protocol.requests import VIEWS_MAX, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts, cut, fill, flat, sizes_of
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.types import Member
@@ -288,6 +288,8 @@ class ViewBatch(GetBatch):
     """Values to be looked at: where they lie in a node's memory, or else in a copy of our own."""
 
     kind = Kind.OPEN
+    _views_held = 0
+    """The views of the connection whose answer is being read."""
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
         if self.of_copies:
@@ -302,15 +304,19 @@ class ViewBatch(GetBatch):
         if values is None or len(values) != len(items):
             raise ProtocolError(f"views of other values than those of {len(items)} keys")
         for i, value in zip(items, values, strict=True):
+            if isinstance(value, int):
+                self._views_held, value = value, None
             self.results[i] = value
         return body.statuses
 
     def settle(self, item: int, status: int) -> None:
         if status == Status.QUOTA:
-            name = name_of(self.keys[item])
-            self.results[item] = QuotaExceeded(
-                f"{name}: this client's views are over its node's view_quota_bytes: release some"
+            limit = (
+                f"this client's connection has {VIEWS_MAX} views, the most that a node gives one"
+                if self._views_held >= VIEWS_MAX
+                else "this client's views are over its node's view_quota_bytes"
             )
+            self.results[item] = QuotaExceeded(f"{name_of(self.keys[item])}: {limit}: release some")
         else:
             super().settle(item, status)
 

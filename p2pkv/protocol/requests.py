@@ -79,6 +79,10 @@ class Request:
             self.seal()
 
 
+VIEWS_MAX = 4096
+"""A node gives one connection no more ``zero_copy`` views than these."""
+
+
 class Reply(msgspec.Struct, frozen=True, gc=False):
     """A peer's answer."""
 

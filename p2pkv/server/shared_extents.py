@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import VIEWS_MAX
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.admission import Admission
 from p2pkv.server.quarantine import Quarantine
-from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions, Shared
+from p2pkv.server.sessions import Session, Sessions, Shared
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
@@ -83,7 +84,7 @@ class Sharing:
             statuses = bytearray()
             viewed: list[tuple[int, Object]] = []
             for i, item in zip(items, found, strict=True):
-                fits = item is not None and item.extent_bytes <= room and len(shared) < TOKENS_MAX
+                fits = item is not None and item.extent_bytes <= room and len(shared) < VIEWS_MAX
                 if item is not None and fits:
                     room -= item.extent_bytes
                     viewed.append((i, item))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ctypes
 import threading
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -33,7 +34,9 @@ from p2pkv.transport.stream import open_data
 
 WAIT_MIN_S: Final = 0.05
 RELEASE_BATCH: Final = 64
-"""So many views that are gone are told of at once, fewer with the next request or the last view."""
+"""So many views that are gone are told of at once."""
+RELEASE_DELAY_S: Final = 0.02
+"""Fewer are told of with the next request, with the last view, or after this time."""
 
 
 class Lessor:
@@ -60,6 +63,8 @@ class Lessor:
         self._live: dict[int, weakref.ref[Any] | None] = {}
         self._gone: deque[int] = deque()
         """Tokens of views that are gone. Appended to at any time, by the garbage collector too."""
+        self._release_due = False
+        """A thread is about to tell the node of the views that are gone."""
         self._ended = False
         self._mute = False
         """A message has left in part, so no other can."""
@@ -80,7 +85,8 @@ class Lessor:
         return self.views > 0
 
     def call(self, keys: list[bytes], deadline_ns: int) -> Answer:
-        """Views of the values; ``Reply.values`` has them, with None where a status says why.
+        """Views of the values; ``Reply.values`` has them. Where a status says why there is none, it
+        has the number of views that the node keeps for this connection.
 
         Raises OSError: the node has gone, or does not know the session.
         """
@@ -182,13 +188,15 @@ class Lessor:
         if not all(self._arena.holds(at, n) for token, at, n in opened if token):
             raise ProtocolError("a value outside of the arena")
         views = [self._view(*place) if place[0] else None for place in opened]
-        return Reply(reply.kind, body, (), reply.revision, views)
+        values = [len(self._live) if view is None else view for view in views]
+        return Reply(reply.kind, body, (), reply.revision, values)
 
     def _view(self, token: int, offset: int, size: int) -> memoryview:
         """All that is made of the view keeps ``memory`` alive, whose end tells the node."""
         if not size:
             self._live[token] = None
             self._gone.append(token)
+            self._release_soon()
             return memoryview(b"")
         memory: Any = (ctypes.c_char * size).from_address(self.address + offset)
         memory.lessor = self  # mapping and connection must outlive the client
@@ -201,13 +209,32 @@ class Lessor:
             no_request_follows = self._ended or self.broken or not self.views
             if no_request_follows or len(self._gone) >= RELEASE_BATCH:
                 self._flush()
+            self._release_soon()
 
         return returned
 
+    def _release_soon(self) -> None:
+        """The node can neither evict nor move a value while it thinks that a view of it exists."""
+        if self._gone and not self._release_due:
+            self._release_due = True
+            aside(self._release_after_delay)
+
+    def _release_after_delay(self) -> None:
+        time.sleep(RELEASE_DELAY_S)
+        with self._lock:
+            self._release_due = False
+            self._release()
+
     def _flush(self) -> None:
-        """Tell the node now, unless the connection is in use: then who uses it does."""
-        if not self._lock.acquire(blocking=False):
-            return
+        """Tell the node now, unless the connection is in use."""
+        if self._lock.acquire(blocking=False):
+            try:
+                self._release()
+            finally:
+                self._lock.release()
+
+    def _release(self) -> None:
+        """The caller holds the lock."""
         try:
             if not self._mute:
                 self._give_back(0)
@@ -215,7 +242,6 @@ class Lessor:
             self.broken = True
         finally:
             self._end_if_unused()
-            self._lock.release()
 
 
 __all__ = ["Lessor"]

@@ -242,6 +242,22 @@ class TestViews:
         views.clear()
         assert kv.get("k3", zero_copy=True) == bytes(4 * MIB)
 
+    def test_a_refusal_for_the_number_of_views_says_so(self, kv: Client) -> None:
+        publish(kv, {"k": b"tiny"})
+        views = [view for _ in range(4) for view in kv.batch_get(["k"] * 1024, zero_copy=True)]
+        try:
+            with pytest.raises(QuotaExceeded, match="has 4096 views, the most"):
+                kv.get("k", zero_copy=True)
+        finally:
+            views.clear()
+
+    def test_a_released_view_goes_back_while_another_stays(self, kv: Client) -> None:
+        publish(kv, {"stays": b"s", "goes": bytes(MIB)})
+        with kv.get("stays", zero_copy=True):
+            kv.get("goes", zero_copy=True).release()
+            kv.delete("goes")
+            wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
+
     def test_what_a_call_asked_for_that_timed_out_goes_before_other_views(
         self, cluster: Cluster, kv: Client
     ) -> None:

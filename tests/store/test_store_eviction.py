@@ -102,14 +102,22 @@ class TestRefusals:
     @pytest.mark.parametrize("pinned", [False, True])
     def test_a_refused_put_evicts_nothing_and_leaves_the_old_value(self, kv, pinned):
         kv.fill(KEYS)
-        walls = kv.find(*KEYS[3::4], hold=not pinned)
+        walls = kv.find(*KEYS[3::4], hold=True)
         for wall in walls:
             kv.store.repin(wall, add=HARD_PIN * pinned)
         assert kv.put(b"k0", b"k1", size=13 * KIB) == [FULL, FULL]
         assert kv.missing(KEYS) == []
-        kv.store.repin(walls[0], remove=HARD_PIN)
-        kv.store.release_batch([] if pinned else walls[:1])
+        kv.store.release_batch(walls[:1])
         assert kv.put(b"k0", size=13 * KIB) == [OK]
+
+    def test_a_value_that_does_not_fit_beside_the_pins_evicts_nothing(self, kv):
+        kv.fill(KEYS)
+        pins = kv.find(*KEYS[3::4])
+        for pin in pins:
+            kv.store.repin(pin, add=HARD_PIN)
+        assert (kv.put(b"large", size=49 * KIB), evicted(kv)) == ([FULL], 0)
+        kv.store.repin(pins[0], remove=HARD_PIN)
+        assert kv.put(b"large", size=49 * KIB) == [OK]
 
     def test_allocations_are_waited_for_until_they_are_stuck(self, kv):
         kv.allocate(*KEYS)
@@ -176,11 +184,30 @@ class TestMoving:
         assert kv.put(b"large", size=TWO_PAGES) == [OK]
         assert kv.missing(KEYS) == [b"k0", b"k2"]
 
-    def test_among_very_many_room_is_found_in_the_one_place_between_pins(self, make):
+    def test_pins_between_the_oldest_values_move_aside(self, kv):
+        kv.fill(KEYS)
+        for pin in kv.find(*KEYS[1:8:2]):
+            kv.store.repin(pin, add=HARD_PIN)
+        assert kv.put(b"large", size=3 * PAGE) == [OK]
+        assert kv.missing(KEYS) == [b"k0", b"k2", b"k4"]
+
+    @pytest.mark.parametrize("seed", range(20))
+    def test_all_that_is_not_pinned_is_room(self, make, seed):
+        kv, chance, pins = make(MIB), random.Random(seed), {}
+        for n in range(400):
+            key, size = b"%d" % n, chance.choice([64, 900, 5 * KIB, 20 * KIB, 300 * KIB])
+            pinned = size < KIB
+            assert kv.put(key, size=size, flags=HARD_PIN * pinned) == [OK]
+            kv.find(*chance.sample(named(range(400), ""), 100), use=True)
+            if pinned:
+                pins[key] = kv.get(key)
+        assert kv.put(b"rest", size=MIB - kv.stats.hard_pinned_bytes - 64) == [OK]
+        assert {key: kv.get(key) for key in pins} == pins
+
+    def test_among_very_many_room_is_found_in_the_one_place_between_views(self, make):
         kv, keys = make(MIB), named(range(8192))
         kv.put(*keys[::-1], size=64)
-        for item in kv.find(*keys[:7000:10]):
-            kv.store.repin(item, add=HARD_PIN)
+        kv.find(*keys[:7000:10], hold=True)
         assert kv.put(b"large", size=100 * KIB) == [OK]
         assert kv.missing(keys[:7000:10]) == []
         assert len(kv.missing(keys)) < 1200

@@ -1,6 +1,7 @@
 /*
  * Joining holes by moving the values between them. Only committed values that nobody holds move:
- * never memory that a client, a GPU or an adapter may still write to.
+ * never memory that a client, a GPU or an adapter may still write to. Hard pins move like any other
+ * value, since a pin promises that its value stays, and not where.
  */
 
 #include "private.h"
@@ -16,15 +17,20 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
         return NOTHING;
     if (record->state == RESERVED || record->state == RETIRED)
         return BUSY;
-    if (!id || record->flags & HARD) /* the arena's ends stay, too */
-        return PINNED;
     if (record->state == SEALED)
         return UNDER_WAY;
     if (record->state == ALLOCATED)
         return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? UNDER_WAY : BUSY;
     if (record->holds)
         return BUSY;
-    return record->flags & P2PKV_SOFT_PIN ? SOFT : PLAIN;
+    return record->flags & P2PKV_SOFT_PIN && !(record->flags & HARD) ? SOFT : PLAIN;
+}
+
+/* Returns the extent's length if it is a hard pin, whose bytes never come free, and 0 otherwise. */
+static uint64_t pinned_length(const Store *store, uint32_t id) {
+    const struct record *record = &store->records[id];
+    bool is_value = record->state >= ALLOCATED && record->state <= COMMITTED;
+    return is_value && record->flags & HARD ? length_of(store, id) : 0;
 }
 
 /* -- moving; each gives the hole that the value leaves */
@@ -77,22 +83,21 @@ static uint32_t evacuate(Store *store, uint32_t id, uint32_t except) {
 
 /* -- joining */
 
-static bool may_move(const Store *store, uint32_t id, bool pins) {
-    const struct record *record = &store->records[id];
-    return record->state == COMMITTED && !record->holds && (pins || !(record->flags & HARD));
+static bool may_move(const Store *store, uint32_t id) {
+    return store->records[id].state == COMMITTED && !store->records[id].holds;
 }
 
 /* The first of the holes around this one that are `length` bytes together, with no more than
  * `budget` bytes between them, all of which may move. */
 static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t length, uint64_t budget,
-                             bool pins, int *looks) {
+                             int *looks) {
     uint32_t first = middle;
     uint64_t found = free_length(store, middle);
     for (int side = AFTER; side >= BEFORE; side--) {
         uint64_t between = 0;
         for (uint32_t id = middle; found < length && between <= budget; --*looks) {
             id = beside(store, id, side);
-            if (may_move(store, id, pins)) {
+            if (may_move(store, id)) {
                 between += length_of(store, id);
             } else if (free_length(store, id)) {
                 found += length_of(store, id), budget -= between, between = 0;
@@ -106,19 +111,19 @@ static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t lengt
 }
 
 /* Large holes first, and of those the old: new ones lie among a batch's allocations. */
-static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget, bool pins) {
+static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget) {
     uint32_t first = 0;
     for (int bin = BINS - 1, looks = LOOKS; bin > 0 && !first && looks > 0; bin--)
         for (uint32_t id = store->bins[bin].last; id && !first && looks > 0;
              id = store->records[id].links[QUEUE][BEFORE])
-            first = holes_around(store, id, length, budget, pins, &looks);
+            first = holes_around(store, id, length, budget, &looks);
     return first;
 }
 
-uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins) {
+uint32_t holes_join(Store *store, uint64_t length, uint64_t budget) {
     if (store->figures.free_bytes < length)
         return 0;
-    uint32_t hole = holes_near(store, length, budget, pins);
+    uint32_t hole = holes_near(store, length, budget);
     while (hole && length_of(store, hole) < length) {
         uint32_t id = beside(store, hole, AFTER), grown = evacuate(store, id, hole);
         hole = grown ? grown : slide(store, id, hole);
@@ -129,12 +134,23 @@ uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins) {
 /* -- windows */
 
 static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, enum obstacle worst) {
-    uint32_t first = id;
-    for (uint64_t found = 0; id; id = beside(store, id, AFTER))
-        if (obstacle_of(store, id) > worst)
-            first = beside(store, id, AFTER), found = 0;
-        else if ((found += length_of(store, id)) >= length)
+    uint64_t pinned_max = move_budget(length, DEAR), pinned = 0, found = 0;
+    for (uint32_t first = id; id; id = beside(store, id, AFTER)) {
+        if (obstacle_of(store, id) > worst || (id == first && pinned_length(store, id))) {
+            first = beside(store, id, AFTER), pinned = found = 0;
+            continue;
+        }
+        pinned += pinned_length(store, id);
+        found += length_of(store, id) - pinned_length(store, id);
+        /* The window's start follows until it has few enough pins, and does not begin with one. */
+        while (pinned > pinned_max || (pinned && pinned_length(store, first))) {
+            pinned -= pinned_length(store, first);
+            found -= length_of(store, first) - pinned_length(store, first);
+            first = beside(store, first, AFTER);
+        }
+        if (found >= length)
             return first;
+    }
     return 0;
 }
 
@@ -147,7 +163,12 @@ uint32_t window_clear(Store *store, uint32_t first, uint64_t length) {
     uint32_t hole = free_length(store, first) ? first : 0;
     while (free_length(store, hole) < length) {
         uint32_t id = hole ? beside(store, hole, AFTER) : first, grown = evacuate(store, id, hole);
-        hole = grown ? grown : object_lose(store, id, P2PKV_EVICTED);
+        if (grown)
+            hole = grown;
+        else if (pinned_length(store, id))
+            hole = slide(store, id, hole);
+        else
+            hole = object_lose(store, id, P2PKV_EVICTED);
     }
     return hole;
 }

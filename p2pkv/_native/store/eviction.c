@@ -14,10 +14,7 @@ enum {
     EARLY_S = 5,  /* a read so soon after the write is a decode worker's, and foretells nothing, */
     YOUNG_S = 30, /* unless the ring turns so fast that there are hardly any others */
     SLACK = 32,   /* one part in so many may lie in holes before values are moved, not evicted */
-    ROUNDS = 16,  /* at most so many times a value's length is evicted in order for it */
-    CHEAP = 2,    /* bytes moved for each that comes free: always, */
-    DEAR = 64,    /* and beyond the slack, */
-    MOVED_MAX = 64 << 20 /* but no more than takes some ten milliseconds */
+    ROUNDS = 16   /* at most so many times a value's length is evicted in order for it */
 };
 
 enum {
@@ -114,10 +111,6 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
 
 /* -- room in the arena */
 
-static uint64_t budget(uint64_t length, uint64_t times) {
-    return min(times * length, length + MOVED_MAX);
-}
-
 static bool has_slack(const Store *store, uint64_t length) {
     return store->figures.free_bytes >= length + store->usable / SLACK;
 }
@@ -127,7 +120,7 @@ static uint32_t room_without_eviction(Store *store, uint64_t length, uint64_t no
     while (!hole && expire_one(store, now))
         hole = hole_for(store, length, 0);
     if (!hole && !store->growing && has_slack(store, length))
-        hole = holes_join(store, length, budget(length, DEAR), true);
+        hole = holes_join(store, length, move_budget(length, DEAR));
     return hole;
 }
 
@@ -152,14 +145,14 @@ static uint32_t evict_in_order(Store *store, uint64_t length, bool only_old, uin
         if (length_of(store, hole) >= length)
             return hole;
         if (*free_bytes >= join_at) {
-            if ((hole = holes_join(store, length, budget(length, CHEAP), false)))
+            if ((hole = holes_join(store, length, move_budget(length, CHEAP))))
                 return hole;
             join_at = *free_bytes + length, round++;
         }
         if (has_slack(store, length))
             break;
     }
-    return holes_join(store, length, budget(length, DEAR), false);
+    return holes_join(store, length, move_budget(length, DEAR));
 }
 
 static bool is_too_long(const Store *store, uint64_t length) {
@@ -185,7 +178,7 @@ uint32_t make_room(Store *store, uint64_t length, uint64_t now) {
     if (hole || store->growing)
         return hole;
     if (!eviction_helps(store, length))
-        return holes_join(store, length, budget(length, DEAR), true);
+        return holes_join(store, length, move_budget(length, DEAR));
     if ((hole = evict_in_order(store, length, false, now)))
         return hole;
     uint32_t first = store->rings[ring_in_turn(store)].count ? window_for(store, length, PLAIN) : 0;

@@ -152,7 +152,7 @@ struct p2pkv_store {
     uint64_t bitmap[BINS / 64]; /* of the bins that are not empty */
     uint64_t version;
     uint64_t quarter, quarter_bytes; /* how often a quarter of the memory was put, and what since */
-    uint64_t too_long;               /* so many bytes fit between no pins; 0: not known */
+    uint64_t too_long;               /* hard pins leave no window so long; 0: not known */
     double usual_cost;               /* of a byte, among the last puts that told theirs */
     struct p2pkv_items losses;
     struct figures figures;
@@ -376,14 +376,27 @@ void writer_stop(Store *store);
 /* -- compaction.c */
 
 /* What it takes to get an extent out of the way. */
-enum obstacle { NOTHING, PLAIN, SOFT, UNDER_WAY, BUSY, PINNED };
+enum obstacle { NOTHING, PLAIN, SOFT, UNDER_WAY, BUSY };
 
-/* The first of neighbours that are `length` bytes together and none worse than `worst`. */
+enum {
+    CHEAP = 2,           /* So many bytes are always moved for each one that comes free. */
+    DEAR = 64,           /* So many are moved where evicting more would only make more holes. */
+    MOVED_MAX = 64 << 20 /* Moving so many bytes takes some ten milliseconds. */
+};
+
+/* Returns the most bytes to move for a hole of `length` bytes; `times` is CHEAP or DEAR. */
+static inline uint64_t move_budget(uint64_t length, uint64_t times) {
+    return min(times * length, length + MOVED_MAX);
+}
+
+/* Returns the first of some neighbours, none worse than `worst`, that are `length` bytes together
+ * without the hard pins among them. It takes no more pins than may be moved for such a hole. */
 uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst);
-/* Makes one hole of such a window, up to SOFT: what finds no other place is evicted. */
+/* Makes one hole of such a window, up to SOFT: what finds no other place is evicted, or pushed
+ * aside if it is a hard pin. */
 uint32_t window_clear(Store *store, uint32_t first, uint64_t length);
-/* Joins holes by moving up to `budget` bytes, those of hard `pins` too; or moves nothing. */
-uint32_t holes_join(Store *store, uint64_t length, uint64_t budget, bool pins);
+/* Joins holes by moving up to `budget` bytes, or moves nothing. */
+uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
 
 /* -- eviction.c */
 
