@@ -6,9 +6,11 @@ So one fork server imports it, and all these processes are forked.
 
 from __future__ import annotations
 
+import itertools
 import json
 import multiprocessing
 import os
+import re
 import secrets
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -70,6 +72,13 @@ class Engine:
     @property
     def log(self) -> str:
         return self._log.read_text(errors="replace")
+
+    def fingerprints(self) -> set[str]:
+        """Returns those with which the engine's pools have started."""
+        self.flush()
+        found = set(re.findall(r"keys begin with kv:\{(\w+)", self.log))
+        assert found, self.log
+        return found
 
     def call(self, name: str, **arguments: Any) -> Any:
         """Calls a method of ``Served``."""
@@ -161,10 +170,22 @@ class Served:
         return self.engine.loop.run_until_complete(call)
 
 
+def negate(model: Any, tensors: list[tuple[str, Any]]) -> None:
+    """A trainer's loader that writes past ``load_weights``. It needs only the tensors' names,
+    because on a CPU only one stage of a pipeline can receive their bytes."""
+    own = dict(model.named_parameters())
+    for name, _ in tensors:
+        if name in own:
+            own[name].data.neg_()
+
+
 def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     with log.open("a") as lines:
         os.dup2(lines.fileno(), 1)
         os.dup2(lines.fileno(), 2)
+    if (stages := arguments.get("pp_size", 1)) > 1:  # Otherwise each needs a NUMA node of its own.
+        cores = itertools.islice(itertools.cycle(os.sched_getaffinity(0)), stages)
+        os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(map(str, cores))
     multiprocessing.set_start_method("fork", force=True)
     with mock.patch.object(multiprocessing, "set_start_method"):  # SGLang would choose "spawn".
         served = Served(arguments)

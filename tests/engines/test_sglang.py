@@ -346,6 +346,17 @@ def test_options_are_checked_by_name(ranks: Any, options: dict[str, Any], field:
         ranks(**options)
 
 
+def test_pages_that_are_dealt_out_among_ranks_are_refused(ranks: Any) -> None:
+    from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
+
+    from p2pkv import ConfigError
+
+    if not hasattr(HiCacheStorageConfig, "kv_sharded_store"):
+        pytest.skip("this SGLang cannot store sharded pages")
+    with pytest.raises(ConfigError, match="--enable-kv-cache-sharding"):
+        ranks(config={"kv_sharded_store": True})
+
+
 def test_a_load_that_a_change_of_the_weights_overtakes_is_a_miss(ranks: Any) -> None:
     """The pool is asked for its addresses when the load has its keys already."""
     rank, pages = ranks(), hashes()

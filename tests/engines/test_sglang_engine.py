@@ -215,6 +215,32 @@ def test_a_model_that_reads_its_prompt_both_ways_saves_nothing(
     assert engine.log.count("nothing is loaded or saved: the model reads its prompt both") == 1
 
 
+def test_a_draft_model_is_named_by_its_content(
+    start: Start, folders: Folders, cluster: Cluster
+) -> None:
+    arguments = with_p2pkv(cluster) | {
+        "speculative_algorithm": "STANDALONE", "speculative_num_steps": 1,
+        "speculative_eagle_topk": 1, "speculative_num_draft_tokens": 2,
+    }  # fmt: skip
+    first, equal, other = (
+        start(folders.old, speculative_draft_model_path=str(draft), **arguments).fingerprints()
+        for draft in (folders.old, folders.copy, folders.new)
+    )
+    assert first == equal
+    assert first.isdisjoint(other)
+
+
+def test_a_decode_engine_offloads_under_the_fingerprint_of_the_others(
+    start: Start, folders: Folders, cluster: Cluster, old: Engine
+) -> None:
+    arguments = with_p2pkv(cluster) | {
+        "enable_hierarchical_cache": False, "disaggregation_mode": "decode",
+        "disaggregation_transfer_backend": "fake",
+        "disaggregation_decode_enable_offload_kvcache": True,
+    }  # fmt: skip
+    assert start(folders.copy, **arguments).fingerprints() == old.fingerprints()
+
+
 # -- what belongs to a request
 
 
@@ -311,6 +337,28 @@ def test_an_update_of_one_tensor_is_noticed(
     assert not shares(old, engine)
     assert not shares(engine, old)
     assert shares(engine, engine)
+
+
+def test_a_stage_leaves_its_fingerprint_when_another_stage_may_have_changed(
+    start: Start, folders: Folders, cluster: Cluster
+) -> None:
+    """The changed tensor belongs to the first stage, and the pages of the second depend on it."""
+    import torch
+
+    loader = "sglang_engine.negate"
+    engine = start(folders.old, pp_size=2, custom_weight_loader=[loader], **with_p2pkv(cluster))
+    engine.serve(PROMPT)
+    before = stored(cluster)
+    engine.call("method", name_of_method="begin_weight_update")
+    engine.call(
+        "method", name_of_method="update_weights_from_tensor", load_format=loader,
+        named_tensors=[(CHANGED, torch.empty(0))],
+    )  # fmt: skip
+    engine.call("method", name_of_method="end_weight_update")
+    engine.serve(PROMPT)
+    assert len(stored(cluster)) == 2 * len(before)
+    from_disk(engine, folders.old)
+    assert engine.serve(PROMPT).loaded == WHOLE
 
 
 def test_a_failed_update_and_a_sleep_change_nothing(

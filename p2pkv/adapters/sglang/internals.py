@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import re
 import sys
+import traceback
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
+from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters import checkpoints
@@ -149,7 +151,8 @@ class Scheduler:
 
     @property
     def is_serving(self) -> bool:
-        return hasattr(self._scheduler, "_request_dispatcher")
+        """Returns False if the caller is within the scheduler's ``__init__``."""
+        return all(frame.f_code.co_name != "__init__" for frame in _scheduler_frames())
 
     @property
     def steps(self) -> int:
@@ -188,7 +191,7 @@ class Scheduler:
             except Exception as error:
                 failed(error)
 
-        if self.is_serving:
+        if hasattr(self._scheduler, "_request_dispatcher"):
             wrap_all()
         else:  # The radix cache and the dispatcher are made after the backend.
             _follow(self._scheduler, "init_request_dispatcher", wrap_all)
@@ -223,15 +226,18 @@ def scheduler_on_stack() -> Any:
 
     Raises LookupError if the caller is an engine, and its scheduler is not among the callers.
     """
-    frame, in_engine = sys._getframe(), False
-    while frame := frame.f_back:  # type: ignore[assignment]
-        if frame.f_globals.get("__name__") == SCHEDULER_MODULE:
-            in_engine = True
-            if hasattr(found := frame.f_locals.get("self"), "tp_worker"):
-                return found
-    if in_engine:
+    frames = list(_scheduler_frames())
+    for frame in frames:
+        if hasattr(found := frame.f_locals.get("self"), "tp_worker"):
+            return found
+    if frames:
         raise LookupError(SCHEDULER_MODULE)
     return None
+
+
+def _scheduler_frames() -> Iterator[FrameType]:
+    callers = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return (frame for frame in callers if frame.f_globals.get("__name__") == SCHEDULER_MODULE)
 
 
 def _follow(owner: Any, name: str, after: Callable[[], None]) -> None:

@@ -88,6 +88,15 @@ def never_pin_loras(module: Any) -> None:
     module.torch = TorchWithoutPins()
 
 
+def skip_moves_within_the_cache(module: Any) -> None:
+    """With this and the next, an engine with a draft model starts. It cannot generate."""
+    module.copy_all_layer_kv_cache_cpu = lambda *_, **__: None
+
+
+def skip_attention_of_drafts(module: Any) -> None:
+    module.DraftBackendFactory._create_backend = lambda *_, **__: None
+
+
 def find_ninja() -> None:
     """SGLang compiles its hash function, and the environment of a test is not activated."""
     with suppress(ImportError):
@@ -105,6 +114,8 @@ def define_operators() -> None:
 
 
 AFTER: dict[str, Callable[[ModuleType], None]] = {
+    "sglang.kernels.ops.kvcache.cache_move": skip_moves_within_the_cache,
+    "sglang.srt.speculative.draft_utils": skip_attention_of_drafts,
     "sglang.srt.lora.backend.torch_backend": never_pin_loras,
     "sglang.srt.lora.layers": never_pin_loras,
     "sglang.srt.mem_cache.pool_host.base": never_pin,
