@@ -201,8 +201,10 @@ def loaded_digest(tensor: Any, quota: int) -> str:
     dtype = str(tensor.dtype).removeprefix("torch.")
     flat = tensor.detach().contiguous().reshape(-1).view(torch.uint8)
     number, size, step = sampling.pieces(flat.numel(), quota)
-    sample = flat.as_strided((number, size), (step, 1)).contiguous().cpu().reshape(-1).numpy()
-    return sampling.tensor_digest(SAFETENSORS_DTYPES.get(dtype, dtype), tensor.shape, [sample.data])
+    # On a CPU nothing is copied: torch would start its threads for each tensor.
+    pieces = flat.as_strided((number, size), (step, 1)).cpu().numpy()
+    sample = (piece.data for piece in pieces)
+    return sampling.tensor_digest(SAFETENSORS_DTYPES.get(dtype, dtype), tensor.shape, sample)
 
 
 def _is_patch(tensor: Any) -> bool:
