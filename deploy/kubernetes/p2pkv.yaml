@@ -64,8 +64,8 @@ spec:
   template:
     metadata:
       labels:
+        app.kubernetes.io/instance: p2pkv
         app.kubernetes.io/name: p2pkv
-        app.kubernetes.io/instance: "p2pkv"
       annotations:
         checksum/config: 3d7cea7421b0d56b5028f4484001849ebaaa22abbb716f57a7d8090d908be654
     spec:
@@ -143,4 +143,4 @@ spec:
           # Must have room for 73728Mi. Its size is the host's to set: usually half the memory.
           hostPath: {path: /dev/shm, type: Directory}
         - name: key
-          secret: {secretName: p2pkv-key, defaultMode: 288}  # 0440
+          secret: {secretName: "p2pkv-key", defaultMode: 288}  # 0440

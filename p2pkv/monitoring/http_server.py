@@ -61,6 +61,8 @@ class HttpServer:
             self._listen(config, *config.http)
 
     def _listen(self, config: NodeConfig, address: str, port: int) -> None:
+        if address == "0.0.0.0" and ":" in config.advertised:
+            address = "::"  # Probes come to the node's own address. This takes IPv4 as well.
         try:
             self._listener = listen(address, port)
         except ConfigError as e:

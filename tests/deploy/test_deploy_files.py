@@ -31,7 +31,7 @@ from p2pkv.host import local_state
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}
 OTHER_CHOICES = {
-    "image": {"tag": "next", "pullSecrets": [{"name": "pull"}]},
+    "image": {"tag": "next", "pullPolicy": "Always", "pullSecrets": [{"name": "pull"}]},
     "etcd": {"endpoints": ["https://a:1", "https://b:1"], "tlsSecret": "tls", "userSecret": "user"},
     "memoryGiB": 1024,
     "disk": {"paths": ["/mnt/a", "/mnt/b"], "limitGiB": 4000, "statePath": "/var/kv"},
@@ -42,6 +42,7 @@ OTHER_CHOICES = {
     "config": {"move_bytes_per_s": 1 << 30, "published_index": False, "etcd.session_ttl_s": 8},
     "priorityClassName": "high",
     "podAnnotations": {"a": "b"},
+    "zone": {"fromPodLabel": "rack"},
     "monitoring": {"podMonitor": True, "alerts": True, "dashboard": True, "labels": {"c": "d"}},
 }
 
@@ -115,6 +116,7 @@ def test_the_charts_choices_arrive(other):
     config = load(NodeConfig, {}, environ=environment(pod, other))
     assert (config.move_bytes_per_s, config.published_index) == (1 << 30, False)
     assert (len(config.etcd.endpoints), config.etcd.session_ttl_s) == (2, 8)
+    assert config.zone == "rack-a"
     assert (config.etcd.user, config.etcd.password) == ("username", "password")
     assert parse_size(pod["volumes"][0]["emptyDir"]["sizeLimit"]) == shared_bytes(config)
     assert [volume["hostPath"]["path"] for volume in pod["volumes"][-2:]] == [*config.disk_path]
@@ -128,11 +130,75 @@ def test_the_charts_choices_arrive(other):
         ({"etcd": {}}, "endpoints"),
         ({"memoryGB": 8}, "memoryGB"),
         ({"config": {"memory_limit_bytes": "1TiB"}}, "config.memory_limit_bytes"),
+        ({"config": {"etcd": {"endpoints": "http://a:1"}}}, "config.etcd.endpoints"),
+        ({"config": {"http_address": False}}, "config.http_address"),
+        ({"config": {"zone": "a"}}, "only one"),
+        ({"etcd": {"endpoints": ["http://etcd"]}}, "endpoints"),
+        ({"image": {"tag": 1.10}}, "tag"),
+        ({"memoryGiB": None}, "memoryGiB"),
     ],
 )
-def test_the_chart_refuses(values, named):
-    with pytest.raises(AssertionError, match=named):
+def test_the_chart_refuses(values, named, capfd):
+    with pytest.raises(AssertionError):
         chart(OTHER_CHOICES | values)
+    assert named in capfd.readouterr().err
+
+
+AS_PEOPLE_WRITE = """
+enabled: true
+user: null
+image: {tag: 20261226}
+etcd: {endpoints: "https://etcd:2379", tlsSecret: "123", clientCertificate: false}
+config: {ucx: off, etcd: {session_ttl_s: 8, user: me, password: hunter2}, weight: null}
+zone: {byHost: {gpu-1: rack-a, gpu-2: 7}}
+podLabels: {team: 7, app.kubernetes.io/name: other}
+nodeSelector: {gpu: true}
+monitoring: {dashboard: true, labels: {grafana_dashboard: 1}}
+"""
+
+
+@pytest.fixture(scope="module")
+def casual():
+    return chart(yaml.safe_load(AS_PEOPLE_WRITE))
+
+
+def test_the_chart_takes_values_as_people_write_them(casual):
+    pod = node_pod(casual)
+    assert pod["securityContext"]["runAsNonRoot"] is True
+    assert not {"runAsUser", "runAsGroup", "fsGroup"} & pod["securityContext"].keys()
+    assert pod["containers"][0]["image"] == "p2pkv:20261226"
+    assert pod["nodeSelector"]["gpu"] == "true"
+    labels = spec_of("DaemonSet", casual)["template"]["metadata"]["labels"]
+    assert (labels["team"], labels["app.kubernetes.io/name"]) == ("7", "p2pkv")
+    environ = environment(pod, casual)
+    del environ["P2PKV_CONFIG"]
+    config = load(NodeConfig, {}, environ=environ)
+    assert (config.ucx, config.etcd.session_ttl_s, config.etcd.password) == ("off", 8, "hunter2")
+    assert (config.etcd.ca_file, config.etcd.cert_file) == ("/etc/p2pkv-etcd/ca.crt", "")
+    assert [m["kind"] for m in casual if "hunter2" in str(m)] == ["Secret"]
+    (dashboard,) = (m for m in casual if "p2pkv.json" in m.get("data", ()))
+    assert dashboard["metadata"]["labels"]["grafana_dashboard"] == "1"
+
+
+def test_each_host_gets_its_zone(casual, tmp_path):
+    pod = node_pod(casual)
+    (volume,) = (volume for volume in pod["volumes"] if "configMap" in volume)
+    (mount,) = (m for m in pod["containers"][0]["volumeMounts"] if m["name"] == volume["name"])
+    (files,) = (m["data"] for m in casual if m["metadata"]["name"] == volume["configMap"]["name"])
+    for host, zone in ("gpu-1", "rack-a"), ("gpu-2", "7"):
+        (tmp_path / host).write_text(files[host])
+        environ = environment(pod, casual, host)
+        path = environ["P2PKV_CONFIG"].replace("$(P2PKV_HOST)", environ["P2PKV_HOST"])
+        environ["P2PKV_CONFIG"] = path.replace(mount["mountPath"], str(tmp_path))
+        assert load(NodeConfig, {}, environ=environ).zone == zone
+
+
+def test_values_as_people_write_them_fit_the_schema(casual):
+    test_manifests_fit_the_schema(casual)
+
+
+def test_a_chart_that_is_switched_off_makes_nothing():
+    assert chart(OTHER_CHOICES | {"enabled": False}) == []
 
 
 def test_a_failed_disk_can_be_noted_though_the_root_is_read_only(other, monkeypatch):
@@ -212,6 +278,27 @@ def test_promtool_accepts_the_configuration_and_the_dashboards_queries(tmp_path)
     ]
     (tmp_path / "rules").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
     run(program("promtool"), "check", "rules", tmp_path / "rules")
+
+
+@pytest.mark.parametrize(("lookups", "shown"), [(60, 0.25), (0, 1)])
+def test_the_dashboards_hit_rate_is_that_of_engines_while_they_look_up(tmp_path, lookups, shown):
+    (panel,) = (panel for panel in DASHBOARD["panels"] if panel["title"] == "Hit rate")
+    query = panel["targets"][0]["expr"]
+    for variable, value in {"$__rate_interval": "5m", "$job": "j", "$node": ".*"}.items():
+        query = query.replace(variable, value)
+    rises = {
+        'p2pkv_hits_total{job="j"}': 60,
+        'p2pkv_misses_total{job="j"}': 0,
+        'p2pkv_engine_keys_total{job="j",outcome="found"}': lookups,
+        'p2pkv_engine_keys_total{job="j",outcome="missed"}': 3 * lookups,
+    }
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": f"0+{n}x10"} for name, n in rises.items()],
+        "promql_expr_test": [{"expr": query, "eval_time": "9m", "exp_samples": [{"value": shown}]}],
+    }
+    (tmp_path / "test").write_text(json.dumps({"tests": [case]}))
+    run(program("promtool"), "test", "rules", tmp_path / "test")
 
 
 def test_each_alert_fires_when_it_should_and_is_in_the_manual():

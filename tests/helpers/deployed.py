@@ -40,11 +40,14 @@ def node_pod(manifests=MANIFESTS):
 
 def environment(pod, manifests=MANIFESTS, host="gpu-1", address="10.0.0.7"):
     (container,) = pod["containers"]
-    maps = {m["metadata"]["name"]: m["data"] for m in manifests if m["kind"] == "ConfigMap"}
-    fields = {"spec.nodeName": host, "status.podIP": address}
+    named = {(m["kind"], m["metadata"]["name"]): m for m in manifests}
+    fields = {"spec.nodeName": host, "status.podIP": address, "metadata.labels['rack']": "rack-a"}
     found = variables("Dockerfile")
     for source in container["envFrom"]:
-        found |= maps[source["configMapRef"]["name"]]
+        if "secretRef" in source:
+            found |= named["Secret", source["secretRef"]["name"]]["stringData"]
+        else:
+            found |= named["ConfigMap", source["configMapRef"]["name"]]["data"]
     for variable in container.get("env", ()):
         found[variable["name"]] = variable.get("value")
         for source in variable.get("valueFrom", {}).values():

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import ExitStack, closing, suppress
 
 import pytest
+from onduty import get
 
 from p2pkv.config import NodeConfig, build
 from p2pkv.errors import ConfigError
@@ -90,3 +91,12 @@ def test_a_port_that_is_taken_names_its_field():
 def test_addresses_that_are_refused(address):
     with pytest.raises(ConfigError, match="http_address"):
         build(NodeConfig, {"http_address": address})
+
+
+@pytest.mark.isolated  # It listens on all addresses.
+def test_a_node_on_ipv6_answers_there_when_told_to_listen_everywhere():
+    config = build(NodeConfig, {"bind": "::1", "http_address": "0.0.0.0:0", "insecure": True})
+    with closing(HttpServer(config)) as server:
+        server.start(respond)
+        for url in server.url, server.url.replace("[::1]", "127.0.0.1"):
+            assert get(url, "/") == (200, "hello")

@@ -1,6 +1,9 @@
+enabled: true  # for the `condition` of a parent chart
+
 image:
   repository: p2pkv  # built from deploy/Dockerfile; put your registry before it
-  tag: ""            # default: the chart's appVersion
+  tag: ""            # default: the chart's appVersion. Quote it: YAML reads 1.10 and 0123 as numbers
+  pullPolicy: ""
   pullSecrets: []    # [{name: ...}]
 
 cluster: prod
@@ -8,6 +11,7 @@ keySecret: p2pkv-key  # has `key`; for Prometheus also `token`
 etcd:
   endpoints: []       # required. Not the etcd of Kubernetes itself
   tlsSecret: ""       # has ca.crt, tls.crt and tls.key, as cert-manager makes it
+  clientCertificate: true  # false: tlsSecret has only ca.crt
   userSecret: ""      # has username and password
 
 # For values, on each host. The pod's memory, /dev/shm and the time to drain follow from it.
@@ -15,6 +19,12 @@ memoryGiB: 64
 # Folders of the host, one on each drive, that `user` may write to; the limit is for all together.
 # statePath: one more, on another drive, where the node notes that these have failed.
 disk: {paths: [], limitGiB: 0, statePath: ""}
+# The copies of a value go to different zones. Give one of these; a change needs a restart of the pod.
+zone:
+  # Such as topology.kubernetes.io/zone, if Kubernetes or a webhook copies it from host to pod.
+  fromPodLabel: ""
+  # Such as {gpu-1: rack-a, gpu-2: rack-b}. On a host that is missing here the node does not start.
+  byHost: {}
 # Requested. There is no limit: a throttled node misses heartbeats and loses its buckets.
 cpu: 2
 # 0: a minute, and twice what a full node needs at the default move_bytes_per_s.
@@ -23,13 +33,14 @@ drainSeconds: 0
 # host: the host's /dev/shm, in which engines that run as `user` read values without a request.
 # pod:  one of its own; engines use TCP. Passes the Pod Security Standard "restricted".
 sharedMemory: host
+# null: the platform assigns user and fsGroup, as OpenShift does. Only 0 runs the node as root.
 user: 10001
 hostNetwork: false
 ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
 
 # Other fields of docs/configuration.md, by their names there, such as `etcd.session_ttl_s: 8`.
 # Without hostNetwork set `network_bytes_per_s`: a pod's link passes for 10 Gbit/s.
-# With IPv6, `http_address: "[::]:7405"`.
+# Tables do as well, such as `etcd: {session_ttl_s: 8}`. `etcd.password` is put into a Secret.
 config:
   replication_factor: 2
 
@@ -43,6 +54,7 @@ nodeSelector:
 tolerations:
   - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
 priorityClassName: ""  # at least that of the engines, or they may preempt their cache
+podLabels: {}
 podAnnotations: {}
 
 monitoring:

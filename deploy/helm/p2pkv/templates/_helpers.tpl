@@ -11,9 +11,49 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{ .Values.drainSeconds | default (add 60 (mul 4 (add .Values.memoryGiB .Values.disk.limitGiB))) | int }}
 {{- end }}
 
-{{/* Fields as variables. By toJson, since Helm prints large numbers with an exponent. */}}
+{{/* Is empty if the chart is switched off. */}}
+{{- define "p2pkv.enabled" -}}
+{{ if ne (toString .Values.enabled) "false" }}true{{ end }}
+{{- end }}
+
+{{/* Prints a value as text. It uses toJson, since Helm prints large numbers with an exponent. */}}
+{{- define "p2pkv.text" -}}
+{{ kindIs "string" . | ternary . (toJson .) }}
+{{- end }}
+
+{{/* Prints a map of labels or annotations, whose values Kubernetes takes only as strings. */}}
+{{- define "p2pkv.strings" -}}
+{{- $strings := dict }}
+{{- range $name, $value := . }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $_ := set $strings $name (include "p2pkv.text" $value) }}
+{{- end }}
+{{- end }}
+{{- toYaml $strings }}
+{{- end }}
+
+{{/* Prints `config` as JSON with dotted names, whether it was written with those or in tables. */}}
+{{- define "p2pkv.config" -}}
+{{- $fields := dict }}
+{{- range $name, $value := .Values.config }}
+{{- if kindIs "map" $value }}
+{{- range $field, $inner := $value }}
+{{- if not (kindIs "invalid" $inner) }}{{ $_ := set $fields (print $name "." $field) $inner }}{{ end }}
+{{- end }}
+{{- else if not (kindIs "invalid" $value) }}
+{{- $_ := set $fields $name $value }}
+{{- end }}
+{{- end }}
+{{- toJson $fields }}
+{{- end }}
+
+{{/*
+Prints fields as variables. YAML reads `ucx: off` as false, so booleans become on and off again,
+which a node takes for true and false as well.
+*/}}
 {{- define "p2pkv.variables" }}
 {{- range $field, $value := . }}
-  P2PKV_{{ $field | replace "." "__" | upper }}: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+{{- if kindIs "bool" $value }}{{ $value = ternary "on" "off" $value }}{{ end }}
+  P2PKV_{{ $field | replace "." "__" | upper }}: {{ include "p2pkv.text" $value | quote }}
 {{- end }}
 {{- end }}

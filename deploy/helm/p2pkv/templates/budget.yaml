@@ -1,4 +1,4 @@
-{{- if .Values.minAvailable }}
+{{- if and (include "p2pkv.enabled" .) .Values.minAvailable }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

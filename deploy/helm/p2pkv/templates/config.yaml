@@ -1,21 +1,34 @@
+{{- if include "p2pkv.enabled" . }}
+{{- $config := include "p2pkv.config" . | fromJson }}
 {{- $client := dict "cluster" .Values.cluster "key_file" "/etc/p2pkv/key" "etcd.endpoints" (join "," .Values.etcd.endpoints) }}
 {{- if .Values.etcd.tlsSecret }}
-{{- range $field, $file := dict "ca" "ca.crt" "cert" "tls.crt" "key" "tls.key" }}
+{{- $files := dict "ca" "ca.crt" }}
+{{- if ne (toString .Values.etcd.clientCertificate) "false" }}
+{{- $files = merge $files (dict "cert" "tls.crt" "key" "tls.key") }}
+{{- end }}
+{{- range $field, $file := $files }}
 {{- $_ := set $client (printf "etcd.%s_file" $field) (print "/etc/p2pkv-etcd/" $file) }}
 {{- end }}
 {{- end }}
 {{- $node := dict "memory_limit_bytes" (print .Values.memoryGiB "GiB") "drain_timeout_s" (include "p2pkv.drainSeconds" .) }}
 {{- if or .Values.disk.paths .Values.disk.limitGiB }}
 {{- $_ := set $node "disk_path" (join "," .Values.disk.paths) }}
-{{- $_ := set $node "disk_limit" (print .Values.disk.limitGiB "GiB") }}
+{{- $_ := set $node "disk_limit" (print (int64 .Values.disk.limitGiB) "GiB") }}
 {{- end }}
 {{- range $name, $port := omit .Values.ports "http" }}
 {{- $_ := set $node (print $name "_port") $port }}
 {{- end }}
 {{- range concat (keys $client $node) (list "node_id" "host" "bind" "disk_path" "disk_limit") }}
-{{- if hasKey $.Values.config . }}
+{{- if hasKey $config . }}
 {{- fail (printf "config.%s: the chart sets it, and what depends on it; see values.yaml" .) }}
 {{- end }}
+{{- end }}
+{{- if has (toString $config.http_address) (list "off" "false") }}
+{{- fail "config.http_address = off: the pod's probes need it; remove it" }}
+{{- end }}
+{{- $zones := .Values.zone | default dict }}
+{{- if gt (len (compact (list $config.zone $zones.byHost $zones.fromPodLabel))) 1 }}
+{{- fail "config.zone, zone.byHost and zone.fromPodLabel: give only one of them" }}
 {{- end }}
 {{- $_ := set $node "http_address" (print "0.0.0.0:" .Values.ports.http) }}
 # For nodes and engines.
@@ -31,4 +44,15 @@ kind: ConfigMap
 metadata:
   name: {{ include "p2pkv.name" . }}-node
   labels: {{- include "p2pkv.labels" . | nindent 4 }}
-data: {{- include "p2pkv.variables" (mergeOverwrite $node .Values.config) }}
+data: {{- include "p2pkv.variables" (mergeOverwrite $node (omit $config "etcd.password")) }}
+{{- if hasKey $config "etcd.password" }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "p2pkv.name" . }}-node
+  labels: {{- include "p2pkv.labels" . | nindent 4 }}
+stringData:
+  P2PKV_ETCD__PASSWORD: {{ include "p2pkv.text" (get $config "etcd.password") | quote }}
+{{- end }}
+{{- end }}

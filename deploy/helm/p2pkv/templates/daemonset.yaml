@@ -1,9 +1,11 @@
+{{- if include "p2pkv.enabled" . }}
 {{- /* The index may take 1/8 of what values have. */}}
 {{- $sharedMiB := mul .Values.memoryGiB 1152 }}
 {{- $memoryMiB := add $sharedMiB (mul .Values.memoryGiB 16) 1024 }}
 {{- /* A MiB of index for each GiB of blocks of 64 KiB, and buffers for each drive. */}}
 {{- $memoryMiB = add $memoryMiB .Values.disk.limitGiB (mul 256 (len .Values.disk.paths)) }}
-{{- $user := int .Values.user }}
+{{- $zones := .Values.zone | default dict }}
+{{- $tag := kindIs "invalid" .Values.image.tag | ternary "" (include "p2pkv.text" .Values.image.tag) }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -19,10 +21,10 @@ spec:
     rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
   template:
     metadata:
-      labels: {{- include "p2pkv.labels" . | nindent 8 }}
+      labels: {{- include "p2pkv.strings" (merge (include "p2pkv.labels" . | fromYaml) (.Values.podLabels | default dict)) | nindent 8 }}
       annotations:
         checksum/config: {{ include (print .Template.BasePath "/config.yaml") . | sha256sum }}
-        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with .Values.podAnnotations }}{{ include "p2pkv.strings" . | nindent 8 }}{{ end }}
     spec:
       # Longer than drain_timeout_s: on SIGTERM a node hands its buckets over.
       terminationGracePeriodSeconds: {{ add (include "p2pkv.drainSeconds" .) 30 }}
@@ -34,12 +36,12 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
       {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
+      priorityClassName: {{ quote . }}
       {{- end }}
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
-      nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
+      nodeSelector: {{- include "p2pkv.strings" .Values.nodeSelector | nindent 8 }}
       tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
       # `kubectl drain` leaves a DaemonSet's pods alone; this label on a host ends its node.
       affinity:
@@ -48,28 +50,45 @@ spec:
             nodeSelectorTerms:
               - matchExpressions: [{key: p2pkv/drain, operator: DoesNotExist}]
       securityContext:
+        {{- if kindIs "invalid" .Values.user }}
+        runAsNonRoot: true
+        {{- else }}
+        {{- $user := int .Values.user }}
         runAsNonRoot: {{ ne $user 0 }}
         runAsUser: {{ $user }}
         runAsGroup: {{ $user }}
         fsGroup: {{ $user }}
+        {{- end }}
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: node
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          image: {{ .Values.image.repository }}:{{ $tag | default .Chart.AppVersion }}
+          {{- with .Values.image.pullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           args: [node, --log-format=json]
           envFrom:
             - configMapRef: {name: {{ include "p2pkv.name" . }}-client}
             - configMapRef: {name: {{ include "p2pkv.name" . }}-node}
+            {{- if hasKey (include "p2pkv.config" . | fromJson) "etcd.password" }}
+            - secretRef: {name: {{ include "p2pkv.name" . }}-node}
+            {{- end }}
           env:
             - {name: P2PKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: P2PKV_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: P2PKV_BIND, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            {{- with $zones.fromPodLabel }}
+            - {name: P2PKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ . }}']"}}}
+            {{- end }}
+            {{- if $zones.byHost }}
+            - {name: P2PKV_CONFIG, value: /etc/p2pkv-zones/$(P2PKV_HOST)}
+            {{- end }}
             {{- if .Values.disk.statePath }}
             - {name: XDG_STATE_HOME, value: /var/lib}
             {{- end }}
             {{- with .Values.etcd.userSecret }}
-            - {name: P2PKV_ETCD__USER, valueFrom: {secretKeyRef: {name: {{ . }}, key: username}}}
-            - {name: P2PKV_ETCD__PASSWORD, valueFrom: {secretKeyRef: {name: {{ . }}, key: password}}}
+            - {name: P2PKV_ETCD__USER, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: username}}}
+            - {name: P2PKV_ETCD__PASSWORD, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password}}}
             {{- end }}
           ports:
             {{- range $name, $port := .Values.ports }}
@@ -104,6 +123,9 @@ spec:
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
             - {name: key, mountPath: /etc/p2pkv, readOnly: true}
+            {{- if $zones.byHost }}
+            - {name: zones, mountPath: /etc/p2pkv-zones, readOnly: true}
+            {{- end }}
             {{- if .Values.etcd.tlsSecret }}
             - {name: etcd, mountPath: /etc/p2pkv-etcd, readOnly: true}
             {{- end }}
@@ -122,10 +144,14 @@ spec:
           emptyDir: {medium: Memory, sizeLimit: {{ $sharedMiB }}Mi}
           {{- end }}
         - name: key
-          secret: {secretName: {{ .Values.keySecret }}, defaultMode: 288}  # 0440
+          secret: {secretName: {{ quote .Values.keySecret }}, defaultMode: 288}  # 0440
+        {{- if $zones.byHost }}
+        - name: zones
+          configMap: {name: {{ include "p2pkv.name" . }}-zones}
+        {{- end }}
         {{- with .Values.etcd.tlsSecret }}
         - name: etcd
-          secret: {secretName: {{ . }}, defaultMode: 288}
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
         {{- end }}
         {{- with .Values.disk.statePath }}
         - name: state
@@ -135,3 +161,4 @@ spec:
         - name: disk-{{ $number }}
           hostPath: {path: {{ quote $path }}, type: Directory}
         {{- end }}
+{{- end }}

@@ -1,11 +1,12 @@
-{{- $labels := merge (include "p2pkv.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
+{{- if include "p2pkv.enabled" . }}
+{{- $labels := merge (include "p2pkv.labels" . | fromYaml) (.Values.monitoring.labels | default dict) }}
 {{- if .Values.monitoring.podMonitor }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ include "p2pkv.name" . }}
-  labels: {{- $labels }}
+  labels: {{- include "p2pkv.strings" $labels | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "p2pkv.labels" . | nindent 6 }}
@@ -13,7 +14,7 @@ spec:
     - port: http
       interval: 15s
       authorization:
-        credentials: {name: {{ .Values.keySecret }}, key: token}
+        credentials: {name: {{ quote .Values.keySecret }}, key: token}
       relabelings:
         - {action: replace, targetLabel: job, replacement: p2pkv-{{ .Values.cluster }}}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_node_name]}
@@ -24,7 +25,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ include "p2pkv.name" . }}
-  labels: {{- $labels }}
+  labels: {{- include "p2pkv.strings" $labels | nindent 4 }}
 spec: {{- .Files.Get "files/alerts.yml" | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
@@ -33,8 +34,8 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "p2pkv.name" . }}-dashboard
-  labels: {{- $labels }}
-    grafana_dashboard: "1"
+  labels: {{- include "p2pkv.strings" (merge (dict) $labels (dict "grafana_dashboard" "1")) | nindent 4 }}
 data:
   p2pkv.json: {{ .Files.Get "files/dashboard.json" | quote }}
+{{- end }}
 {{- end }}
