@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import ipaddress
 import os
 import re
 import tomllib
@@ -78,6 +79,15 @@ def scheme_of_address(text: str) -> str | None:
     except ValueError:
         return None
     return parts.scheme if whole and not re.search(r"[\s;*]", text) else None
+
+
+def is_host_name(host: str) -> bool:
+    """Returns whether it has to be resolved, as it is no IP address."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return True
+    return False
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from p2pkv.config import ETCD_SCHEMES, EtcdConfig, check_addresses
 from p2pkv.config_sources import refusal
+from p2pkv.config_syntax import is_host_name
 from p2pkv.errors import ConfigError
 
 log = logging.getLogger("p2pkv.etcd")
@@ -82,6 +83,19 @@ class Channels:
         """A channel for each target, in the running event loop. Nothing is sent yet."""
         credentials = self._credentials()
         return [self._open(target, credentials) for target in self.targets]
+
+    def reopen(self, index: int) -> Any:
+        """Returns a new channel to one target."""
+        return self._open(self.targets[index], self._credentials())
+
+    def may_have_moved(self, index: int, channel: Any) -> bool:
+        """Returns whether the target is a name, none of whose known addresses took a connection.
+
+        A channel resolves its name again after 30 s, and after up to two minutes if the name was
+        unknown for a while. A new channel resolves it at once.
+        """
+        failing = channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        return failing and is_host_name(urlsplit(self._config.endpoints[index]).hostname or "")
 
     def read_again(self) -> bool:
         """Whether the certificates are others by now, so that ``open`` gives other channels.

@@ -55,6 +55,8 @@ PAUSE_MAX_S = 0.5
 """Between two attempts while nobody answers: a lease may be saved."""
 REFUSED_PAUSE_MAX_S = 2.0
 """The same while etcd answers and refuses: it is to get well."""
+RESOLVE_EVERY_NS = SECOND_NS
+"""The name of an endpoint that takes no connection is resolved again so often."""
 
 # A member that has lost the quorum then answers with an error at once, and ends its watches.
 _REQUIRE_LEADER = ("hasleader", "true")
@@ -172,6 +174,7 @@ class EtcdClient:
         self._endpoints = Channels(config)
         self._targets = self._endpoints.targets
         self._channels: list[Any] = []
+        self._resolved_ns = [clock()] * len(self._targets)
         self._preferred = self._rng.randrange(len(self._targets))
         self._token: str | None = None
         self._authenticating = asyncio.Lock()
@@ -493,6 +496,7 @@ class EtcdClient:
         if not self._enduring and is_absent(tried, len(self._targets)):
             self._tell_absence(f"cannot reach etcd at {self._report(tried)}")
         await self._renew_channels(index, tried)
+        await self._resolve_again(index)
         self._last_trouble = self._report(tried)
         failing_s = self._outage.failed(call, self._last_trouble, refused is not None)
         if self._preferred == index:  # else somebody has moved on already
@@ -521,6 +525,14 @@ class EtcdClient:
         former, self._channels = self._channels, self._endpoints.open()
         for channel in former:
             await channel.close()
+
+    async def _resolve_again(self, index: int) -> None:
+        now = self._clock()
+        due = self._channels and now - self._resolved_ns[index] >= RESOLVE_EVERY_NS
+        if due and self._endpoints.may_have_moved(index, self._channels[index]):
+            self._resolved_ns[index] = now
+            former, self._channels[index] = self._channels[index], self._endpoints.reopen(index)
+            await former.close()
 
     def _report(self, tried: dict[int, Trouble]) -> str:
         return "; ".join(f"{self._config.endpoints[i]}: {tried[i]}" for i in sorted(tried))

@@ -16,6 +16,7 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, EtcdConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError, ForkedClient, P2PKVError
 from p2pkv.host import descriptors, grpc_use, local_state
+from p2pkv.placement import seeds
 from p2pkv.protocol.requests import Found, Nowhere
 
 LOOP_DESCRIPTORS = 3
@@ -40,7 +41,7 @@ def know(etcd: EtcdConfig, cluster: str, endpoints: list[str]) -> None:
 async def find(config: ClientConfig, deadline_ns: int) -> Found:
     """Control endpoints of nodes, or why none are known. Raises ConfigError if etcd refuses us."""
     if config.etcd is None:
-        return list(config.seeds)
+        return await seeds.resolve(config.seeds, seconds_until(deadline_ns))
     etcd, origin = _etcd_now(config, config.etcd)
     try:
         return await _ask(etcd, origin, config.cluster, deadline_ns)
@@ -60,7 +61,7 @@ async def find(config: ClientConfig, deadline_ns: int) -> Found:
 def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
     """The same for callers without an event loop, also from inside of somebody else's loop."""
     if config.etcd is None:
-        return list(config.seeds)
+        return seeds.resolve_blocking(config.seeds, seconds_until(deadline_ns))
     descriptors.require(LOOP_DESCRIPTORS + grpc_use.DESCRIPTORS, "a connection to etcd")
     found: Future[Found] = Future()
 
@@ -79,7 +80,7 @@ def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
 def too_late(config: ClientConfig) -> Found:
     """What is known when a search has not ended in time."""
     if config.etcd is None:
-        return list(config.seeds)
+        return seeds.resolve_blocking(config.seeds, 0)
     return Nowhere(f"{_name(*_etcd_now(config, config.etcd))} did not answer in time", passing=True)
 
 
