@@ -1,6 +1,9 @@
 """The key file, and the commands that make it."""
 
 import json
+import pty
+import subprocess
+import sys
 
 import pytest
 from keyside import NEW, OLD, key_file
@@ -104,4 +107,17 @@ def test_the_commands_take_a_file_through_both_steps(tmp_path, monkeypatch):
     assert run("require")["accepted"] == run("show")["accepted"] == [second]
     assert run("token") == {"token": KeyFile(str(path)).keys[0].token}
     assert (path.stat().st_mode & 0o777, list(tmp_path.iterdir())) == (0o640, [path])
-    assert len(run("new", str(tmp_path / "another"))["accepted"]) == 1
+    assert len(run("new", str(tmp_path / "new/folder/key"))["accepted"]) == 1
+
+
+def test_a_mistyped_path_is_not_taken_for_a_cluster_without_a_key(tmp_path):
+    def add(name, *options, stdin):
+        command = [sys.executable, "-m", "p2pkv.cli", "keys", "add", tmp_path / name, *options]
+        done = subprocess.run(command, stdin=stdin, capture_output=True, text=True, check=False)
+        return done.returncode, "--first" in done.stderr, (tmp_path / name).exists()
+
+    keyboard, terminal = pty.openpty()
+    with open(keyboard), open(terminal):
+        assert add("typed", stdin=terminal) == (2, True, False)
+        assert add("typed", "--first", stdin=terminal) == (0, False, True)
+    assert add("of a script", stdin=subprocess.DEVNULL) == (0, True, True)

@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from p2pkv.commands.output import FAILED, MISS, USAGE, Failure, print_json, progress, say
+from p2pkv.commands.output import (
+    FAILED,
+    MISS,
+    USAGE,
+    Failure,
+    print_json,
+    print_line,
+    progress,
+    say,
+)
 from p2pkv.commands.parameters import Json, number, whole, with_connection
 from p2pkv.config import ClientConfig
 
@@ -214,7 +223,7 @@ def _print_flags(
         print_json({"keys": results})
         return
     for key, flag in zip(keys, flags, strict=True):
-        print(f"{key_names(key)['key']}\t{words[0] if flag else words[1]}")
+        print_line(key_names(key)["key"], words[0] if flag else words[1])
 
 
 @with_connection
@@ -230,6 +239,8 @@ def scan(
     as_json: Json = False,
 ) -> None:
     """List keys and the sizes of their values, in no particular order.
+
+    Each key is one line; control characters and bytes that are not UTF-8 are escaped.
 
     With --json one line for each key: {"key", "key_hex", "bytes"}, and with --values also
     "value_base64".
@@ -248,4 +259,4 @@ def scan(
             if as_json:
                 print_json({**key_names(key), "bytes": size})
             else:
-                print(f"{key_names(key)['key']}\t{size}")
+                print_line(key_names(key)["key"], size)

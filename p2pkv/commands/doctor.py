@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from p2pkv.commands.output import FAILED, Failure, print_json, print_table, progress
+from p2pkv.commands.output import FAILED, Failure, print_json, print_line, print_table, progress
 from p2pkv.commands.parameters import CONNECTION, Json, is_given, with_parameters
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_size
 from p2pkv.errors import ClusterMismatch, P2PKVError
@@ -111,7 +111,8 @@ def _measure(config: ClientConfig, checks: list[Check]) -> list[Way]:
 
 
 def _print_checks(checks: list[Check]) -> None:
-    print_table("", ("check", "state", "found"), [(c.check, c.state, c.found) for c in checks])
+    rows = [(check.check, check.state, check.found) for check in checks]
+    print_table("", ("check", "state", "found"), rows, prose="found")
     for check in checks:
         if check.remedy:
-            print(f"{check.check}: {check.remedy}")
+            print_line(f"{check.check}: {check.remedy}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 from typing import Annotated
@@ -11,7 +12,7 @@ from typing import Annotated
 import typer
 
 from p2pkv.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
-from p2pkv.commands.output import USAGE, Failure, print_json
+from p2pkv.commands.output import USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import File, Json
 from p2pkv.config import ClientConfig, load
 
@@ -28,16 +29,34 @@ def new(place: Place = None, *, file: File = None, as_json: Json = False) -> Non
     path = _path(place, file)
     if os.path.exists(path):
         raise Failure(f"{path} exists; `p2pkv keys add` changes its key", USAGE)
+    try:
+        Path(os.path.realpath(path)).parent.mkdir(parents=True, exist_ok=True)
+    except OSError as e:
+        raise Failure(f"cannot make the folder of {path}: {e.strerror}") from None
     _write(path, (Key.new(),))
     _report(path, as_json, f"{_HAND_OUT}.")
 
 
-def add(place: Place = None, *, file: File = None, as_json: Json = False) -> None:
+def add(
+    place: Place = None,
+    *,
+    first: Annotated[
+        bool, typer.Option("--first", help="The cluster runs without a key, so there is no file.")
+    ] = False,
+    file: File = None,
+    as_json: Json = False,
+) -> None:
     """Step 1 of 2: add a new key. The old one is still accepted.
 
-    If there is no file yet, peers without a key are still accepted.
+    If there is no file yet, peers without a key are still accepted. Since the path may be mistyped,
+    that needs --first in a terminal, and draws a warning without it elsewhere.
     """
     path = _path(place, file)
+    if not first and not os.path.exists(path):
+        missing = f"{path} does not exist: correct the path, or say --first for a first key"
+        if sys.stdin.isatty():
+            raise Failure(missing, USAGE)
+        say(f"p2pkv: warning: {missing}")
     old = KeyFile(path).keys if os.path.exists(path) else KEYLESS
     if len(old) > 1:
         raise Failure(f"{path} is in the middle of a change; `p2pkv keys require` ends it", USAGE)

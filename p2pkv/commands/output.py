@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -11,6 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from p2pkv import errors
+from p2pkv.monitoring.words import printable
 from p2pkv.monitoring.words import size as size
 
 OK = 0
@@ -43,6 +45,8 @@ _CODES: list[tuple[type[BaseException], int]] = [
 ]
 
 PROGRESS_AFTER_S = 1.0
+PIPE_WIDTH = 1 << 16
+"""A pipe has no width, so nothing is wrapped or left out there."""
 
 
 class Failure(Exception):
@@ -67,11 +71,17 @@ def exit_code(error: BaseException) -> int:
 def command(function: Callable[..., None]) -> Callable[..., None]:
     """Makes a function a command: errors become a sentence on stderr and an exit code.
 
-    With ``--json`` they become ``{"error", "message", "exit_code"}`` on stdout as well.
+    With ``--json`` they become ``{"error", "message", "exit_code"}`` on stdout as well. With
+    ``--log-format json`` the sentence is a line of that log.
     """
 
     @functools.wraps(function)
     def run(*args: Any, **given: Any) -> None:
+        logs_json = given.get("log_format") == "json"
+        if logs_json:  # Reading the configuration can already warn, or fail.
+            from p2pkv.monitoring import logs
+
+            logs.start("json")
         try:
             function(*args, **given)
         except Exception as error:
@@ -79,7 +89,10 @@ def command(function: Callable[..., None]) -> Callable[..., None]:
             if cause is None:
                 raise
             code = exit_code(cause)
-            say(f"p2pkv: {cause}")
+            if logs_json:
+                logging.getLogger("p2pkv").error("%s", cause)
+            else:
+                say(f"p2pkv: {cause}")
             if given.get("as_json"):
                 print_json(error_json(cause))
             sys.exit(code)
@@ -115,23 +128,34 @@ def print_json(value: Any) -> None:
 
 def say(text: str) -> None:
     """A sentence on stderr, where it does not mix with the output."""
-    sys.stderr.write(text + "\n")
+    sys.stderr.writelines(printable(line) + "\n" for line in text.split("\n"))
     sys.stderr.flush()
 
 
-def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """A table on stdout. Columns whose name ends in ``>`` are aligned to the right."""
-    from rich.box import SIMPLE_HEAD
+def print_line(*fields: object) -> None:
+    """Prints one line on stdout, with a tab between the fields, whatever characters they hold."""
+    print("\t".join(printable(str(field)) for field in fields))
+
+
+def print_table(
+    title: str,
+    columns: Sequence[str],
+    rows: Iterable[Sequence[object]],
+    *,
+    optional: Sequence[str] = (),
+    prose: str | None = None,
+) -> None:
+    """Prints a table on stdout. ``FittedTable`` explains the arguments."""
     from rich.console import Console
-    from rich.table import Table
     from rich.text import Text
 
-    table = Table(title=title, title_justify="left", title_style="bold", box=SIMPLE_HEAD)
-    for column in columns:
-        table.add_column(column.rstrip(">"), justify="right" if column.endswith(">") else "left")
-    for row in rows:
-        table.add_row(*(Text(str(cell)) for cell in row))
-    Console(width=None if sys.stdout.isatty() else 140).print(table)
+    from p2pkv.commands.tables import FittedTable
+
+    console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH)
+    if title:
+        console.print(Text(printable(title), "bold"))
+    console.print(FittedTable(columns, rows, optional=optional, prose=prose), crop=False)
+    console.print()
 
 
 @contextmanager

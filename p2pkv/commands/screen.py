@@ -8,21 +8,23 @@ import sys
 import termios
 import time
 import tty
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
+from p2pkv.commands.tables import FittedTable
 from p2pkv.monitoring.overview import Overview, disk_in_words
 from p2pkv.monitoring.reports import Engine
-from p2pkv.monitoring.words import size
+from p2pkv.monitoring.words import printable, size
 
 _STYLES = {"ok": "green", "warning": "yellow", "error": "red"}
 _NODES = ("node", "state", "memory", "", "buckets", "busy", "gets/s", "puts/s", "version")
+_NODES_OPTIONAL = ("version", "", "puts/s", "gets/s", "buckets", "busy", "memory")
 _ENGINES = ("model", "fingerprint", "hits", "tokens loaded", "saved", "dropped")
+_ENGINES_OPTIONAL = ("fingerprint", "dropped", "saved", "tokens loaded")
 BAR = 8
 
 
@@ -35,33 +37,33 @@ def draw(shown: Overview, height: int = 1 << 20) -> RenderableType:
         "",
         *map(Text, _totals(shown)),
         "",
-        _table(_NODES, [_node(node) for node in nodes], height // 2),
+        *_table(_NODES, _NODES_OPTIONAL, [_node(node) for node in nodes], height // 2),
     ]
     if shown["engines"]:
-        parts += ["", _table(_ENGINES, [_engine(e) for e in shown["engines"]], height // 8)]
+        engines = [_engine(engine) for engine in shown["engines"]]
+        parts += ["", *_table(_ENGINES, _ENGINES_OPTIONAL, engines, height // 8)]
     return Group(*parts, "", *_events(shown))
 
 
 def draw_failure(error: Exception) -> RenderableType:
-    return Text(f"{error}; trying again", "red")
+    return Text(printable(f"{error}; trying again"), "red")
 
 
 def _findings(shown: Overview) -> Iterator[Text]:
     if shown["health"] == "ok":
         yield Text("all is well", "bold green")
     for finding in shown["findings"]:
-        line = Text(f"{finding.level}: {finding}")
-        line.stylize(_STYLES.get(finding.level, "dim"), 0, len(line) - len(finding.remedy))
+        line = Text(printable(f"{finding.level}: {finding}"))
+        line.stylize(
+            _STYLES.get(finding.level, "dim"), 0, len(line) - len(printable(finding.remedy))
+        )
         yield line
 
 
 def _totals(shown: Overview) -> Iterator[str]:
     rates, totals = shown["rates"], shown["totals"]
-    yield (
-        f"gets     {rates['hits'] + rates['misses']:,.0f}/s, {size(rates['get_bytes'])}/s; hits "
-        f"{_share(rates['hits'], rates['misses'])}, "
-        f"{_share(totals['hits_total'], totals['misses_total'])} since the start"
-    )
+    yield f"hits     {_hits(shown)}"
+    yield f"gets     {rates['hits'] + rates['misses']:,.0f}/s, {size(rates['get_bytes'])}/s"
     yield f"puts     {rates['puts']:,.0f}/s, {size(rates['put_bytes'])}/s"
     yield (
         f"memory   {size(totals['memory_used_bytes'])} of {size(totals['memory_limit_bytes'])}; "
@@ -73,6 +75,21 @@ def _totals(shown: Overview) -> Iterator[str]:
         yield f"buckets  {shown['buckets'].total}; {shown['moves']['message']}"
     if shown["balance"]:
         yield f"balance  {shown['balance']}"
+
+
+def _hits(shown: Overview) -> str:
+    """Engines get only what a lookup has found, so their gets always hit."""
+    found, missed = (
+        sum(engine.counts[name] for engine in shown["engines"])
+        for name in ("found_keys", "missed_keys")
+    )
+    if found + missed:
+        return f"{_share(found, missed)} of engines' lookups"
+    rates, totals = shown["rates"], shown["totals"]
+    return (
+        f"{_share(rates['hits'], rates['misses'])} of gets, "
+        f"{_share(totals['hits_total'], totals['misses_total'])} since the start"
+    )
 
 
 def _node(node: dict[str, Any]) -> Sequence[str | Text]:
@@ -97,26 +114,26 @@ def _node(node: dict[str, Any]) -> Sequence[str | Text]:
 def _engine(engine: Engine) -> Sequence[str]:
     counts = engine.counts
     tokens = [f"{counts[f'{what}_tokens']:,}" for what in ("loaded", "saved", "dropped")]
-    names = ["".join(filter(str.isprintable, name)) for name in (engine.model, engine.fingerprint)]
-    return *names, _share(counts["found_keys"], counts["missed_keys"]), *tokens
+    hits = _share(counts["found_keys"], counts["missed_keys"])
+    return engine.model, engine.fingerprint, hits, *tokens
 
 
 def _events(shown: Overview) -> Iterator[Text]:
     for event in shown["events"]:
         when = time.strftime("%b %d %H:%M:%S  ", time.localtime(event.time))
-        yield Text.assemble((when, "dim"), (event.message, _STYLES.get(event.level, "")))
+        yield Text.assemble((when, "dim"), (printable(event.message), _STYLES.get(event.level, "")))
 
 
 def _share(part: float, rest: float) -> str:
     return f"{part / (part + rest):.1%}" if part + rest else "-"
 
 
-def _table(columns: Iterable[str], rows: Sequence[Sequence[str | Text]], most: int) -> Table:
-    more = f"and {len(rows) - most} more" if len(rows) > most else None
-    table = Table(*columns, box=None, pad_edge=False, caption=more, caption_justify="left")
-    for row in rows[:most]:
-        table.add_row(*map(Text.assemble, row))
-    return table
+def _table(
+    columns: Sequence[str], optional: Sequence[str], rows: Sequence[Sequence[object]], most: int
+) -> Iterator[RenderableType]:
+    yield FittedTable(columns, rows[:most], optional=optional)
+    if len(rows) > most:
+        yield f"and {len(rows) - most} more"
 
 
 @contextmanager

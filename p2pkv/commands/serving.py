@@ -15,7 +15,7 @@ import time
 
 from p2pkv.commands.output import FAILED, OK, print_json
 from p2pkv.config import NodeConfig
-from p2pkv.monitoring.logs import JsonFormatter
+from p2pkv.monitoring import logs
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
 
@@ -36,7 +36,7 @@ def run(
     config: NodeConfig, as_json: bool, log_level: str = "info", log_format: str = "text"
 ) -> None:
     """Give this process to the node, and exit when it has ended."""
-    _start_logging(log_level, log_format, config)
+    logs.start(log_format, log_level, cluster=config.cluster, source=config.node_id)
     faulthandler.enable(file=STDERR)  # should native code crash, it says where
     gc.freeze()  # no collection need walk through the modules
     gc.enable()
@@ -45,18 +45,6 @@ def run(
     if as_json:
         print_json({"event": "stopped", "drained": end is End.DRAINED})
     sys.exit(FAILED if end is End.GAVE_UP else OK)
-
-
-def _start_logging(level: str, form: str, config: NodeConfig) -> None:
-    handler = logging.StreamHandler(sys.stderr)
-    if form == "json":
-        handler.setFormatter(JsonFormatter(cluster=config.cluster, source=config.node_id))
-    logging.basicConfig(
-        level=level.upper(),
-        handlers=[handler],
-        format="%(asctime)s.%(msecs)03d %(levelname)-7s %(name)s: %(message)s",
-        datefmt="%Y-%m-%d %H:%M:%S",
-    )
 
 
 async def serve(config: NodeConfig, as_json: bool) -> End:

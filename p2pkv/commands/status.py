@@ -10,6 +10,7 @@ from p2pkv.commands.output import (
     UNREACHABLE,
     error_json,
     print_json,
+    print_line,
     print_table,
     progress,
     say,
@@ -25,7 +26,8 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     """Say what is wrong and what to do; show the nodes and what they hold.
 
     Code 4 if no node answers, or etcd does not. Without etcd any one node tells of the whole
-    cluster: one that was seen before, this host's, or one of --seeds.
+    cluster: one that was seen before, this host's, or one of --seeds. A narrow terminal shows
+    fewer columns; a pipe gets all.
 
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "buckets": {"total",
@@ -67,6 +69,9 @@ def _in_words(seen_as: dict[str, int]) -> str:
 
 _COLUMNS = ("member", "endpoint", "state", "seen as", "primary+backup>", "objects>", "memory>",
             "hits>", "misses>", "etcd contact>")  # fmt: skip
+_OPTIONAL = ("etcd contact", "misses", "hits", "endpoint", "seen as", "objects", "primary+backup",
+             "memory")  # fmt: skip
+"""A narrow terminal does without these columns, in this order."""
 
 
 def _print_status(report: dict[str, Any]) -> None:
@@ -75,13 +80,14 @@ def _print_status(report: dict[str, Any]) -> None:
     if report["health"] == "ok":
         print("all is well")
     for finding in report["findings"]:
-        print(f"{finding.level}: {finding}")
+        print_line(f"{finding.level}: {finding}")
     print()
-    print_table(f"cluster {report['cluster']}", _COLUMNS, map(_row, report["nodes"]))
+    rows = map(_row, report["nodes"])
+    print_table(f"cluster {report['cluster']}", _COLUMNS, rows, optional=_OPTIONAL)
     buckets = report["buckets"]
     for member, seen_as in report["gone"].items():
         absent = "was not asked" if buckets is None else "is not registered"
-        print(f"{member} {absent}, and seen as {_in_words(seen_as) or 'dead'}")
+        print_line(f"{member} {absent}, and seen as {_in_words(seen_as) or 'dead'}")
     if buckets is not None:
         troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner)
         print(
@@ -97,12 +103,13 @@ def _print_status(report: dict[str, Any]) -> None:
     if report["moves"]["left_s"]:
         print(report["moves"]["message"])
     if node := next((node for node in report["nodes"] if node["http"]), None):
-        print(f"status page: {node['http']} (on {node['host']})")
+        print_line(f"status page: {node['http']} (on {node['host']})")
 
 
 def _row(node: dict[str, Any]) -> tuple[object, ...]:
     if not node["reachable"]:
-        return (node["member"] or "?", node["endpoint"], node["state"], _in_words(node["seen_as"]))
+        who = node["member"] or node["endpoint"]
+        return who, node["endpoint"], node["state"], _in_words(node["seen_as"])
     used, limit = size(node["memory_used_bytes"]), size(node["memory_limit_bytes"])
     missing = node["memory_missing_bytes"]
     return (

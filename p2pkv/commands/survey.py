@@ -13,16 +13,18 @@ from p2pkv import config_sources
 from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, load
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError
+from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unreachable
 from p2pkv.host import local_state
 from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
-from p2pkv.monitoring.reports import Said, Trace
+from p2pkv.monitoring.reports import Engine, Said, Trace
 from p2pkv.operations.routing import Router
+from p2pkv.placement import seeds
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
 from p2pkv.placement.discovery import no_such_cluster, whence
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Nowhere
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
@@ -77,10 +79,10 @@ class Observer:
         await self._driver.aclose()
 
     async def observe(self) -> Observation:
-        """Raises as ``read_view`` does, but AuthorityUnavailable only if no node is known; and
-        ClusterMismatch if none admits us."""
+        """Raises as ``read_view`` does, but AuthorityUnavailable only if no node is known;
+        ClusterMismatch if none admits us; and Unreachable if no seed can be resolved."""
         config = self._config
-        seen = await self._by_nodes(self._known or config.seeds)
+        seen = await self._by_nodes(self._known or await self._seeds())
         if config.etcd is not None and seen.view is None:
             seen = await self._by_etcd(config.etcd)
         self._known = list(seen.answers) if seen.answering else ()
@@ -88,6 +90,14 @@ class Observer:
             if said.wants_key and not seen.answering:
                 raise ClusterMismatch(f"{place}: {said.reason}")
         return seen
+
+    async def _seeds(self) -> Sequence[str]:
+        if not self._config.seeds:
+            return ()
+        found = await seeds.resolve(self._config.seeds, self._config.timeout_s)
+        if isinstance(found, Nowhere):
+            raise Unreachable(found.why)
+        return found
 
     async def _by_etcd(self, etcd: EtcdConfig) -> Observation:
         cluster = self._config.cluster
@@ -100,7 +110,7 @@ class Observer:
             return await self._by_nodes(sorted(known), str(e))
         places = list(control_endpoints(view).values())
         local_state.note_nodes(cluster, etcd.endpoints, places)
-        return Observation(cluster, view, await self.ask(places))
+        return Observation(cluster, view, await self.ask(places), "", self._engines())
 
     async def _by_nodes(self, places: Sequence[str], etcd_error: str = "") -> Observation:
         """The records are those of the node that heard of etcd last."""
@@ -113,7 +123,10 @@ class Observer:
         if view is not None:
             own = [said.label("endpoint") for said in answers.values() if said.stats]
             answers = await self.ask([*control_endpoints(view).values(), *own])
-        return Observation(self._config.cluster, view, answers, etcd_error)
+        return Observation(self._config.cluster, view, answers, etcd_error, self._engines())
+
+    def _engines(self) -> dict[str, list[Engine]]:
+        return dict(self._poller.engines)
 
     async def ask(self, endpoints: Sequence[str]) -> dict[str, Said]:
         return await self._poller.latest(endpoints)

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from p2pkv.commands.output import Failure, print_json
+from p2pkv.commands.output import PIPE_WIDTH, Failure, print_json
 from p2pkv.commands.parameters import Json, number, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import P2PKVError
@@ -38,8 +38,8 @@ def top(
     if as_json:
         print_json(overview(survey.observe(config)))
     elif once or not sys.stdout.isatty():
-        console = Console(width=None if sys.stdout.isatty() else 120)
-        console.print(screen.draw(overview(survey.observe(config))))
+        console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH)
+        console.print(screen.draw(overview(survey.observe(config))), crop=False)
     else:
         asyncio.run(_watch(config, interval_s))
 

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from p2pkv.commands.data import Hex, Key, key_names, parse_key
-from p2pkv.commands.output import MISS, OK, UNREACHABLE, Failure, print_json, progress
+from p2pkv.commands.output import MISS, OK, UNREACHABLE, Failure, print_json, print_line, progress
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.monitoring.words import duration, size
@@ -51,7 +51,8 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     if as_json:
         print_json(way)
     else:
-        print(*_lines(way), sep="\n")
+        for line in _lines(way):
+            print_line(line)
     raise typer.Exit({True: OK, False: MISS, None: UNREACHABLE}[way["found"]])
 
 

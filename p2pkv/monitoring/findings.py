@@ -56,12 +56,18 @@ def _each(seen: Observation) -> Iterator[tuple[str, Said]]:
 def _silent(seen: Observation) -> Findings:
     if seen.view and not seen.view.nodes:
         yield Finding(ERROR, "nodes", "no node is registered", "start some with `p2pkv node`")
-    dead = set(map(str, seen.witness.dead))
+    dead = set(map(str, seen.dead))
     for who, said in seen.nodes.items():
         if said.stats or who in dead:
             continue
         node, place = node_of(who), seen.places[who]
-        if said.refuses:
+        if said.wants_key:
+            remedy = (
+                "copy the cluster's current key file to its `key_file`, which needs no restart; "
+                "`p2pkv keys show` tells files apart"
+            )
+            yield Finding(ERROR, "keys", f"{node} runs, but has another key", remedy)
+        elif said.refuses:
             yield Finding(ERROR, "nodes", f"{node} refuses to answer", said.reason)
         elif said.unconnected and not seen.is_down(who):
             message = f"{node} is out of reach at {place}, though other nodes hear it"
@@ -78,11 +84,10 @@ def _harm(seen: Observation, who: str) -> str:
 
 
 def _dead(seen: Observation) -> Findings:
-    for member in seen.witness.dead:
-        if str(member) not in seen.answering:
-            level = _harm(seen, str(member)) if seen.buckets.short_of_copies else NOTE
-            remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
-            yield Finding(level, "nodes", f"{member.node} died", remedy)
+    for member in seen.dead:
+        level = _harm(seen, str(member)) if seen.buckets.short_of_copies else WARNING
+        remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
+        yield Finding(level, "nodes", f"{member.node} died", remedy)
 
 
 def _links(seen: Observation) -> Findings:
@@ -135,12 +140,24 @@ def _versions(seen: Observation) -> Findings:
 
 
 def _keys(seen: Observation) -> Findings:
-    if nodes := [node for node, said in _each(seen) if said.report.rates.get("refused_peers")]:
+    accepted = {node: keys.split(",") for node, said in _each(seen) if (keys := said.label("keys"))}
+    changing = {node: keys[0] for node, keys in accepted.items() if len(keys) > 1}
+    if lacking := [n for n, keys in accepted.items() if not set(changing.values()) <= set(keys)]:
+        message = f"the new key {listed(set(changing.values()))} has not reached {listed(lacking)}"
+        remedy = "copy the key file there before you run `p2pkv keys require`"
+        yield Finding(NOTE, "keys", message, remedy)
+    elif changing:
+        remedy = "once all clients have the new file, run `p2pkv keys require` and copy it again"
+        yield Finding(NOTE, "keys", f"a change of key is half done on {listed(changing)}", remedy)
+    rates = {node: said.report.rates for node, said in _each(seen)}
+    wrong = {node: rate.get("wrong_keys", 0) for node, rate in rates.items()}
+    if nodes := [n for n, rate in rates.items() if rate.get("refused_peers", 0) > wrong[n]]:
         message = f"peers without the key are being refused by {listed(nodes)}"
         yield Finding(NOTE, "keys", message, "the log names them; give your own a `key_file`")
-    if nodes := [node for node, said in _each(seen) if "," in said.label("keys")]:
-        remedy = "once everybody has the new file, run `p2pkv keys require` and copy it again"
-        yield Finding(NOTE, "keys", f"a change of key is half done on {listed(nodes)}", remedy)
+    # Peers offer the new key first, so the nodes that still lack it refuse them once.
+    if nodes := [node for node in wrong if wrong[node] and node not in lacking]:
+        remedy = "the log names them; this is usual while a new key file is being copied"
+        yield Finding(NOTE, "keys", f"peers offer another key to {listed(nodes)}", remedy)
 
 
 # -- etcd

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
+import sys
+import threading
 from datetime import UTC, datetime
+from typing import Any
 
 from p2pkv.monitoring.reports import Event
+from p2pkv.monitoring.words import printable
 
 log = logging.getLogger("p2pkv.events")
 
@@ -24,6 +28,42 @@ def write(event: Event) -> None:
 
 def _fields(source: object) -> dict[str, object]:
     return {name: value for name in FIELDS if (value := getattr(source, name, None)) is not None}
+
+
+def start(form: str, level: str = "warning", **constant: str) -> None:
+    """Sends this process's log to stderr, as ``text`` or ``json``.
+
+    In JSON each line has the ``constant`` fields, and what Python would print by itself is logged
+    too: warnings, and the exceptions that nobody catches.
+    """
+    handler, as_json = logging.StreamHandler(sys.stderr), form == "json"
+    handler.setFormatter(JsonFormatter(**constant) if as_json else TextFormatter())
+    logging.basicConfig(level=level.upper(), handlers=[handler], force=as_json)
+    if as_json:
+        logging.captureWarnings(True)
+        sys.excepthook = _log_uncaught
+        threading.excepthook = _log_failure
+        sys.unraisablehook = _log_failure
+
+
+def _log_failure(failure: Any) -> None:
+    _log_uncaught(failure.exc_type, failure.exc_value, failure.exc_traceback)
+
+
+def _log_uncaught(kind: Any, error: Any, traceback: Any) -> None:
+    if not issubclass(kind, SystemExit):
+        logging.getLogger("p2pkv").error("uncaught %r", error, exc_info=(kind, error, traceback))
+
+
+class TextFormatter(logging.Formatter):
+    """Writes each message as one line, whatever names it quotes. A traceback follows as it is."""
+
+    def __init__(self) -> None:
+        line = "%(asctime)s.%(msecs)03d %(levelname)-7s %(name)s: %(message)s"
+        super().__init__(line, "%Y-%m-%d %H:%M:%S")
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return printable(super().formatMessage(record))
 
 
 class JsonFormatter(logging.Formatter):

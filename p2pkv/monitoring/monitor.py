@@ -132,6 +132,7 @@ class Monitor:
             "disk_skipped": tier.counts().skipped if tier else 0,
             "refused_puts": counters.refused_memory + counters.refused_quota,
             "refused_peers": guard.refused(Refusal.NO_KEY) + guard.refused(Refusal.WRONG_KEY),
+            "wrong_keys": guard.refused(Refusal.WRONG_KEY),
         }
 
     def _rates(self) -> dict[str, float]:
@@ -170,7 +171,8 @@ class Monitor:
         )
         places = control_endpoints(view) | {self._me: self._parts.listeners.control_endpoint}
         answers = await self._poller.latest(places.values(), self._changed_ns)
-        return Observation(self._parts.config.cluster, view, answers)
+        earlier = dict(self._poller.engines)
+        return Observation(self._parts.config.cluster, view, answers, earlier_engines=earlier)
 
     # -- what others ask
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import msgspec
 
-from p2pkv.monitoring.reports import Report, Said
+from p2pkv.monitoring.engines import merged
+from p2pkv.monitoring.reports import Engine, Report, Said
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import BucketRecord, View
 from p2pkv.types import Member
@@ -59,6 +60,8 @@ class Observation:
     view: View | None
     answers: Mapping[str, Said]
     etcd_error: str = ""
+    earlier_engines: Mapping[str, list[Engine]] = field(default_factory=dict)
+    """What members have told the observer before; it counts for those that no longer answer."""
 
     @cached_property
     def places(self) -> dict[str, str]:
@@ -74,6 +77,22 @@ class Observation:
     @cached_property
     def answering(self) -> dict[str, Said]:
         return {who: said for who, said in self.nodes.items() if said.stats}
+
+    @cached_property
+    def with_another_key(self) -> Set[str]:
+        """The members that run, and refuse the observer's key."""
+        return {who for who, said in self.nodes.items() if said.wants_key}
+
+    @cached_property
+    def dead(self) -> list[Member]:
+        """The members that gossip calls dead, except those that answer or refuse the observer."""
+        living = {who for who, said in self.nodes.items() if said.stats or said.refuses}
+        return [member for member in self.witness.dead if str(member) not in living]
+
+    @cached_property
+    def engines(self) -> list[Engine]:
+        now = {who: e for who, said in self.answering.items() if (e := said.report.engines)}
+        return merged(e for engines in {**self.earlier_engines, **now}.values() for e in engines)
 
     @cached_property
     def witness(self) -> Report:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from p2pkv.monitoring.engines import merged
+from msgspec.structs import replace
+
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, Said
@@ -49,7 +50,7 @@ def overview(seen: Observation) -> Overview:
         "balance": _balance(totals),
         "totals": totals,
         "rates": {name: sum(said.report.rates.get(name, 0) for said in answers) for name in RATES},
-        "engines": merged(engine for said in answers for engine in said.report.engines),
+        "engines": seen.engines,
         "sizing": sizing(seen),
         "events": _events(seen),
     }
@@ -99,7 +100,7 @@ def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:
 
 def _state(said: Said, draining: bool) -> str:
     if said.stats is None:
-        return "unreachable"
+        return "another key" if said.wants_key else "unreachable"
     if said.label("serving") != "true":
         return "not serving"
     return "draining" if draining else "without etcd" if said.report.without_etcd else "serving"
@@ -132,4 +133,12 @@ def _moves(seen: Observation) -> dict[str, Any]:
 
 def _events(seen: Observation) -> list[Event]:
     own = [event for said in seen.answering.values() for event in said.report.own_events]
-    return sorted([*own, *seen.witness.events], key=lambda event: event.time)[::-1][:EVENTS_MAX]
+    shared = [_corrected(seen, event) for event in seen.witness.events]
+    return sorted([*own, *shared], key=lambda event: event.time)[::-1][:EVENTS_MAX]
+
+
+def _corrected(seen: Observation, event: Event) -> Event:
+    """Gossip cannot tell a node with another key from a dead one. The observer can."""
+    if event.event == "node_died" and event.node in seen.with_another_key:
+        return replace(event, message=event.message.replace(" died", " was cut off by its key", 1))
+    return event

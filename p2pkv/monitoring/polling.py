@@ -14,7 +14,7 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.monitoring.reports import Report, Said
+from p2pkv.monitoring.reports import Engine, Report, Said
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Request
 from p2pkv.protocol.wire import Kind
@@ -24,6 +24,8 @@ T = TypeVar("T")
 FRESH_NS = clock.SECOND_NS
 GRACE_S = 0.1
 """So long a node that has just answered, or failed to, is waited for."""
+REMEMBERED_MAX = 256
+"""The engines of so many members are remembered."""
 
 
 def document(answer: Answer, kind: type[T]) -> T | None:
@@ -43,6 +45,9 @@ class Poller:
         self._timeout_ns = clock.seconds(timeout_s)
         self._said: dict[str, tuple[Said, int]] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
+        self.engines: dict[str, list[Engine]] = {}
+        """What each member said last of its engines, oldest first. It outlasts the member, so that
+        totals do not fall when a node ends."""
 
     async def latest(self, endpoints: Collection[str], changed_ns: int = 0) -> dict[str, Said]:
         """Answers from before ``changed_ns`` are renewed. A silent node holds up the first call
@@ -67,13 +72,23 @@ class Poller:
         try:
             said = await self.inspect(endpoint)
             self._said[endpoint] = said, clock.monotonic()
+            if said.stats and said.report.engines:
+                self._remember(str(said.stats.member), said.report.engines)
         finally:
             del self._asking[endpoint]
+
+    def _remember(self, member: str, engines: list[Engine]) -> None:
+        self.engines.pop(member, None)
+        self.engines[member] = engines
+        if len(self.engines) > REMEMBERED_MAX:
+            del self.engines[next(iter(self.engines))]
 
     async def inspect(self, endpoint: str, records: bool = False) -> Said:
         """``records``: with the node's copy of what stands in etcd."""
         answer = await self.ask(endpoint, Kind.STATS, wire.Empty())
         if isinstance(answer, Lost):
+            if answer.wrong_key:
+                return Said(None, answer.reason, refuses=True, wants_key=True)
             return Said(None, answer.reason, unconnected=answer.unconnected)
         if answer.kind != Kind.NODE_STATS:
             reason = getattr(answer.body, "message", "an unexpected answer")

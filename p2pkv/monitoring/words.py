@@ -35,3 +35,11 @@ def listed(things: Iterable[object]) -> str:
 def counted(number: float, one: str, many: str) -> str:
     """``1 bucket has``, ``2 buckets have``."""
     return f"{number:.0f} {one if number == 1 else many}"
+
+
+def printable(text: str) -> str:
+    """Returns the text with an escape, such as ``\\n``, for each character that a terminal would
+    obey or hide. Keys, hosts and models have the names that users gave them."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

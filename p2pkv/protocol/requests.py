@@ -108,6 +108,8 @@ class Lost(msgspec.Struct, frozen=True):
     """Whether no connection came about: it was refused, or the network did not let it through."""
     stands_still: bool = False
     """Whether a connection was accepted, and nothing said on it."""
+    wrong_key: bool = False
+    """Whether the peer is there and refuses a node's key. A client gets an error instead."""
 
 
 Answer = Reply | Lost

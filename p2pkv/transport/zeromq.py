@@ -378,7 +378,7 @@ class Link:
             why = "nothing listens there" if refused else "its host does not answer"
             return Lost(f"{to}: {why}, or the network does not let us through", unconnected=True)
         if self._refused and self._key_file.path:
-            return Lost(f"{to}: it refuses our key")
+            return Lost(f"{to}: it refuses our key", wrong_key=True)
         stranger = "is no control port of a p2pkv node"
         if self._ended and monotonic() - self._opened_ns < HANDSHAKE_MS * MILLISECOND_NS:
             return Lost(f"{to}: what listens there {stranger}, or turns us away")

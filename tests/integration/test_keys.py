@@ -1,6 +1,7 @@
 """Clusters with a key: who gets in at which port, and changes of the key under load."""
 
 import asyncio
+import json
 import socket
 import threading
 from base64 import b64encode
@@ -261,3 +262,31 @@ def test_a_key_is_introduced_and_changed_without_a_failed_request(etcd, tmp_path
             assert idle.put("kept", b"anew") == 2
             assert view == b"kept"
             assert cluster.view().buckets == buckets, "a copy fell out of sync, or took over"
+
+
+def test_a_node_that_missed_a_change_of_key_is_not_called_dead(etcd, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    file = key_file(tmp_path / "key", OLD)
+    with Cluster(2, etcd=etcd, key_file=file, bucket_count=8) as cluster:
+        page = urls(cluster)["n0"]
+        assert cluster["n1"].terminate() == 0
+        cluster["n1"].start(key_file=key_file(tmp_path / "forgotten", OLD))
+        cluster.wait_settled()
+        key_file(tmp_path / "key", NEW)
+        where = [f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"]
+
+        def by_command():
+            arguments = ["status", "--json", f"--key-file={file}", *where]
+            return json.loads(CliRunner().invoke(app, arguments).stdout)
+
+        def by_page():
+            return json.loads(get(page, "/status", Authorization=f"Bearer {NEW.token}")[1])
+
+        cluster.wait(lambda: "n1 died" in cluster["n0"].log(1 << 20), "gossip gives n1 up")
+        for status in by_command, by_page:
+            cluster.wait(lambda ask=status: "cut off by its key" in str(ask()), "the event")
+            said = status()
+            assert said["health"] == "error"
+            assert said["findings"][0]["message"] == "n1 runs, but has another key"
+            assert said["nodes"][1]["state"] == "another key"
+            assert "n1 died" not in str(said)

@@ -101,6 +101,12 @@ def test_each_figure_is_a_metric_and_no_series_comes_twice(cluster):
         assert (f"p2pkv_{name}", *labels.values()) in series
 
 
+def test_help_says_more_than_a_metrics_name(cluster):
+    for family in text_string_to_metric_families(get(urls(cluster)["n0"], "/metrics")[1]):
+        said = re.findall(r"\w+", family.documentation.lower())
+        assert said != family.name.split("_")[1:], "give it a line in prometheus._HELP"
+
+
 def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):
     engine = Fingerprint(model=ODD_NAME, dtype="f16", block_tokens=16, layout="x")
     chain = [bytes([i]) for i in range(5)]
@@ -120,7 +126,9 @@ def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):
         labels = {"fingerprint": engine.digest(), "model": ODD_NAME, "outcome": outcome}
         assert total("engine_tokens_total", **labels) == 16 * blocks
         assert total("engine_keys_total", **labels) == 2 * blocks
-    assert ODD_NAME in run(cluster, "top").stdout
+    shown = run(cluster, "top").stdout
+    assert ODD_NAME in shown
+    assert "hits     60.0% of engines' lookups" in shown
 
 
 def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_path):
@@ -259,7 +267,8 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
 
         with cluster.client() as kv:
             kv.put("k", b"v")
-            kv.report_usage(Usage("f", ODD_NAME, {"loaded_tokens": 2_500_000}))
+            for name in "abcdefghij":  # Each fingerprint has its own node, so n2 counts some.
+                kv.report_usage(Usage(name, ODD_NAME, {"loaded_tokens": 250_000}))
         pages = urls(cluster)
         tab.call("Page.navigate", url=pages["n0"])
         shows("#buckets", r"(?s)16 with 2 copies.*nothing to move")
@@ -284,7 +293,8 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
         shows("#headline", "n2 (died|does not answer)")
         shows("#events", r"n2 died; its \d+ buckets were served again after [\d.]+ s")
         shows("#events", "healed")
-        shows("#health", r"(?s)All is well.*p2pkv forget n2")
+        shows("#health", r"(?s)^n2 died.*p2pkv forget n2")
+        assert "2.5M" in tab.text("#tiles")
         assert tab.value("document.activeElement.innerText") == "n0@1"
         logs = "".join(node.log(1 << 20) for node in cluster)
         assert re.search(r"\[event=bucket_failed_over node=n[01]@1 bucket=\d+ epoch=\d+\]", logs)
@@ -305,3 +315,29 @@ def test_a_log_in_json_has_nothing_else(etcd):
         finally:
             node.send_signal(signal.SIGINT)
     assert {"message": "a joined", "node": "a@1", "cluster": "json-log"}.items() <= line.items()
+
+
+@pytest.mark.parametrize(
+    ("option", "why"),
+    [("--bucket-count=3", "a power of two"), ("--key-file=/nowhere/key", "no such file")],
+)
+def test_a_log_in_json_says_in_json_why_the_node_ended(option, why):
+    command = [sys.executable, "-m", "p2pkv.cli", "node", "--log-format=json", option]
+    environ = os.environ | {"P2PKV_MISSPELT": "1"}
+    done = subprocess.run(command, env=environ, capture_output=True, check=False)
+    first, *_, last = map(json.loads, done.stderr.splitlines())
+    assert "P2PKV_MISSPELT" in first["message"]
+    assert (done.returncode, last["level"], why in last["message"]) == (2, "error", True)
+
+
+def test_names_that_users_chose_reach_the_terminal_whole_and_harmless(etcd):
+    odd, escaped = "two\nlines\t\x1b[31m\x9b", r"two\nlines\t\x1b[31m\x9b"
+    with Cluster(1, etcd=etcd, bucket_count=8) as cluster, cluster.client() as kv:
+        assert cluster["n0"].terminate() == 0
+        cluster["n0"].start(host=odd)
+        cluster.wait_settled()
+        kv.put(odd, b"v")
+        kv.report_usage(Usage("f", odd, {"found_keys": 1}))
+        assert run(cluster, "scan").stdout == f"{escaped}\t1\n"
+        for command in ("status",), ("top",), ("exists", odd), ("delete", odd):
+            assert escaped in run(cluster, *command).stdout

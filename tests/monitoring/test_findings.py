@@ -52,6 +52,8 @@ def trips(**to):
 
 
 LOST = {"without_etcd": True, "etcd_contact_age_s": 7}
+OFFERED = {"rates": {"refused_peers": 1, "wrong_keys": 1}}
+OTHER_KEY = Said(None, "no key in common", refuses=True, wants_key=True)
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
 EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2 copies"]
 
@@ -62,11 +64,17 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(), []),
         (seen(a={"keys": "1,none"}, b={"keys": "1"}), ["note a change of key is half done on a:"]),
         (seen(a={"rates": {"refused_peers": 1}}), ["note peers without the key"]),
+        (seen(a=OFFERED), ["note peers offer another key to a"]),
+        (
+            seen(a={"keys": "2,1"}, b={"keys": "2,1"}, c={"keys": "1"} | OFFERED),
+            ["note the new key 2 has not reached c"],
+        ),
+        (seen(b=OTHER_KEY, a={"dead": [B]}), ["error b runs, but has another key", *EFFECTS]),
         (seen(b=Said(None, "full", refuses=True)), ["error b refuses to answer: full", *EFFECTS]),
         (seen(b=SILENT, a={"members": "b@1=suspect"}), ["error b does not answer", *EFFECTS]),
         (seen(b=SILENT, a={"dead": [B]}), ["error b died", *EFFECTS]),
         (seen(a={"dead": [B]}), []),
-        (seen(a={"dead": [Member("d", 1)]}), ["note d died"]),
+        (seen(a={"dead": [Member("d", 1)]}), ["warning d died"]),
         (seen(b=SILENT, a={"members": "b@1=alive"}), ["error b is out of reach"]),
         (seen(b={"version": "2"}), ["warning versions differ (1 on a and c; 2 on b)"]),
         (seen(a=trips(b=60, c=1), c=trips(b=40, a=1)), ["warning all nodes find b slow (50 ms"]),

@@ -94,9 +94,9 @@ def test_addresses_that_are_refused(address):
 
 
 @pytest.mark.isolated  # It listens on all addresses.
-def test_a_node_on_ipv6_answers_there_when_told_to_listen_everywhere():
+async def test_a_node_on_ipv6_answers_there_when_told_to_listen_everywhere():
     config = build(NodeConfig, {"bind": "::1", "http_address": "0.0.0.0:0", "insecure": True})
     with closing(HttpServer(config)) as server:
         server.start(respond)
         for url in server.url, server.url.replace("[::1]", "127.0.0.1"):
-            assert get(url, "/") == (200, "hello")
+            assert await asyncio.to_thread(get, url, "/") == (200, "hello")
