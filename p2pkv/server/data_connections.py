@@ -294,10 +294,10 @@ class _Peer:
 
     def _begin(self, event: events.Requested, now: int) -> None:
         self.session, size = event.session, event.payload_bytes
-        self._head = wire.decode(event.head, len(event.head))
+        self._head = head = _decoded(event.head)
         member = self._handlers.member_of(self.session, now)
-        if member and isinstance(self._head.body, wire.Replicate):
-            self._introduce(member, self._head.body.source)
+        if member and isinstance(head, wire.Head) and isinstance(head.body, wire.Replicate):
+            self._introduce(member, head.body.source)
         if size:
             self._targets = [room(size)]
         else:
@@ -313,8 +313,11 @@ class _Peer:
 
     def _finish(self, now: int) -> None:
         head, frames = self._head, self._targets
-        response = self._handlers.respond(self.session, head, frames, now, self._shared)
         self._targets = []
+        if isinstance(head, _BadRequest):
+            self._answer(head.request, self._handlers.refuse(wire.Fault.BAD_REQUEST, head.why))
+            return
+        response = self._handlers.respond(self.session, head, frames, now, self._shared)
         self._views = head.kind == wire.Kind.OPEN and head.body.view
         self._answer(head.request, response)
         self._handlers.traffic.count(head.kind, head.body, self._over, now, response)
@@ -344,6 +347,24 @@ class _Peer:
         while self._lent:
             self.sent()
         self._handlers.sharing.unshare_all(self._shared, proven)
+
+
+class _BadRequest(NamedTuple):
+    """A request whose number can be read, but not its body."""
+
+    request: int
+    why: str
+
+
+def _decoded(head: bytes) -> wire.Head | _BadRequest:
+    """Raises ProtocolError for bytes that are no message of this protocol at all."""
+    try:
+        return wire.decode(head, len(head))
+    except ProtocolError as e:
+        version, _, request = wire.peek(head)
+        if version != wire.VERSION:
+            raise
+        return _BadRequest(request, str(e)[:1024])
 
 
 def _give_back(payload: Sequence[Any]) -> None:

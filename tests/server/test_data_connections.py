@@ -189,10 +189,8 @@ async def test_an_announced_size_within_the_limits_takes_no_memory_before_it_com
     [
         SIZES.pack(0, 0),
         SIZES.pack(100, 0) + bytes(100),
-        SIZES.pack(21, 0) + wire.PREFIX.pack(1, 250, 0, 1, 0) + b"\x90",
-        SIZES.pack(24, 0) + wire.PREFIX.pack(1, Kind.GET, 0, 1, 0) + b"\xdd\xff\xff\xff",
     ],
-    ids=["no head", "zeros", "kind", "body"],
+    ids=["no head", "zeros"],
 )
 async def test_a_head_of_nonsense_ends_the_connection(node: DataNode, data: bytes) -> None:
     async with Greeted(node) as raw:
@@ -202,6 +200,27 @@ async def test_a_head_of_nonsense_ends_the_connection(node: DataNode, data: byte
 
 
 # -- requests
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "payload"),
+    [
+        (250, b"\x90", b""),
+        (Kind.GET, b"\xdd\xff\xff\xff", b""),
+        (Kind.PUT, msgspec.msgpack.encode([[b"k"], [MIB], [False] * 4 + [0, 1.0]]), bytes(MIB)),
+    ],
+    ids=["kind", "body", "float"],
+)
+async def test_a_request_that_cannot_be_decoded_is_refused_and_the_connection_goes_on(
+    node: DataNode, kind: int, body: bytes, payload: bytes
+) -> None:
+    head = wire.PREFIX.pack(wire.VERSION, kind, 0, 7, 0) + body
+    async with Greeted(node) as raw:
+        await raw.send(SIZES.pack(len(head), len(payload)) + head + payload)
+        answer, _ = await raw.receive()
+        assert (answer.request, answer.body.fault) == (7, Fault.BAD_REQUEST)
+        assert (await raw.ask(Kind.PING, 8, wire.Empty())).kind == Kind.PONG
+    assert not objects(node)
 
 
 async def test_many_requests_are_answered_in_their_order(node: DataNode) -> None:
