@@ -205,7 +205,7 @@ class EtcdClient:
     async def open(self) -> None:
         """Make the channels. Sends nothing, so it succeeds even while etcd is down.
 
-        Raises TooManyOpenFiles, ForkedClient.
+        Raises TooManyOpenFiles, ForkedClient, ConfigError.
         """
         grpc_use.begin(self)
         self._channels = self._endpoints.open()

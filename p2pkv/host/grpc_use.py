@@ -2,17 +2,18 @@
 
 It ends the process where it gets no descriptor. In a process that was forked while it was in use,
 it takes what is meant for the parent, whose session in etcd ends by that; and its own handlers of
-forks may end the child.
+forks may end the child. Where threads are greenlets, its poller never lets another one run.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import sys
 from typing import Final
 from weakref import WeakSet
 
-from p2pkv.errors import ForkedClient
+from p2pkv.errors import ConfigError, ForkedClient
 from p2pkv.host import descriptors
 
 DESCRIPTORS: Final = 16
@@ -27,7 +28,14 @@ _inherited = False
 
 
 def begin(user: object) -> None:
-    """``user`` is about to make channels. Raises TooManyOpenFiles, ForkedClient."""
+    """``user`` is about to make channels. Raises TooManyOpenFiles, ForkedClient, ConfigError."""
+    if (patcher := _thread_patcher()) is not None:
+        raise ConfigError(
+            f"etcd cannot be asked in this process: {patcher} has patched its threads, and gRPC "
+            "would block all of them; give a client seeds (P2PKV_SEEDS) in place of "
+            "etcd_endpoints, and run nodes in processes of their own",
+            "etcd.endpoints",
+        )
     if _inherited:
         raise ForkedClient(
             "etcd cannot be asked in this process: it was forked from one that was connected to "
@@ -42,6 +50,14 @@ def begin(user: object) -> None:
 def end(user: object) -> None:
     """Its channels are closed."""
     _users.discard(user)
+
+
+def _thread_patcher() -> str | None:
+    """Returns the name of the library that has replaced threads by greenlets, if one has."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_module_patched("threading"):
+        return "gevent"
+    return "eventlet" if eventlet is not None and eventlet.is_monkey_patched("thread") else None
 
 
 def _matters(record: logging.LogRecord) -> bool:
