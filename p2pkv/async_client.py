@@ -315,7 +315,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self, nodes: Iterable[str] = (), *, bytes_per_s: int = 0, timeout: float | None = None
     ) -> dict[str, wire.Scrubbed]:
         """See ``Client.scrub``."""
-        return await self._driver.run(self._ops.scrub(list(nodes), bytes_per_s, timeout))
+        return await self._driver.run(self._ops.scrub(nodes, bytes_per_s, timeout))
 
     # -- life
 

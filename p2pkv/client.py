@@ -2,7 +2,8 @@
 
 A put or get begins as one native call (``drivers/direct.py``). What that leaves, and every other
 call, is an operation (``operations/calls.py``). Both run in the calling thread, with sockets of its
-own meanwhile. There is no background thread; the ring is kept current by the nodes' answers.
+own meanwhile. The ring is kept current by the nodes' answers. The only background thread gives back
+what an idle client no longer needs (``drivers/upkeep.py``).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from numbers import Real
 from random import Random
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
@@ -20,9 +22,9 @@ from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
 from p2pkv.drivers.blocking_driver import Driver, SocketDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
 from p2pkv.drivers.parallel_reads import Lanes
-from p2pkv.errors import ConfigError, Conflict, InvalidArgument, Miss
+from p2pkv.errors import ConfigError, Conflict, Miss
 from p2pkv.host.finalizers import aside, watch
-from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of
+from p2pkv.operations.arguments import get_hints, lookup_hints, pairs_of, whole_number
 from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
 from p2pkv.operations.near_cache import NearCache
@@ -89,9 +91,14 @@ def _addresses(given: Any) -> Any:
     return list(given) if isinstance(given, Iterable) and not isinstance(given, str) else given
 
 
-def _router(config: ClientConfig, near_cache_bytes: int) -> Router:
+def _router(config: ClientConfig, near_cache_bytes: Any) -> Router:
     if isinstance(near_cache_bytes, str):
         near_cache_bytes = parse_size(near_cache_bytes, "near_cache_bytes")
+    elif not (near_cache_bytes is None or isinstance(near_cache_bytes, Real)):
+        raise ConfigError(
+            f"near_cache_bytes = {near_cache_bytes!r}: must be a number of bytes, such as 64MiB",
+            "near_cache_bytes",
+        )
     age_ns = clock.seconds(config.near_cache_s)
     return Router(NearCache(near_cache_bytes, age_ns) if near_cache_bytes else None)
 
@@ -563,7 +570,7 @@ class Client(BaseClient, TensorCalls):
         ``node@boot``; ``bytes_per_s`` 0 only asks. One that is under way goes on as it began.
         Raises InvalidArgument for a node that is not there.
         """
-        return self._driver.run(self._ops.scrub(list(nodes), bytes_per_s, timeout))
+        return self._driver.run(self._ops.scrub(nodes, bytes_per_s, timeout))
 
     # -- life
 
@@ -589,7 +596,5 @@ def _close(lanes: Lanes | None, driver: Driver) -> None:
 
 def scan_cursor(ops: Operations, prefix: Key, page: int) -> ScanCursor:
     """Raises InvalidArgument."""
-    limit = ops.limits.scan_keys_max
-    if not 1 <= page <= limit:
-        raise InvalidArgument(f"page = {page}: must be 1 to {limit}")
+    page = whole_number("page", page, 1, ops.limits.scan_keys_max)
     return ScanCursor(encode_prefix(prefix, ops.limits), page)

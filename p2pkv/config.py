@@ -292,7 +292,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- sessions
     session_ttl_s: Positive = 30.0
-    """A session that sends nothing for so long ends: its allocations, tokens and pins go."""
+    """A session that sends nothing for so long ends: its allocations and tokens go."""
     alloc_deadline_s: Positive = 30.0
     """An allocation that is neither written nor committed for so long is taken back."""
     read_deadline_s: Positive = 30.0
@@ -456,7 +456,8 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     through shared memory compare nothing. ``demand``, ``never``: neither; the nodes make and
     compare checksums when they are asked to (``p2pkv scrub``)."""
     connections_max: Annotated[int, Limit(ge=1, le=1024)] = 64
-    """Threads that may use one Client at the same time; more wait, in no order."""
+    """Threads that may use one Client at the same time; more wait, in no order. They wait sooner
+    if the process is short of descriptors."""
     lanes: Annotated[int, Limit(ge=1, le=16)] = 1
     """Connections by which a Client receives one ``batch_get_into`` from another host, 4 MiB or
     more by each. More than one pays where a single connection does not fill the network and the

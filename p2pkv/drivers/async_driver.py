@@ -14,7 +14,7 @@ import zmq
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers.calls import CLOSED, Call, Countdown, outcomes
+from p2pkv.drivers.calls import CLOSED, Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.direct import Direct, Outcome
 from p2pkv.drivers.shared_index import Published
@@ -29,7 +29,6 @@ from p2pkv.protocol.requests import (
     Effect,
     Exchange,
     Found,
-    Hedge,
     Operation,
     Pause,
     Peer,
@@ -182,7 +181,7 @@ class AsyncDriver:
             effect = operation.send(None)
             while True:
                 try:
-                    result = await self._carry_out(effect)
+                    result = await self._result_of(effect)
                 except P2PKVError as e:
                     effect = operation.throw(e)
                 else:
@@ -192,9 +191,9 @@ class AsyncDriver:
         finally:
             operation.close()
 
-    def _carry_out(self, effect: Effect) -> Awaitable[Any]:
+    def _result_of(self, effect: Effect) -> Awaitable[Any]:
         if isinstance(effect, Exchange):
-            return self.exchange(effect.requests, effect.deadline_ns, effect.hedge)
+            return self.carry_out(effect)
         if isinstance(effect, Pause):
             return asyncio.sleep(effect.duration_ns / SECOND_NS)
         return self._search(effect.deadline_ns)
@@ -211,30 +210,34 @@ class AsyncDriver:
             return finding.result()
         return discovery.too_late(self._config)
 
-    async def exchange(
-        self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None = None
-    ) -> list[Answer]:
+    async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
+        """As ``carry_out``, for small messages, which get a fixed time."""
+        return await self.carry_out(Exchange(requests, deadline_ns))
+
+    async def carry_out(self, exchange: Exchange) -> list[Answer]:
         """Send all requests, credit permitting, and wait for the answers. Raises ClosedClient."""
         loop = self._be_here()
         channel, deadlines = self._channel, self._deadlines
-        countdown = Countdown(len(requests))
-        calls = [Call(request, countdown.count, deadline_ns) for request in requests]
+        countdown, timeouts = Countdown(len(exchange.requests)), Timeouts(exchange, monotonic())
+        calls = [Call(request, countdown.count, timeouts.first_ns) for request in exchange.requests]
         self._submit(calls)
-        while countdown.left:
-            countdown.done = loop.create_future()
-            deadlines.watch(countdown, channel.next_look(hedge, deadline_ns))
-            try:
+        looked = False
+        try:
+            while countdown.left:
+                countdown.done = loop.create_future()
+                deadlines.watch(countdown, channel.next_look(timeouts))
                 await countdown.done
-            except BaseException:
-                hedge = None
-                raise
-            finally:
-                del deadlines[countdown]
                 if countdown.left:
-                    channel.look(calls, hedge, deadline_ns)
-                    if not countdown.left:
-                        await _copies_ended(calls)
-        channel.compare(calls, hedge)
+                    looked = True
+                    channel.look(calls, timeouts)
+        finally:
+            deadlines.pop(countdown, None)
+            if countdown.left:
+                looked = True
+                channel.give_up(calls)
+            if looked:
+                await _copies_ended(calls)
+        channel.compare(calls, exchange.hedge)
         return outcomes(calls)
 
     def _submit(self, calls: list[Call]) -> None:

@@ -5,21 +5,24 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Collection
 from functools import partial
 from typing import Any, Protocol, TypeVar
 from weakref import WeakSet
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers.calls import Call, Countdown, outcomes
+from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import Direct, Outcome
 from p2pkv.drivers.pool import Loan, Pool
 from p2pkv.drivers.reactor import Reactor
 from p2pkv.drivers.shared_index import Published
+from p2pkv.drivers.upkeep import Upkeep
 from p2pkv.errors import ClosedClient, P2PKVError
+from p2pkv.host import descriptors
+from p2pkv.host.finalizers import aside
 from p2pkv.operations.abandoned_writes import in_order
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
@@ -29,14 +32,19 @@ from p2pkv.protocol.requests import (
     Effect,
     Exchange,
     Found,
-    Hedge,
     Operation,
     Pause,
     Peer,
-    Request,
 )
 
 T = TypeVar("T")
+
+LINK_DESCRIPTORS = 4
+"""A control link takes this many descriptors. A data connection takes one."""
+NODES_ASSUMED = 16
+"""The descriptors of a channel are reckoned for this many nodes until the ring is known."""
+UNUSED_S = 30.0
+"""A channel is closed once nobody has used it for this long, or up to twice as long."""
 
 
 class Driver(Protocol):
@@ -54,12 +62,27 @@ class BlockingChannel(Channel):
         self._reactor = Reactor()
         self._connections: WeakSet[DataConnection] = WeakSet()
         """Also those that are lost, and wait for UCX."""
+        self.maps_memory = False
+        """Whether it has ever had the memory of a node mapped."""
         super().__init__(shared, self._reactor)
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:
         if connection is not None:
             self._connections.add(connection)
+            self.maps_memory |= bool(connection.transfers.address)
         super().connection_changed(to, connection)
+
+    @property
+    def descriptors(self) -> int:
+        """How many it has open for members of the ring. Any thread may ask."""
+        peers = [peer for to, peer in self.peers.copy().items() if not isinstance(to, str)]
+        return sum(LINK_DESCRIPTORS * p.link.connected + (p.connection is not None) for p in peers)
+
+    def hung_up(self) -> list[DataConnection]:
+        """Returns the connections that keep the memory of a node which has closed them. Any thread
+        may ask."""
+        connections = [peer.connection for peer in list(self.peers.values())]
+        return [each for each in connections if each and each.transfers.address and each.hung_up]
 
     def close(self) -> None:
         """Its engine is gone then, which no turn of the reactor will tell the connections."""
@@ -67,25 +90,25 @@ class BlockingChannel(Channel):
         for connection in self._connections:
             connection.let_go()
 
-    def exchange(
-        self, requests: Sequence[Request], deadline_ns: int, hedge: Hedge | None
-    ) -> list[Answer]:
+    def exchange(self, exchange: Exchange) -> list[Answer]:
         """Send all requests, and wait for the answers."""
+        requests, timeouts, looked = exchange.requests, Timeouts(exchange, monotonic()), False
         turn, countdown = self._reactor.turn, Countdown(len(requests))
-        calls = [Call(request, countdown.count, deadline_ns) for request in requests]
+        calls = [Call(request, countdown.count, timeouts.first_ns) for request in requests]
         if not any(request.begun for request in requests):
             turn()  # of a write on a connection that ended meanwhile nobody could tell if it ran
         self.submit(calls)
         while countdown.left:
-            look_ns = self.next_look(hedge, deadline_ns)
+            look_ns = self.next_look(timeouts)
             turn(look_ns)
             while countdown.left and monotonic() < look_ns:
                 turn(look_ns)
             if countdown.left:
-                self.look(calls, hedge, deadline_ns)
-                while not countdown.left and any(call.awaits for call in calls):
-                    turn(monotonic() + SECOND_NS)  # until UCX has let go
-        self.compare(calls, hedge)
+                looked = True
+                self.look(calls, timeouts)
+        while looked and any(call.awaits for call in calls):
+            turn(monotonic() + SECOND_NS)  # until UCX has let go
+        self.compare(calls, exchange.hedge)
         return outcomes(calls)
 
 
@@ -100,9 +123,13 @@ class SocketDriver:
             partial(BlockingChannel, shared),
             BlockingChannel.close,
             self._end,
+            self._shortage,
         )
+        self._upkeep = Upkeep(self._give_back)
+        self._swept_ns = monotonic()
         self._searching = threading.RLock()
         self._table = router.table
+        self._interrupted = self._ended = False
         self.direct = Direct(config, router, shared.published, shared.abandoned, self._call)
 
     def _call(
@@ -135,7 +162,22 @@ class SocketDriver:
             first = operation.send(None)
         except StopIteration as stop:  # nobody had to be asked
             return stop.value  # type: ignore[no-any-return]
-        return self._run_on(self._channels.take(self._config.timeout_s), operation, first)
+        wait_s = self._config.timeout_s
+        if type(first) is Exchange and first.silence_ns:  # then its deadline is that of the call
+            wait_s = (first.deadline_ns - monotonic()) / SECOND_NS
+        return self._run_on(self._channels.take(wait_s), operation, first)
+
+    def _shortage(self, channels: Collection[BlockingChannel]) -> str:
+        """Returns why the process cannot afford one more. Channels connect to each node when they
+        first need it, so what those that there are may yet open counts as taken."""
+        table = self._shared.router.table
+        each = (LINK_DESCRIPTORS + 1) * (len(table.members) if table else NODES_ASSUMED)
+        if descriptors.can_spare(each + sum(max(0, each - c.descriptors) for c in channels)):
+            return ""
+        return (
+            f"all {len(channels)} connections are in use, and the process has too few descriptors "
+            f"for another ({descriptors.used()} are open): {descriptors.way_out()}"
+        )
 
     def _run_on(
         self, loan: Loan[BlockingChannel], operation: Operation[T], first: Effect | None = None
@@ -156,7 +198,7 @@ class SocketDriver:
         except P2PKVError:
             raise
         except BaseException:
-            sound = False
+            sound, self._interrupted = False, True
             self._channels.discard(loan)
             raise
         finally:
@@ -166,9 +208,24 @@ class SocketDriver:
             if self._table is not self._shared.router.table:
                 self._table = self._shared.router.table
                 self._tell_idle_channels()
+            if not self._upkeep.started and (channel.maps_memory or self._channels.count > 1):
+                self._upkeep.start()
+
+    def _give_back(self) -> None:
+        """Unmaps the memory of nodes that have ended, and closes the channels that nobody uses."""
+        channels, now = self._channels, monotonic()
+        for loan in channels.idle[:]:
+            if loan.thing.hung_up() and channels.take_if_idle(loan):
+                for connection in loan.thing.hung_up():
+                    connection.lose("the node closed the connection")
+                channels.give(loan)
+        self._shared.published.prune()
+        if now - self._swept_ns >= UNUSED_S * SECOND_NS:
+            self._swept_ns = now
+            channels.close_unused()
 
     def _tell_idle_channels(self) -> None:
-        """One that nobody takes again would keep the whole memory of a node that has ended."""
+        """One that nobody takes again would keep its sessions with nodes that have left."""
         idle = self._channels.idle
         for _ in range(len(idle)):
             try:
@@ -184,7 +241,7 @@ class SocketDriver:
 
     def _carry_out(self, channel: BlockingChannel, effect: Effect) -> Any:
         if isinstance(effect, Exchange):
-            return channel.exchange(effect.requests, effect.deadline_ns, effect.hedge)
+            return channel.exchange(effect)
         if isinstance(effect, Pause):
             return time.sleep(effect.duration_ns / SECOND_NS)
         return self._search(effect.deadline_ns)
@@ -209,9 +266,17 @@ class SocketDriver:
 
     def close(self) -> None:
         if os.getpid() == self._shared.pid:
+            self._upkeep.stop()
             self._shared.published.close()
             self._channels.close()
 
     def _end(self) -> None:
-        if not self._shared.context.closed:
-            self._shared.context.term()
+        """The context waits for all its sockets. One that was being made when an interrupt came
+        belongs to no channel, and lives as long as the exception's traceback does."""
+        context = self._shared.context
+        if not self._interrupted:
+            if not context.closed:
+                context.term()
+        elif not self._ended:
+            self._ended = True
+            aside(context.term)

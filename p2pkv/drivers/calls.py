@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from typing import Any, TypeVar
 
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.hedging import Flow
-from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.requests import Answer, Exchange, Lost, Peer, Request
 
 T = TypeVar("T")
 Steps = Generator["Request | Future[Any]", Any, T]
@@ -18,12 +18,16 @@ closed where it waits for a reply that will not come, or that nobody wants any m
 LATE = Lost("no answer", deadline=True)
 CLOSED = Lost("the client was closed")
 
+LOOKS_PER_SILENCE = 8
+"""No event tells that sent bytes have arrived, so the kernel is asked this often per silence."""
+
 
 class Call:
     """A request on its way. ``told`` is called once, with what came of it."""
 
-    __slots__ = ("_told", "awaits", "copying", "deadline_ns", "ended", "error", "flow",
-                 "message", "outcome", "request", "start", "steps")  # fmt: skip
+    __slots__ = ("_told", "awaits", "copying", "deadline_ns", "delivered", "ended", "error", "flow",
+                 "message", "moved_ns", "outcome", "queued_until", "request", "start",
+                 "steps")  # fmt: skip
 
     def __init__(
         self, request: Request, told: Callable[[Answer], object], deadline_ns: int = 0
@@ -39,6 +43,12 @@ class Call:
         """What is left to do, where that is more than one message."""
         self.message = request
         """The last one that was sent for it."""
+        self.queued_until: int | None = None
+        """Where that message ends in its connection's outgoing bytes, until it has arrived."""
+        self.delivered: int | None = None
+        """How many of these bytes had arrived at the last look."""
+        self.moved_ns = 0
+        """When a look last found that bytes had moved for it."""
         self.awaits: Future[Any] | None = None
         self.copying = False
         """Whether what it ``awaits`` uses its caller's memory."""
@@ -56,6 +66,31 @@ class Call:
         steps, self.steps = self.steps, None
         if steps is not None:
             steps.close()
+
+
+class Timeouts:
+    """Decides when an exchange stops waiting for each peer. Pure."""
+
+    __slots__ = ("_began_ns", "_next_ns", "exchange", "first_ns")
+
+    def __init__(self, exchange: Exchange, now: int) -> None:
+        self.exchange = exchange
+        self._began_ns = now
+        self.first_ns = self._next_ns = exchange.given_up_ns(now)
+        """When a peer that is silent from the start is given up."""
+
+    def next_look(self, now: int) -> int:
+        """Returns when ``expired`` is to be asked next."""
+        if self._next_ns == self.exchange.deadline_ns:
+            return self._next_ns
+        return min(self._next_ns, now + self.exchange.silence_ns // LOOKS_PER_SILENCE)
+
+    def expired(self, moved_ns: Mapping[Peer, int], now: int) -> set[Peer]:
+        """Returns the peers to give up. ``moved_ns`` tells when bytes last moved for each."""
+        given_up_ns = self.exchange.given_up_ns
+        ends = {peer: given_up_ns(max(at, self._began_ns)) for peer, at in moved_ns.items()}
+        self._next_ns = min((end for end in ends.values() if end > now), default=now)
+        return {peer for peer, end in ends.items() if end <= now}
 
 
 class Countdown:

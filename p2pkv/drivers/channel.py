@@ -16,16 +16,17 @@ import zmq
 
 from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers.calls import LATE, Call
+from p2pkv.drivers.calls import LATE, Call, Timeouts
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import GET, Outcome, Routes, native_call
 from p2pkv.drivers.peer import NodePeer
 from p2pkv.drivers.shared_index import Published
 from p2pkv.drivers.transfers import SharedTransfers
 from p2pkv.drivers.ucx_transfers import Slots
+from p2pkv.drivers.upkeep import UPKEEP_S
 from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
 from p2pkv.operations.abandoned_writes import Abandoned
-from p2pkv.operations.hedging import Flow
+from p2pkv.operations.hedging import GAP_MAX_NS, Flow
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
@@ -108,6 +109,8 @@ class Channel:
         self._hedging = shared.router.hedging
         self._hedges = False
         self._overdue: set[Peer] = set()
+        self._ending: set[Peer] = set()
+        """Nodes of this host whose connection is lost, and whose index is looked at again soon."""
 
     # -- calls
 
@@ -162,18 +165,28 @@ class Channel:
 
     # -- late nodes
 
-    def next_look(self, hedge: Hedge | None, deadline_ns: int) -> int:
+    def next_look(self, timeouts: Timeouts) -> int:
         """When an exchange is to ``look`` at its calls."""
-        if hedge is None:
-            return deadline_ns
-        return min(monotonic() + self._hedging.delay_ns // 3, deadline_ns)
+        now = monotonic()
+        if timeouts.exchange.hedge is None:
+            return timeouts.next_look(now)
+        return min(now + self._hedging.delay_ns // 3, timeouts.next_look(now))
 
-    def look(self, calls: Sequence[Call], hedge: Hedge | None, deadline_ns: int) -> None:
-        """End those without an answer at the deadline, or if all are late and hedged."""
-        if hedge is None or monotonic() >= deadline_ns:
-            self.give_up(calls)
-            return
+    def look(self, calls: Sequence[Call], timeouts: Timeouts) -> None:
+        """End the calls whose time is up, and all of them if they are late and hedged."""
+        now, moved_ns = monotonic(), dict[Peer, int]()
+        for call in calls:
+            if not call.ended:
+                to = call.request.to
+                at = self.peers[to].moved_ns(call, now) if to in self.peers else 0
+                moved_ns[to] = max(moved_ns.get(to, 0), at)
+        if expired := timeouts.expired(moved_ns, now):
+            self.give_up([call for call in calls if call.request.to in expired])
         left = [call for call in calls if not call.ended]
+        if left and timeouts.exchange.hedge is not None:
+            self._hedge(calls, left, timeouts.exchange.hedge)
+
+    def _hedge(self, calls: Sequence[Call], left: list[Call], hedge: Hedge) -> None:
         peers = {call.request.to for call in left}
         self._follow_overdue(peers)
         late, hedging = self._overdue, self._hedging
@@ -201,6 +214,8 @@ class Channel:
         for to in peers & self.peers.keys():
             connection = self.peers[to].connection
             if connection and (silence_ns := connection.silence_ns(now)) >= delay_ns:
+                if connection.in_mid_answer and silence_ns < GAP_MAX_NS:
+                    continue
                 hedging.overdue(to, silence_ns, now)
                 self._overdue.add(to)
 
@@ -261,9 +276,24 @@ class Channel:
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None:
         self._routes = None
         if connection is None:
-            self._shared.published.prune()
+            self._unmap_when_ended(to)
         elif isinstance(connection.transfers, SharedTransfers):
             self._shared.published.add(to, connection.transfers.arena)
+
+    def _unmap_when_ended(self, to: Peer) -> None:
+        """A node that stops in order closes its connections before its index says that it has
+        ended, so an event loop looks again. A blocking client's ``Upkeep`` does the same."""
+        published, peer = self._shared.published, self.peers.get(to)
+        published.prune()
+        if self.blocking or to in self._ending or published.memory_of(to) is None:
+            return
+        if peer is not None and peer.connection is None:
+            self._ending.add(to)
+            self.loop.call_later(UPKEEP_S, self._look_again, to)
+
+    def _look_again(self, to: Peer) -> None:
+        self._ending.discard(to)
+        self._unmap_when_ended(to)
 
     # -- UCX
 

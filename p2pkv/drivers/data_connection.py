@@ -21,6 +21,7 @@ from p2pkv.config import Limits
 from p2pkv.drivers.calls import LATE, Call
 from p2pkv.drivers.transfers import Transfers
 from p2pkv.errors import DeviceError, P2PKVError, ProtocolError
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.hedging import Flow
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
@@ -102,6 +103,10 @@ class DataConnection(Stream):
         self.refused: list[tuple[Call, Reply]] = []
         """Calls that have not run, as the node has forgotten the session."""
         self.heard_ns = self._asked_ns = self._received = 0
+        self._worked_ns = 0
+        """When a copy or a transfer by UCX last ended."""
+        self._arrived = self._backlog_moved_ns = 0
+        """See ``_look_at_backlog``."""
         self._endpoint = welcome.data[0]
         self._owner = owner
         self._blocking = blocking
@@ -137,6 +142,35 @@ class DataConnection(Stream):
         unread = select.poll()
         unread.register(self._fd, select.POLLIN)
         return 0 if unread.poll(0) else now - max(self.heard_ns, self._asked_ns)
+
+    @property
+    def in_mid_answer(self) -> bool:
+        """Whether a part of an answer's payload has come, and the rest has not."""
+        return self._protocol.arriving is not None
+
+    def moved_ns(self, call: Call, now: int) -> int:
+        """Returns when bytes last moved that the call may be waiting for. To be asked repeatedly.
+
+        Of outgoing bytes only those up to the end of its own message count: the kernel of a node
+        that stands still goes on acknowledging the requests of later calls.
+        """
+        if call.awaits is not None and call.copying:
+            return now
+        if call.queued_until is not None:
+            delivered = self._look_at_backlog(now)
+            if call.delivered is not None and delivered > call.delivered:
+                call.moved_ns = now
+            call.delivered = delivered
+            if delivered >= call.queued_until:
+                call.queued_until = call.delivered = None
+        return max(self.heard_ns, self._worked_ns, call.moved_ns)
+
+    @property
+    def hung_up(self) -> bool:
+        """Whether the node has closed it. Any thread may ask."""
+        ended = select.poll()
+        ended.register(self._fd, select.POLLRDHUP)
+        return not self.closed and bool(ended.poll(0))
 
     def _start_flow(self, call: Call) -> None:
         if call.request.kind == Kind.GET and not self.transfers.size:
@@ -177,7 +211,7 @@ class DataConnection(Stream):
         if id not in protocol.awaited or (protocol.arriving and protocol.arriving[0] == id):
             return False
         protocol.awaited[id], self._calls[id] = call.request.sink, call
-        self.native.unanswered = 0
+        self.native.unanswered, call.queued_until = 0, self.queued_total
         if not self._blocking:  # else its answer may have piled up while another was read
             self._start_flow(call)
         if self.transfers.address and isinstance(call.request.body, wire.Get):
@@ -193,6 +227,7 @@ class DataConnection(Stream):
         except StopIteration as stop:
             self._finish(call, stop.value)
         except (P2PKVError, OSError) as e:
+            raise_if_interrupt(e)
             self._finish(call, Lost(str(e)))
             self.lose(str(e))
         else:
@@ -204,7 +239,7 @@ class DataConnection(Stream):
                 step.add_done_callback(partial(self._worked, call))
 
     def _worked(self, call: Call, _: Future[Any]) -> None:
-        call.awaits = None
+        call.awaits, self._worked_ns = None, monotonic()
         self._go_on(call, None)
         self._working -= 1
         self._settle()
@@ -247,6 +282,7 @@ class DataConnection(Stream):
             return
         self._transmit(message, at_once=self._blocking or not call.deadline_ns)
         self._calls[message.id], call.message = call, message
+        call.queued_until = self.queued_total
         if message.id == call.request.id and not message.payload:
             call.request.sent = True
 
@@ -275,6 +311,7 @@ class DataConnection(Stream):
             try:
                 self._write()
             except OSError as e:
+                raise_if_interrupt(e)
                 self._loop.call_soon(self._broken, e)
 
     def _writable(self) -> None:
@@ -369,9 +406,17 @@ class DataConnection(Stream):
 
     def _silent(self, now: int) -> bool:
         """Whether the node has said nothing for long, although it has what it was sent."""
-        if now - max(self.heard_ns, self._asked_ns) <= SILENCE_NS:
-            return False
-        return not self._outgoing or self.stands_still(now, SILENCE_NS)
+        self._look_at_backlog(now)
+        return now - max(self.heard_ns, self._asked_ns, self._backlog_moved_ns) > SILENCE_NS
+
+    def _look_at_backlog(self, now: int) -> int:
+        """Returns how many bytes have reached the node. The rest may lie in the kernel's buffer,
+        which a slow link takes many seconds to empty."""
+        arrived = self.arrived_total
+        if self._arrived < arrived < self.queued_total:
+            self._backlog_moved_ns = now
+        self._arrived = arrived
+        return arrived
 
     def _stop_sending(self, message: Request) -> None:
         for outgoing in self._outgoing:
@@ -387,7 +432,7 @@ class DataConnection(Stream):
 
     def _broken(self, error: Exception) -> None:
         if self._blocking and not isinstance(error, (Closed, OSError, ProtocolError)):
-            raise error  # as of a signal's handler
+            raise error
         refused = isinstance(error, (ConnectionResetError, BrokenPipeError))
         self.unreachable = isinstance(error, OSError) and not refused
         self.lose(f"data connection to {self._endpoint} lost: {error}")

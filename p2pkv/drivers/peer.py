@@ -21,6 +21,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
 from p2pkv.drivers.ucx_transfers import NO_UCX_NS, Slots, UcxTransfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.hints import is_hinted, without_hints
@@ -90,6 +91,14 @@ class NodePeer:
     def path_broken(self) -> bool:
         """Whether making a data connection failed, and will be tried again."""
         return self.connection is None and self._no_data_before > 0
+
+    def moved_ns(self, call: Call, now: int) -> int:
+        """Returns when bytes last moved that the call may be waiting for, or 0."""
+        connection = self.connection
+        if connection is None or not connection.proven or call.request.id in self.waiting:
+            call.moved_ns = max(call.moved_ns, self.link.moved_ns(now))
+            return call.moved_ns
+        return connection.moved_ns(call, now)
 
     # -- sending
 
@@ -231,10 +240,24 @@ class NodePeer:
         if reply.kind == Kind.ERROR:
             if reply.body.fault == wire.Fault.NO_SESSION and self._renewed(id):
                 return
-            if id == 0:
+            if id == 0 and self._is_replaced(reply.body):
+                self._lose_address(reply.body)
+            elif id == 0:
                 self._end_all(reply)
         if (call := self.waiting.pop(id, None)) is not None:
             call.answer(reply)
+
+    def _is_replaced(self, error: wire.Error) -> bool:
+        """Returns whether a node of another cluster answers at the address of a ring's member."""
+        other_cluster = error.fault == wire.Fault.CLUSTER and not wire.is_about_key(error)
+        return other_cluster and not isinstance(self._to, str)
+
+    def _lose_address(self, error: wire.Error) -> None:
+        """The member is gone, as if nothing listened there. What was just sent has not run."""
+        for call in self.waiting.values():
+            call.request.sent = call.request.unsure
+        why = f"another node has the address {self.link.endpoint}: {error.message}"
+        self._lose_link(Lost(why, unconnected=True))
 
     def _renewed(self, id: int) -> bool:
         """The node has forgotten the session. True: that is dealt with."""
@@ -301,8 +324,9 @@ class NodePeer:
             self.connection = DataConnection(
                 welcome, self.link.session, limits, transfers, self, home.loop, home.blocking
             )
-        except (OSError, ValueError):
+        except (OSError, ValueError) as e:
             transfers.stop()
+            raise_if_interrupt(e)
             self._no_data_before = monotonic() + NO_DATA_NS
 
     def connection_ready(self) -> None:

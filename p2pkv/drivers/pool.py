@@ -8,7 +8,7 @@ avoided, as an interrupt can leave it locked.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Final, Generic, TypeVar
@@ -16,6 +16,7 @@ from weakref import ref
 
 from p2pkv.clock import SECOND_NS, monotonic, seconds
 from p2pkv.errors import ClosedClient, DeadlineExceeded
+from p2pkv.host.interrupts import raise_if_interrupt
 
 T = TypeVar("T")
 
@@ -26,10 +27,12 @@ LOOK_S: Final = 0.1
 class Loan(Generic[T]):
     """The right to use a thing. If this is dropped, the thing is closed and its place is free."""
 
-    __slots__ = ("__weakref__", "key", "thing")
+    __slots__ = ("__weakref__", "key", "thing", "used")
 
     def __init__(self, thing: T, dropped: Callable[[ref[Loan[T]]], object]) -> None:
         self.thing = thing
+        self.used = True
+        """Whether it was given back since ``Pool.close_unused`` last ran."""
         self.key = ref(self, dropped)
         hash(self.key)  # which cannot be had for the first time once this is gone
 
@@ -43,9 +46,18 @@ class Pool(Generic[T]):
     """
 
     def __init__(
-        self, most: int, make: Callable[[], T], close: Callable[[T], None], end: Callable[[], None]
+        self,
+        most: int,
+        make: Callable[[], T],
+        close: Callable[[T], None],
+        end: Callable[[], None],
+        shortage: Callable[[Collection[T]], str] = lambda _: "",
     ) -> None:
-        """``close`` is called for each, again if it was interrupted; ``end`` after the last."""
+        """``close`` is called for each, again if it was interrupted; ``end`` after the last.
+
+        ``shortage`` is given those that there are, and returns why no other is to be made now. The
+        first is always made.
+        """
         self.idle: list[Loan[T]] = []
         self.lost: set[ref[Loan[T]]] = set()
         """Those that the next ``take`` closes."""
@@ -58,6 +70,12 @@ class Pool(Generic[T]):
         self._make = make
         self._close = close
         self._end = end
+        self._shortage = shortage
+
+    @property
+    def count(self) -> int:
+        """How many there are, idle or in use."""
+        return len(self._made)
 
     def take(self, timeout_s: float) -> Loan[T]:
         """Raises ClosedClient, DeadlineExceeded."""
@@ -69,9 +87,27 @@ class Pool(Generic[T]):
         return self._wait(monotonic() + seconds(timeout_s))
 
     def give(self, loan: Loan[T]) -> None:
+        loan.used = True
         self.idle.append(loan)
         if self.waiting or self.closed:
             self._attend()
+
+    def take_if_idle(self, loan: Loan[T]) -> bool:
+        """Takes this very one, unless somebody else has it. Returns whether it did."""
+        try:
+            self.idle.remove(loan)
+        except ValueError as e:
+            raise_if_interrupt(e)
+            return False
+        return True
+
+    def close_unused(self) -> None:
+        """Closes those that nobody has used since the last call, but never the only one."""
+        for loan in self.idle[:]:
+            if loan.used:
+                loan.used = False
+            elif self.count > 1 and self.take_if_idle(loan):
+                self.discard(loan)
 
     def discard(self, loan: Loan[T]) -> None:
         """Close it now, instead of giving it back."""
@@ -92,19 +128,18 @@ class Pool(Generic[T]):
     def _wait(self, deadline_ns: int) -> Loan[T]:
         self.waiting += 1
         try:
-            while (loan := self._try()) is None:
+            while isinstance(loan := self._try(), str):
                 left_s = (deadline_ns - monotonic()) / SECOND_NS
                 if left_s <= 0:
-                    raise DeadlineExceeded(
-                        f"all connections_max = {self._most} connections are in use"
-                    )
+                    raise DeadlineExceeded(loan)
                 with suppress(Empty):
                     self._wakes.get(timeout=min(left_s, LOOK_S))
             return loan
         finally:
             self.waiting -= 1
 
-    def _try(self) -> Loan[T] | None:
+    def _try(self) -> Loan[T] | str:
+        """Returns one, or why there is none."""
         with self._lock:
             self._tidy()
             if self.closed:
@@ -112,7 +147,9 @@ class Pool(Generic[T]):
             with suppress(IndexError):
                 return self.idle.pop()
             if len(self._made) >= self._most:
-                return None
+                return f"all connections_max = {self._most} connections are in use"
+            if self._made and (shortage := self._shortage(self._made.values())):
+                return shortage
             loan = Loan(self._make(), self.lost.add)
             self._made[loan.key] = loan.thing
             return loan

@@ -60,7 +60,8 @@ class Published:
     def prune(self) -> None:
         """Those of nodes that have ended are looked at no more."""
         with self._lock:
-            self._look()
+            if not all(arena.index and arena.index.alive for arena in self._arenas.values()):
+                self._look()
 
     def _look(self) -> None:
         self._arenas = {

@@ -9,13 +9,17 @@ from __future__ import annotations
 import errno
 import os
 import resource
-from contextlib import suppress
 from enum import Enum
 
 from p2pkv.errors import TooManyOpenFiles
+from p2pkv.host.interrupts import raise_if_interrupt
 
 RESERVE_MAX = 128
 """Of a node's descriptors so many are kept from clients, or a fourth if that is less."""
+
+PROGRAM_RESERVE_MAX = 1024
+"""A client opens connections for a further thread only if that leaves its program this many
+descriptors, or a fourth of the limit if that is less."""
 
 NUMBERS_MAX = (1 << 31) - 1
 """No descriptor has a higher number."""
@@ -39,15 +43,26 @@ def free() -> int:
 
 def require(count: int, what: str) -> None:
     """Raise TooManyOpenFiles unless ``count`` more descriptors are free for ``what``."""
-    with suppress(OSError):  # since Linux 6.2 they need not be listed to be counted
-        if 0 < os.stat(_OPEN).st_size <= _limit_and_reserve()[0] - count:
-            return
-    limit, used = _limit_and_used()
-    if limit - used < count:
+    if not _are_free(count):
+        limit, used = _limit_and_used()
         raise TooManyOpenFiles(
             f"too many open files: {what} takes up to {count} more, and this process has {used} of "
             f"{limit} open: {way_out()}"
         )
+
+
+def can_spare(count: int) -> bool:
+    """Returns whether a client may take ``count`` more, and still leave its program enough."""
+    return _are_free(count + min(PROGRAM_RESERVE_MAX, _limit_and_reserve()[0] // 4))
+
+
+def _are_free(count: int) -> bool:
+    try:  # since Linux 6.2 they need not be listed to be counted
+        if 0 < os.stat(_OPEN).st_size <= _limit_and_reserve()[0] - count:
+            return True
+    except OSError as e:
+        raise_if_interrupt(e)
+    return free() >= count
 
 
 def used() -> str:
@@ -82,6 +97,7 @@ def _limit_and_used() -> tuple[int, int]:
     try:
         names = os.listdir(_OPEN)
     except OSError as e:
+        raise_if_interrupt(e)
         # The listing takes a descriptor itself. Without /proc nothing can be told.
         return limit, limit if e.errno in (errno.EMFILE, errno.ENFILE) else 0
     # One of them was the listing's. Those above a limit that was lowered later take no place.

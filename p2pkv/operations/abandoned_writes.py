@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
@@ -120,7 +122,7 @@ def _write(
 
     A node that would have to be told too much must have answered before it gets any more.
     """
-    requests, deadline = effect.requests, effect.deadline_ns
+    requests = effect.requests
     if not abandoned:
         return (yield from _send(effect, unsure))
     cancels = abandoned.cancels({request.to for request in requests})
@@ -133,7 +135,7 @@ def _write(
         wave = [request for request in wave if request not in answers]
         if not wave and not cancels:
             continue
-        got = yield from _send(Exchange([*cancels, *wave], deadline), unsure)
+        got = yield from _send(replace(effect, requests=[*cancels, *wave], hedge=None), unsure)
         answers |= zip(wave, got[len(cancels) :], strict=True)
         deaf = abandoned.take(cancels, got[: len(cancels)])
         answers |= {r: deaf[r.to] for r in requests if r.to in deaf and r not in answers}

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from numbers import Integral
+from numbers import Integral, Real
 from typing import Any
+
+import msgspec
 
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, TooLarge
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.outcomes import over_own_limit
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
 from p2pkv.protocol.buffers import bytes_of
@@ -20,6 +23,7 @@ from p2pkv.protocol.wire import (
     Lookup,
     PutOptions,
     TimedGet,
+    Usage,
 )
 from p2pkv.types import KEY_BYTES_MAX
 
@@ -109,7 +113,8 @@ def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> tuple[list
     try:
         pairs = list(items)
         return [key for key, _ in pairs], [value for _, value in pairs]
-    except (TypeError, ValueError):
+    except (TypeError, ValueError) as e:
+        raise_if_interrupt(e)
         raise InvalidArgument("items: must be a mapping, or pairs of key and value") from None
 
 
@@ -125,8 +130,7 @@ def encode_value(value: Any, limits: Limits, memory: RegisteredMemory = _NOWHERE
     if isinstance(value, str):
         raise InvalidArgument("value: must be bytes or a buffer, not str; encode it first")
     view = view_of(value, "value", memory)
-    if view.nbytes > limits.value_bytes_max:
-        raise _value_length(view.nbytes, limits)
+    check_value_size(view.nbytes, limits)
     return view
 
 
@@ -146,15 +150,15 @@ def encode_parts(parts: Any, limits: Limits, memory: RegisteredMemory) -> Parts:
     if not _is_several(parts):
         return encode_value(parts, limits, memory)
     views = tuple([view_of(part, "part", memory) for part in parts])
-    size = sum(map(len, views))
-    if size > limits.value_bytes_max:
-        raise _value_length(size, limits)
+    check_value_size(sum(map(len, views)), limits)
     return views
 
 
-def _value_length(size: int, limits: Limits) -> TooLarge:
-    limit = over_own_limit("value_bytes_max", limits.value_bytes_max)
-    return TooLarge(f"value: {size} bytes, {limit}")
+def check_value_size(size: int, limits: Limits) -> None:
+    """Raises TooLarge if no value may have this many bytes."""
+    if size > limits.value_bytes_max:
+        limit = over_own_limit("value_bytes_max", limits.value_bytes_max)
+        raise TooLarge(f"value: {size} bytes, {limit}")
 
 
 def _is_several(parts: Any) -> bool:
@@ -193,12 +197,49 @@ def encode_ranges(ranges: Iterable[Any], count: int) -> tuple[list[int], list[in
     try:
         encoded = [encode_range(offset, length) for offset, length in ranges]
     except (TypeError, ValueError) as e:
+        raise_if_interrupt(e)
         if isinstance(e, InvalidArgument):
             raise
         raise InvalidArgument("ranges: must be pairs of offset and length") from None
     if len(encoded) != count:
         raise InvalidArgument(f"ranges: {len(encoded)} for {count} keys")
     return [start for start, _ in encoded], [length for _, length in encoded]
+
+
+def whole_number(name: str, value: Any, least: int, most: int, advice: str = "") -> int:
+    """Returns a whole number of any type, such as 1e9, as an int. Raises InvalidArgument."""
+    is_number = isinstance(value, Real)
+    if not (is_number and least <= value <= most and int(value) == value):
+        raise InvalidArgument(
+            f"{name} = {value!r}: must be from {least} to {most}{advice}, and a whole number"
+        )
+    return int(value)
+
+
+def listed(name: str, items: Any) -> list[Any]:
+    """Returns the items of any iterable but a text. Raises InvalidArgument."""
+    if isinstance(items, str) or not (isinstance(items, Iterable) or hasattr(items, "__getitem__")):
+        raise InvalidArgument(f"{name}: must be a sequence, not {type(items).__name__}")
+    return list(items)
+
+
+def node_names(name: str, nodes: Any) -> list[str]:
+    """Returns the ids of nodes. Raises InvalidArgument."""
+    names = listed(name, nodes)
+    for node in names:
+        if not isinstance(node, str):
+            raise InvalidArgument(f"{name}: {node!r} is no id of a node, which is a str")
+    return names
+
+
+def checked_usage(usage: Any) -> Usage:
+    """Returns a report as nodes decode it. Raises InvalidArgument."""
+    if not isinstance(usage, Usage):
+        raise InvalidArgument(f"usage: must be a Usage, not {type(usage).__name__}")
+    try:
+        return msgspec.convert(msgspec.to_builtins(usage), Usage, strict=False)
+    except (msgspec.ValidationError, TypeError) as e:
+        raise InvalidArgument(f"usage: {e}") from None
 
 
 def milliseconds(name: str, seconds: float) -> int:
@@ -215,14 +256,15 @@ def _within(name: str, seconds: float, bound: float) -> float:
     if seconds is True:
         raise InvalidArgument(f"{name} = True: must be a number of seconds")
     try:
-        fits = 0 < seconds < bound
-    except (TypeError, ValueError):
+        fits = 0 < seconds < bound and float(seconds) > 0
+    except (TypeError, ValueError) as e:
+        raise_if_interrupt(e)
         fits = False
     if not fits:
         raise InvalidArgument(
             f"{name} = {seconds!r}: must be more than 0 and less than {bound:.0e} seconds"
         )
-    return seconds
+    return float(seconds)
 
 
 def put_options(
@@ -239,11 +281,9 @@ def put_options(
     if ttl is cost is None and not (if_absent or soft_pin or hard_pin or min_replicas or batch):
         return ONCE if write_once else PLAIN
     ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
-    if not 0 <= min_replicas <= REPLICAS_MAX:
-        raise InvalidArgument(
-            f"min_replicas = {min_replicas}: must be from 0 to {REPLICAS_MAX}, 0 for what the "
-            "cluster asks for"
-        )
+    min_replicas = whole_number(
+        "min_replicas", min_replicas or 0, 0, REPLICAS_MAX, ", 0 for what the cluster asks for"
+    )
     flags = bool(if_absent), bool(write_once), bool(soft_pin), bool(hard_pin)
     if cost is None and not batch:
         return PutOptions(*flags, ttl_ms, min_replicas)

@@ -1,5 +1,6 @@
 """How long a client waits: for the answer to an attempt, and between two attempts. Pure.
 
+An attempt ends by silence: while bytes move it goes on, up to the deadline of its call.
 ``retries`` says what may be sent again, and ``node_health`` which nodes are not waited for.
 """
 
@@ -16,8 +17,8 @@ ATTEMPT_MIN_NS = 20 * MILLISECOND_NS
 what the node has been saying, or make a refused write Indeterminate."""
 
 PATIENCE_FIRST_NS = 5 * SECOND_NS
-"""So long an owner may be silent before the ring is looked at; doubled each time, since what is
-asked for may be large and the way slow."""
+"""So long an owner may be silent before the ring is looked at; doubled each time, since it may
+only be busy."""
 PATIENCE_WITH_COPIES_NS = 1 * SECOND_NS
 """The same where a copy could answer, or take over."""
 PATIENCE_PARTS = 3
@@ -29,7 +30,7 @@ PATIENCE_CUT_OFF_NS = 10 * MILLISECOND_NS
 """For one that has taken none for long, before a call fails because of it: enough to connect."""
 
 ROUTES_TIMEOUT_NS = 1 * SECOND_NS
-"""For a node that is asked for the ring."""
+"""So long a node that is asked for the ring may be silent."""
 REPORT_TIMEOUT_NS = 100 * MILLISECOND_NS
 REPORT_INTERVAL_NS = 5 * SECOND_NS
 """For a node that is told whom this client cannot connect to, and between two such reports."""
@@ -44,8 +45,8 @@ def backoff_ns(attempt: int, random: Random) -> int:
 
 
 def read_patience(*, backups: bool, any_copy: bool) -> tuple[int, int]:
-    """How long an owner may take to answer a read: nanoseconds, and which part of the time that is
-    left."""
+    """How long an owner may be silent after a read: nanoseconds, and which part of the time that
+    is left."""
     if not backups:
         return PATIENCE_FIRST_NS, 1
     return PATIENCE_WITH_COPIES_NS, PATIENCE_PARTS if any_copy else 1

@@ -19,7 +19,9 @@ from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Miss, P2PKVError, Stalled, Unreachable
 from p2pkv.operations import large_values, scans
 from p2pkv.operations.arguments import (
+    OFFSET_MAX,
     Key,
+    checked_usage,
     encode_key,
     encode_keys,
     encode_parts,
@@ -28,11 +30,14 @@ from p2pkv.operations.arguments import (
     encode_target,
     encode_value,
     encode_values,
+    listed,
     lookup_hints,
     milliseconds,
     nanoseconds,
+    node_names,
     pairs_of,
     put_options,
+    whole_number,
 )
 from p2pkv.operations.batches import (
     FlagBatch,
@@ -181,7 +186,7 @@ class Operations:
         hints: TimedGet | None = None,
     ) -> Operation[list[int | None]]:
         encoded, memory = encode_keys(keys, self.limits), self.memory
-        views = [encode_target(t, memory) for t in targets]
+        views = [encode_target(t, memory) for t in listed("targets", targets)]
         if len(views) != len(encoded):
             raise InvalidArgument(f"buffers: {len(views)} for {len(encoded)} keys")
         if ranges is None:
@@ -383,7 +388,7 @@ class Operations:
         begun: Begun | None = None,
     ) -> Operation[list[int]]:
         encoded, memory = encode_keys(keys, self.limits), self.memory
-        parts = [encode_parts(v, self.limits, memory) for v in values]
+        parts = [encode_parts(v, self.limits, memory) for v in listed("values", values)]
         if len(parts) != len(encoded):
             raise InvalidArgument(f"values: {len(parts)} for {len(encoded)} keys")
         return all_of((yield from self._put(encoded, parts, options, timeout, begun)))
@@ -572,8 +577,8 @@ class Operations:
     def drain(self, node: str, draining: bool, timeout: float | None = None) -> Operation[None]:
         """Let a node give everything away, or take buckets again."""
         ctx = self.context(timeout)
-        (member,) = yield from self._chosen(ctx, [node])
-        answer = yield from ctx.ask(Request(member, Kind.DRAIN, wire.Drain(draining)))
+        (member,) = yield from self._chosen(ctx, node_names("node", [node]))
+        answer = yield from ctx.ask(Request(member, Kind.DRAIN, wire.Drain(bool(draining))))
         if not isinstance(answer, Reply) or answer.kind != Kind.PONG:
             why = answer.reason if isinstance(answer, Lost) else answer.body
             raise Unreachable(
@@ -581,14 +586,12 @@ class Operations:
             )
 
     def scrub(
-        self, members: Sequence[str], bytes_per_s: int, timeout: float | None = None
+        self, nodes: Iterable[str], bytes_per_s: int, timeout: float | None = None
     ) -> Operation[dict[str, wire.Scrubbed]]:
         """Start a scrub (0 bytes/s: ask) at these nodes, all if empty; by ``node@boot``."""
-        if not 0 <= bytes_per_s < 1 << 62:
-            raise InvalidArgument(f"bytes_per_s = {bytes_per_s}: must be 0 or more")
+        body = wire.Scrub(whole_number("bytes_per_s", bytes_per_s, 0, OFFSET_MAX))
         ctx = self.context(timeout)
-        chosen = yield from self._chosen(ctx, members)
-        body = wire.Scrub(bytes_per_s)
+        chosen = yield from self._chosen(ctx, node_names("nodes", nodes))
         answers = yield from ctx.exchange([Request(m, Kind.SCRUB, body) for m in chosen])
         return {
             str(m): a.body
@@ -598,7 +601,7 @@ class Operations:
 
     def report_usage(self, usage: wire.Usage, timeout: float | None = None) -> Operation[bool]:
         """Whether it may have been counted. Any node will do; after a failure it is the next."""
-        table = self.router.table
+        usage, table = checked_usage(usage), self.router.table
         if table is None or not (members := table.reachable()):
             return False
         turn = ring.bucket_of(usage.fingerprint.encode(), table.bucket_count) + self._reports_failed

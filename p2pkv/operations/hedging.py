@@ -28,6 +28,9 @@ DELAY_MAX_NS = 250 * MILLISECOND_NS
 DELAY_RISE, DELAY_HALF_LIFE = 1.5, 400
 """The delay rises with each overdue answer and halves in so many requests. It settles at the
 silence that one request in 230 exceeds."""
+GAP_MAX_NS = 250 * MILLISECOND_NS
+"""An answer that has begun to arrive is not overdue before a gap of this length, since a hedge
+would throw away what has come. TCP sends a lost packet again sooner."""
 REST_MAX_NS = 10 * SECOND_NS
 
 LAG_FACTOR = 3

@@ -53,7 +53,8 @@ def follow(ctx: Context, cursor: RemovalCursor) -> Operation[Removals]:
         Request(table.endpoints[m][0], Kind.REMOVALS, wire.Removals(cursor.positions.get(m), most))
         for m in members
     ]
-    answers: list[Answer] = yield Exchange(requests, (ctx.clock() + ctx.deadline) // 2)
+    silence_ns = (ctx.deadline - ctx.clock()) // 2
+    answers: list[Answer] = yield Exchange(requests, ctx.deadline, None, silence_ns)
     revisions = [answer.revision for answer in answers if isinstance(answer, Reply)]
     if not revisions or max(revisions) > table.revision:
         yield from ctx.refresh(

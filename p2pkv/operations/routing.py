@@ -7,6 +7,8 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
 from p2pkv.operations.backoff import (
@@ -356,7 +358,7 @@ class Context:
         self.attempt = 0
         self.patience = PATIENCE_FIRST_NS
         self.brief: int | None = None
-        """The time of the next exchange alone, if that is shorter; 0 once it has been."""
+        """The silence that ends the next exchange alone, if that is shorter; 0 once it has been."""
         self.bucket_count = 0
         """Of the ring by which the operation has put its keys into buckets."""
         self.riders: dict[Request, Answer | None] = {}
@@ -427,14 +429,14 @@ class Context:
     def exchange(
         self, requests: Sequence[Request], hedge: Hedge | None = None
     ) -> Operation[list[Answer]]:
-        """Ask all at once. Who has not answered after a while is given up for this attempt."""
+        """Ask all at once. A peer that is silent for a while is given up for this attempt."""
         spared = self._spared(requests) if self.router.absences else None
         asked = [r for r in requests if r.to not in spared] if spared else requests
         began = self.clock()
-        until = min(self.deadline, began + (self.brief or self.patience))
+        silence_ns = self.brief or self.patience
         if failover := bool(self.router.absences) and self._await_failover(asked, began):
-            until = min(until, began + PATIENCE_IN_FAILOVER_NS)
-        exchange = Exchange(asked, until, hedge)
+            silence_ns = min(silence_ns, PATIENCE_IN_FAILOVER_NS)
+        exchange = Exchange(asked, self.deadline, hedge, silence_ns)
         answers = (yield from self._with_riders(exchange)) if self.riders else (yield exchange)
         self._note(asked, answers, began, cut_short=failover)
         if not spared:
@@ -446,7 +448,7 @@ class Context:
         asked = exchange.requests
         peers = {request.to for request in asked}
         riders = [r for r, answer in self.riders.items() if answer is None and r.to in peers]
-        answers: list[Answer] = yield Exchange([*asked, *riders], exchange.deadline_ns)
+        answers: list[Answer] = yield replace(exchange, requests=[*asked, *riders], hedge=None)
         self.riders.update(zip(riders, answers[len(asked) :], strict=True))
         return answers[: len(asked)]
 
@@ -601,8 +603,7 @@ class Context:
         table = None if whole else self.router.table
         request = Request(peer, Kind.ROUTES, wire.Routes(table.revision if table else 0))
         began = self.clock()
-        until = min(self.deadline, began + ROUTES_TIMEOUT_NS)
-        answers: list[Answer] = yield Exchange((request,), until)
+        answers: list[Answer] = yield Exchange((request,), self.deadline, None, ROUTES_TIMEOUT_NS)
         answer = answers[0]
         self.router.note(peer, answer, began, self.clock())
         if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:

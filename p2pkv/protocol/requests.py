@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
+from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Kind
@@ -22,6 +23,9 @@ Peer = Member | str
 T = TypeVar("T")
 Sink = Callable[[wire.Values], Sequence[Parts]]
 """Tells where the values of an answer go: for each memory of exactly its size."""
+
+TRANSFER_MAX_NS = 120 * SECOND_NS
+"""A node waits this long at most for an answer of a peer with which bytes keep moving."""
 
 
 class Source(Protocol):
@@ -146,6 +150,19 @@ class Exchange(msgspec.Struct, frozen=True):
     requests: Sequence[Request]
     deadline_ns: int
     hedge: Hedge | None = None
+    silence_ns: int = 0
+    """If not 0, a peer is given up sooner, once no byte has moved to or from it for this long."""
+
+    @classmethod
+    def between_nodes(cls, requests: Sequence[Request], now: int, silence_ns: int) -> Exchange:
+        """Returns an exchange that no caller's deadline bounds: a slow link does not end it."""
+        return cls(requests, now + TRANSFER_MAX_NS, None, silence_ns)
+
+    def given_up_ns(self, moved_ns: int) -> int:
+        """Returns when a peer is given up with which no byte has moved since ``moved_ns``."""
+        if not self.silence_ns:
+            return self.deadline_ns
+        return min(self.deadline_ns, moved_ns + self.silence_ns)
 
 
 class Pause(msgspec.Struct, frozen=True):

@@ -25,7 +25,7 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import State
-from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.requests import Exchange, Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
@@ -74,6 +74,8 @@ class Peers(Protocol):
     """Who carries requests to other nodes, as ``AsyncDriver`` does."""
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]: ...
+
+    async def carry_out(self, exchange: Exchange) -> Sequence[Any]: ...
 
 
 class AntiEntropy:
@@ -372,8 +374,8 @@ class AntiEntropy:
         self, bucket: int, member: Member, hashes: Sequence[int], values: bool, start: int = 0
     ) -> tuple[list[wire.Entry], bytes]:
         request = Request(member, Kind.FETCH, wire.Fetch(bucket, list(hashes), values, start))
-        deadline = self._now() + ANSWER_TIMEOUT_NS
-        [reply] = await self._driver.exchange((request,), deadline)
+        exchange = Exchange.between_nodes((request,), self._now(), ANSWER_TIMEOUT_NS)
+        [reply] = await self._driver.carry_out(exchange)
         if not isinstance(reply, Reply) or reply.kind != Kind.FETCHED:
             return [], b""
         return reply.body.entries, b"".join(bytes(frame) for frame in reply.frames)

@@ -119,7 +119,7 @@ class Copier:
                 effect = copying.send(result)
                 result = None
                 if isinstance(effect, Exchange):
-                    result = await self._driver.exchange(effect.requests, effect.deadline_ns)
+                    result = await self._driver.carry_out(effect)
                 elif isinstance(effect, Pause):
                     await asyncio.sleep(effect.duration_ns / 1e9)
                 elif isinstance(effect, Wait):

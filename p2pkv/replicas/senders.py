@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.calls import Call
-from p2pkv.protocol.requests import Answer, Reply, Request
+from p2pkv.protocol.requests import Answer, Exchange, Reply, Request
 from p2pkv.protocol.wire import Kind, Welcome
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.staged_values import send_staged
@@ -97,6 +97,8 @@ class Sender:
         self._answered = 0
         self._staging: set[int] = set()
         """Buckets of which a value goes in pieces."""
+        self._pieces_arrived = 0
+        """How many bytes of the connection that carries them had arrived at the last tick."""
         self._flow = Flow()
         self._moved_ns = clock.monotonic()
         self._retry_ns = self._reopen_ns = self._apart_ns = 0
@@ -149,8 +151,8 @@ class Sender:
             pieces = send_staged(to, prepare, value, self._piece_bytes, still, clock.monotonic)
             if await self._driver.run(pieces):
                 request = Request(to, Kind.REPLICATE, batch.body)
-                deadline = clock.monotonic() + BATCH_TIMEOUT_NS
-                [answer] = await self._driver.exchange((request,), deadline)
+                exchange = Exchange.between_nodes((request,), clock.monotonic(), BATCH_TIMEOUT_NS)
+                [answer] = await self._driver.carry_out(exchange)
         finally:
             self._staging.discard(prepare.bucket)
             self._end(batch, answer)
@@ -212,6 +214,8 @@ class Sender:
         wanted = not (self._feed or self._opening) and now >= self._reopen_ns
         if wanted and (way := self._driver.way_in(self._to)):
             self._opening = self._group.create_task(self._open(*way))
+        if self._staging:
+            self._watch_pieces(now)
         before, flow = self._flow, self._feed.flow() if self._feed else self._own_flow()
         self._flow = flow
         if flow.answered == flow.sent or flow.answered != before.answered:
@@ -221,6 +225,14 @@ class Sender:
             self._replicas.note_arrival(self._to, now)
         elif now - self._moved_ns > BATCH_TIMEOUT_NS:
             self.close()
+
+    def _watch_pieces(self, now: int) -> None:
+        """A link that has just become slow may take longer for one wave than a backup is given."""
+        with suppress(OSError):  # the connection's own events tell
+            queued, arrived = self._driver.sent_to(self._to)
+            if self._pieces_arrived < arrived < queued:
+                self._replicas.note_arrival(self._to, now)
+            self._pieces_arrived = arrived
 
     def _own_flow(self) -> Flow:
         size, arrived = sum(size for _, size in self._posted), 0

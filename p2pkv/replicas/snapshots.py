@@ -257,7 +257,7 @@ class Outgoing:
             stamps = {block.key: block.stamp for block in page if not block.expires_at}
             offer = wire.Offer(self.bucket, stamps, self.session)
             request = Request(self.target, Kind.OFFER, offer)
-            [answer] = yield Exchange((request,), clock() + ACK_TIMEOUT_NS)
+            [answer] = yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
             kept = kept_of(offer, answer)
             lacking = [block.key for block in page if block.key not in kept]
             yield from self._send_stored(clock, disk, lacking, throttled=True)
@@ -299,7 +299,7 @@ class Outgoing:
             self.bucket, session.epoch, session.nonce, self._seq, entries, last, self._base
         )
         request = Request(self.target, Kind.SNAPSHOT, body, [payload] if payload else [])
-        answers = yield Exchange((request,), began + ACK_TIMEOUT_NS)
+        answers = yield Exchange.between_nodes((request,), began, ACK_TIMEOUT_NS)
         self._check(answers[0], entries)
         self._take_changes()
         self._seq += 1

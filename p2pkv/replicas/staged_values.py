@@ -37,7 +37,8 @@ PIECES_PER_MESSAGE = 4
 """A piece is this part of what a message may hold."""
 PIECE_MIN = 256 << 10
 """Pieces begin small, and grow while the way is fast: who gets on must be seen to."""
-WAVE_TIMEOUT_NS = 5 * SECOND_NS
+WAVE_SILENCE_NS = 5 * SECOND_NS
+"""A wave is given up when no byte has moved for this long."""
 WAVE_NS = SECOND_NS // 4
 """A wave that takes less is followed by a larger one, one that takes four times as long by a
 smaller one."""
@@ -64,7 +65,7 @@ def send_staged(
     while True:
         requests = [_request(to, prepare, value, at, n) for at, n in pieces]
         began = clock()
-        answers = yield Exchange(requests, began + WAVE_TIMEOUT_NS)
+        answers = yield Exchange.between_nodes(requests, began, WAVE_SILENCE_NS)
         took = clock() - began
         staged = [_staged(answer) for answer in answers]
         if any(s is not None and s.status == Status.OUT_OF_MEMORY for s in staged):

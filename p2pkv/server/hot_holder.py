@@ -16,7 +16,7 @@ from p2pkv.operations.batches import GetBatch
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
-from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.requests import Exchange, Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.lending import Holder
@@ -104,7 +104,8 @@ class HotHolder:
         get = GetBatch([item.key for item in items], (), copy, list(map(store.value, items)))
         try:
             request = get.request(primary, range(len(items)))
-            (answer,) = await self._driver.exchange([request], monotonic() + PATIENCE_NS)
+            exchange = Exchange.between_nodes([request], monotonic(), PATIENCE_NS)
+            (answer,) = await self._driver.carry_out(exchange)
             if isinstance(answer, Reply):
                 with suppress(ProtocolError):
                     get.absorb(range(len(items)), answer)

@@ -162,7 +162,7 @@ class _Puts:
     def __init__(self, ops: Operations, keys: list[bytes], tensors: Sequence[Any]) -> None:
         self._ops = ops
         self._keys = keys
-        self._tensors = [Outgoing(tensor) for tensor in tensors]
+        self._tensors = [Outgoing(tensor, ops.limits) for tensor in tensors]
         self.direct: list[int] = []
         if any(tensor.staged_bytes for tensor in self._tensors):
             bound = ops.limits.message_bytes_max

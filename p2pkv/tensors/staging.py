@@ -11,7 +11,9 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
+from p2pkv.config import Limits
 from p2pkv.errors import DeviceError, P2PKVError, TensorMismatch
+from p2pkv.operations.arguments import check_value_size
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.tensors import arrays, cuda
@@ -72,8 +74,9 @@ class Outgoing:
     Raises InvalidArgument if it cannot be stored.
     """
 
-    def __init__(self, tensor: Any) -> None:
+    def __init__(self, tensor: Any, limits: Limits) -> None:
         memory = arrays.memory_of(tensor)
+        check_value_size(memory.layout.nbytes, limits)  # before a scattered one is copied together
         self.device = memory.device
         self.staged_bytes = 0
         if memory.device == HOST:

@@ -528,7 +528,8 @@ class SimCluster:
 
     def exchange(self, effect: Exchange) -> list[Answer]:
         there = self.now + self.random.randrange(MILLISECOND_NS)
-        self.now = max(self.now, min(there, effect.deadline_ns))
+        deadline_ns = effect.given_up_ns(self.now)
+        self.now = max(self.now, min(there, deadline_ns))
         answers: list[Answer] = []
         cut: dict[Peer, tuple[Request, bool]] = {}
         """By node the CANCEL that it did not get (yet), and whether that is late."""
@@ -537,11 +538,11 @@ class SimCluster:
                 answers.append(self._send_behind(request, *cut[request.to]))
                 continue
             late = len(self.late)
-            answers.append(self._send(request, effect.deadline_ns))
+            answers.append(self._send(request, deadline_ns))
             if request.kind == Kind.CANCEL and isinstance(answers[-1], Lost):
                 cut[request.to] = request, len(self.late) > late
         if any(isinstance(a, Lost) and a.deadline for a in answers):
-            self.now = max(self.now, effect.deadline_ns)
+            self.now = max(self.now, deadline_ns)
         return answers
 
     def _send(self, request: Request, deadline_ns: int) -> Answer:

@@ -17,6 +17,7 @@ from typing import Any
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.errors import ProtocolError
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol.buffers import Run
 from p2pkv.transport.stream import IOV_MAX, Closed, advance, receive_some, unacknowledged
 
@@ -144,6 +145,7 @@ class Stream:
             if self._outgoing and not self._writing:
                 self._write()
         except Exception as e:
+            raise_if_interrupt(e)
             if not isinstance(e, (Closed, OSError, ProtocolError)):
                 # What follows cannot be understood any more, and what it holds is to be given back.
                 log.exception("a connection is closed, as a message failed in the middle")
@@ -189,7 +191,8 @@ class Stream:
         """What did not leave at once, and is to be queued: an error shows again then."""
         try:
             done = 0 if self._outgoing else self._sock.send(data)
-        except OSError:
+        except OSError as e:
+            raise_if_interrupt(e)
             return data
         self.queued_total += done
         self._left_total += done
@@ -199,6 +202,7 @@ class Stream:
         try:
             self._write()
         except OSError as e:
+            raise_if_interrupt(e)
             if not self.closed:
                 self._broken(e)
 

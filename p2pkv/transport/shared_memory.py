@@ -26,7 +26,6 @@ import pwd
 import stat
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Protocol
 
@@ -39,6 +38,7 @@ from p2pkv._native.library import lib
 from p2pkv.errors import ProtocolError
 from p2pkv.host import BOOT_ID
 from p2pkv.host.forks import leave_memory
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES, PROOF_BYTES, TAKEN, read_header
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of, copy
@@ -87,7 +87,10 @@ class SharedArena:
         self.size = len(mapping)
         self._fd = os.dup(fd)
         weakref.finalize(self, os.close, self._fd)
-        self.region = _native.Region(self.view)
+        # Native code holds the mapping itself. CPython crashes when it collects a cycle of garbage
+        # with a memoryview that is exported, as the traceback of an interrupt can make one.
+        self._mapping = mapping
+        self.region = _native.Region(mapping)
         """For native code."""
         self.index: Map | None = None
         """The index that the node publishes."""
@@ -105,7 +108,8 @@ class SharedArena:
         """
         try:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
-        except (OSError, ValueError):
+        except (OSError, ValueError) as e:
+            raise_if_interrupt(e)
             return None
         try:
             status = os.fstat(fd)
@@ -115,7 +119,8 @@ class SharedArena:
             file = (cls, status.st_dev, status.st_ino, size)
             arena = _mapped.get(file) or cls(mmap.mmap(fd, size), fd, path)
             return _mapped.setdefault(file, arena)
-        except (OSError, ValueError, OverflowError):
+        except (OSError, ValueError, OverflowError) as e:
+            raise_if_interrupt(e)
             return None
         finally:
             os.close(fd)
@@ -147,10 +152,12 @@ class SharedArena:
             )
             return
         try:
-            self.index = Map(mmap.mmap(self._fd, size, offset=offset), self.view, ahead_ns)
+            self.index = Map(mmap.mmap(self._fd, size, offset=offset), self._mapping, ahead_ns)
         except (OSError, OverflowError) as e:
+            raise_if_interrupt(e)
             self.index_error = f"it cannot be mapped ({e}): see `ulimit -v` and `ulimit -n`"
         except ValueError as e:
+            raise_if_interrupt(e)
             self.index_error = f"it cannot be read ({e}): run one version of p2pkv on this host"
 
     @property
@@ -207,8 +214,10 @@ def _copy(targets: Any, sources: Any, sizes: Sequence[int], summed: bool) -> lis
 def host_facts() -> dict[str, int]:
     """What a node adds to its welcome for the clients of its host, as far as Linux tells it."""
     facts = {}
-    with suppress(OSError):
+    try:
         facts[wire.HOST] = xxh3_64_intdigest(BOOT_ID.read_bytes()) >> 1
+    except OSError as e:
+        raise_if_interrupt(e)
     if (offset := clock.offset_ns()) is not None:
         facts[wire.CLOCK_OFFSET] = offset
     return facts
@@ -261,6 +270,7 @@ def why_not_mapped(welcome: wire.Welcome) -> str:
             "logind.conf; give containers one /dev/shm (--ipc=host)"
         )
     except (OSError, ValueError) as e:
+        raise_if_interrupt(e)
         return f"{but} cannot be looked at: {e}"
     if owner != os.geteuid():
         return f"{but} belongs to {_user(owner)}, not {_user(os.geteuid())}: run both as one user"

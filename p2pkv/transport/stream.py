@@ -12,6 +12,7 @@ There is no answer to the preface: a peer that does not accept it closes the con
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import ipaddress
@@ -21,12 +22,13 @@ import socket
 import sys
 import termios
 from collections.abc import Sequence
-from contextlib import suppress
 from struct import Struct
 
 from p2pkv import _native
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_socket
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import wire
 from p2pkv.transport import challenge
 
@@ -54,6 +56,9 @@ LOOPBACK_BUFFER_BYTES = 4_000_000
 """For what arrives from the same host. The kernel begins with room for half of a large answer: the
 node stops in the middle of it, and both wake up twice."""
 _CREDENTIALS = Struct("@iII")
+_TCP_INFO = Struct("=44xI4xI72xQ8xI")
+"""Linux's tcp_info: tcpi_last_data_sent, _last_data_recv, _bytes_received and _notsent_bytes."""
+_getsockopt = ctypes.CDLL(None).getsockopt
 
 
 class Closed(Exception):
@@ -84,7 +89,8 @@ def is_here(endpoint: str) -> bool:
         host, _ = parse_endpoint(endpoint)
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
             sock.bind((host, 0))
-    except (OSError, ValueError):
+    except (OSError, ValueError) as e:
+        raise_if_interrupt(e)
         return False
     return True
 
@@ -135,13 +141,15 @@ def _connect_locally(endpoints: Sequence[str]) -> socket.socket | None:
     for name in (e.removeprefix(LOCAL) for e in endpoints if e.startswith(LOCAL)):
         sock = socket.socket(socket.AF_UNIX)
         sock.setblocking(False)
-        with suppress(OSError):
+        try:
             sock.connect("\0" + name)
             whose = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
             if _CREDENTIALS.unpack(whose)[1] == os.geteuid():
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOOPBACK_BUFFER_BYTES)
                 leave_socket(sock)
                 return sock
+        except OSError as e:
+            raise_if_interrupt(e)
         sock.close()
     return None
 
@@ -179,6 +187,18 @@ def unacknowledged(sock: socket.socket) -> int:
     """Bytes that were sent, and are not yet with the peer's kernel. Raises OSError."""
     answer = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
     return int.from_bytes(answer, sys.byteorder)
+
+
+def moved_ago_ns(descriptor: int) -> int | None:
+    """Returns how long ago bytes last arrived on a TCP socket that a library owns, or left it while
+    more were waiting to. Returns None if the kernel does not tell."""
+    info, size = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint(_TCP_INFO.size)
+    if _getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)):
+        return None
+    sent_ms, received_ms, received_bytes, unsent_bytes = _TCP_INFO.unpack(info.raw)
+    if not received_bytes:
+        return None
+    return int(min(sent_ms, received_ms) if unsent_bytes else received_ms) * MILLISECOND_NS
 
 
 def room(size: int) -> memoryview:

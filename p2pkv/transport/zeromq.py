@@ -42,6 +42,7 @@ from p2pkv.transport.stream import (
     KEEPALIVE_INTERVAL_S,
     KEEPALIVE_PROBES,
     UNACKNOWLEDGED_MS,
+    moved_ago_ns,
 )
 
 CLIENT_ID_BYTES = 9
@@ -244,6 +245,8 @@ class Link:
         self.heard_ns = 0
         self._opened_ns = monotonic()
         self._accepted = self._ended = False
+        self._descriptor = -1
+        """That of libzmq's connection, once the monitor has told it."""
         self._renewed_ns = -SECOND_NS
         try:
             socket.connect(self.endpoint)
@@ -355,13 +358,19 @@ class Link:
             if kind == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self.connected = True
             elif kind == zmq.EVENT_CONNECTED:
-                self._accepted = True
+                self._accepted, self._descriptor = True, int.from_bytes(event[2:], "little")
             else:
                 self._ended = True
                 self._refused = self._refused or refusal_in(event)
         if not self._ended:
             return None
         return Lost(f"connection lost to {self.endpoint}") if self.connected else self._unmet()
+
+    def moved_ns(self, now: int) -> int:
+        """Returns when bytes last moved, or 0. ZeroMQ tells only of whole messages, so the kernel
+        is asked."""
+        ago_ns = None if self.closed or self._ended else moved_ago_ns(self._descriptor)
+        return self.heard_ns if ago_ns is None else max(self.heard_ns, now - ago_ns)
 
     def refusal(self) -> Reply | None:
         """A client's answer if its keys were refused. To a node that is a peer out of reach."""

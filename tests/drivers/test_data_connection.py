@@ -16,7 +16,7 @@ from nodeside import KIB, MIB, MS
 from rawpeer import echo, table_of
 from untimed import FOREVER_S
 
-from p2pkv.clock import monotonic
+from p2pkv.clock import monotonic, seconds
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.drivers import data_connection
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -24,7 +24,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Lost, Request
+from p2pkv.protocol.requests import Exchange, Lost, Request
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.testing.cluster import Cluster
 from p2pkv.transport.stream import message
@@ -192,6 +192,44 @@ async def test_an_answer_may_come_byte_by_byte(step: int) -> None:
         assert b"".join(plain.frames) == b"".join(values)
         assert into.delivered
         assert [bytes(b) for b in buffers] == values
+
+
+async def test_a_short_gap_in_an_answer_that_has_begun_is_not_hedged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("p2pkv.drivers.channel.GAP_MAX_NS", seconds(FOREVER_S))
+
+    def pauses(peer: Wire) -> None:
+        data = values_of(peer.receive()[0].request, wire.Values(b"", [MIB], []), bytes(MIB))
+        peer.sock.sendall(data[: MIB // 2])
+        time.sleep(0.4)  # longer than any delay of hedging
+        peer.sock.sendall(data[MIB // 2 :])
+        echoes(peer)
+
+    async with setting(pauses) as s:
+        connection = s.path
+        assert connection is not None
+        exchange = Exchange(
+            [get(b"k")], monotonic() + seconds(FOREVER_S), lambda _: connection.in_mid_answer
+        )
+        (answer,) = await s.driver.carry_out(exchange)
+        assert not isinstance(answer, Lost)
+
+
+async def test_later_requests_that_a_kernel_takes_do_not_hide_the_silence_of_its_node() -> None:
+    def takes_all(peer: Wire) -> None:
+        while True:
+            peer.receive()
+
+    async with setting(takes_all) as s:
+        connection = s.path
+        assert connection is not None
+        exchange = Exchange([get(b"k")], monotonic() + seconds(FOREVER_S), None, 100 * MS)
+        waiting = asyncio.create_task(s.driver.carry_out(exchange))
+        while not waiting.done():
+            connection.tell(Kind.RELEASE, wire.Release([1]))
+            await asyncio.sleep(0.002)
+        assert waiting.result() == [Lost("no answer", deadline=True)]
 
 
 # -- where there is no data connection

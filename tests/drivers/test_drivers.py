@@ -424,13 +424,13 @@ async def test_a_peer_that_wants_no_session_of_ours_is_not_asked_for_ever(
 
 async def test_a_refusal_of_the_greeting_answers_everything(driver: Driver) -> None:
     def refuses(head: wire.Head, frames: list[bytes]) -> Answer:
-        peer._answer(peer.from_[-1], 0, error(Fault.CLUSTER, "another cluster"))
+        peer._answer(peer.from_[-1], 0, error(Fault.SESSIONS_MAX, "too many"))
         return None
 
     with RawPeer(refuses) as peer:
         driver.ring(peer.endpoint)
         answers = await driver.ask(*[ping() for _ in range(10)])
-        assert [a.body.fault for a in answers] == [Fault.CLUSTER] * 10
+        assert [a.body.fault for a in answers] == [Fault.SESSIONS_MAX] * 10
 
 
 async def test_an_error_to_one_request_is_its_answer(driver: Driver) -> None:

@@ -116,12 +116,18 @@ class Script:
         assert len(self.requests) == 1
         return self.requests[0]
 
+    @property
+    def given_up_ns(self) -> int:
+        """When the exchange ends, if its peers are silent from now on."""
+        assert isinstance(self.effect, Exchange), (self.effect, self.error)
+        return self.effect.given_up_ns(self.desk.now)
+
     def answer(self, *answers: Reply | Lost, sent: bool = True) -> Script:
         """Answer the exchange. Time passes to its deadline where an answer says so."""
         for request, answer in zip(self.requests, answers, strict=True):
             request.sent = request.sent or sent
             if isinstance(answer, Lost) and answer.deadline:
-                self.desk.now = max(self.desk.now, self.effect.deadline_ns)
+                self.desk.now = max(self.desk.now, self.given_up_ns)
         self.send(list(answers))
         return self
 
@@ -155,7 +161,7 @@ class Script:
             elif isinstance(self.effect, Rediscover):
                 self.found()
             else:
-                self.desk.now = max(self.desk.now, self.effect.deadline_ns)
+                self.desk.now = max(self.desk.now, self.given_up_ns)
                 self.answer(*[LATE] * len(self.requests), sent=False)
         raise AssertionError(f"goes on after its deadline: {self.effect}")
 

@@ -6,6 +6,7 @@ import mmap
 import os
 import socket
 import threading
+import time
 from pathlib import Path
 from typing import Self
 
@@ -72,8 +73,30 @@ class FlippingProxy:
         return self
 
     def __exit__(self, *exc: object) -> None:
+        for listener in self._listeners:  # a thread that waits in accept keeps a descriptor
+            listener.shutdown(socket.SHUT_RDWR)
         for one in self._listeners + self._sockets:
             one.close()
+
+
+class SlowProxy(FlippingProxy):
+    """Passes chunks with a MARK on at ``bytes_per_s``, if that is not 0, and counts their bytes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.bytes_per_s = 0
+        self.slowed_bytes = 0
+
+    def serve(self, port: int) -> None:
+        super().serve(port)
+        # What waits in a large buffer would seem to its sender to have arrived.
+        self._listeners[-1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 << 10)
+
+    def _damaged(self, data: bytes, budget: str) -> bytes:
+        if (rate := self.bytes_per_s) and MARK in data:
+            self.slowed_bytes += len(data)
+            time.sleep(len(data) / rate)
+        return data
 
 
 def damage(arena: Path, value: bytes, at: int = 17) -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import pickle
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -188,20 +190,22 @@ async def test_a_cancelled_call_leaves_the_client_in_order(cluster: Cluster) -> 
             assert await other == bytes(8 << 20)
 
 
-def test_no_idle_connection_keeps_the_memory_of_a_node_that_has_ended(etcd: EtcdCluster) -> None:
-    with Cluster(1, etcd=etcd) as cluster, cluster.client(timeout=20) as kv:
-        with ThreadPoolExecutor(4) as pool:
-            list(pool.map(lambda i: kv.put(f"k{i % 8}", bytes(1 << 20)), range(100)))
+@pytest.mark.parametrize("end", ["kill", "terminate"])
+def test_no_idle_client_keeps_the_memory_of_a_node_that_has_ended(
+    etcd: EtcdCluster, end: str
+) -> None:
+    with Cluster(1, etcd=etcd) as cluster, ExitStack() as stack:
+        for kv in [stack.enter_context(client_of(kind, cluster, timeout_s=20)) for kind in KINDS]:
+            with ThreadPoolExecutor(4) as pool:
+                list(pool.map(kv.put, [f"k{i % 8}" for i in range(40)], [bytes(1 << 20)] * 40))
+            assert kv.get("k0")
         (arena,) = cluster["n0"].arenas
-        assert str(arena) in Path("/proc/self/maps").read_text()
-        cluster["n0"].kill()
-        cluster["n0"].start()
-
-        def unmapped() -> bool:
-            kv.put("k", b"v")
-            return str(arena) not in Path("/proc/self/maps").read_text()
-
-        wait_for(unmapped, "the old memory is let go of", 10)
+        maps = Path("/proc/self/maps")
+        assert str(arena) in maps.read_text()
+        gc.disable()  # nothing sets the collector off in a process that is idle
+        stack.callback(gc.enable)
+        getattr(cluster["n0"], end)()
+        wait_for(lambda: str(arena) not in maps.read_text(), "the old memory is let go of", 10)
 
 
 def test_connections_max_bounds_the_sessions_of_a_client(cluster: Cluster) -> None:
@@ -223,12 +227,12 @@ def test_a_thread_that_gets_no_connection_in_time_is_told(etcd: EtcdCluster) -> 
             kv.put("a", b"1")
             cluster["n0"].pause()
             with ThreadPoolExecutor(2) as pool:
-                calls = [pool.submit(kv.get, "a", timeout=30.0) for _ in range(2)]
-                refused, _ = wait(calls, return_when=FIRST_COMPLETED)
+                calls = [pool.submit(kv.get, "a", timeout=FOREVER_S) for _ in range(2)]
+                wait_for(lambda: kv._driver._channels.waiting, "one has it, and one waits")
                 with pytest.raises(DeadlineExceeded, match="connections_max = 1"):
-                    refused.pop().result()
+                    kv.get("a")
                 cluster["n0"].resume()
-            assert sum(call.exception() is None for call in calls) == 1
+            assert [call.result() for call in calls] == [b"1", b"1"], "by their own timeouts"
             assert kv.get("a") == b"1"
 
 

@@ -10,6 +10,8 @@ import pytest
 from support import KINDS, client_of
 
 from p2pkv import Unreachable
+from p2pkv.drivers.blocking_driver import SocketDriver
+from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.namespaces import Namespaces
 
@@ -68,3 +70,21 @@ def test_clients_get_by_a_node_whose_packets_are_dropped() -> None:
             assert [kv.get(key) for kv in new] == [b"v", b"v"]
             assert [put.result() for put in puts] == [1, 1]
         cluster["a"].kill()
+
+
+def test_clients_get_by_a_node_of_another_cluster_at_a_dead_nodes_address(
+    etcd: EtcdCluster,
+) -> None:
+    with ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(2, etcd=etcd, replication_factor=2))
+        key, port = cluster.key_of("n0"), int(cluster.endpoint("n0").rpartition(":")[2])
+        clients = [stack.enter_context(client_of(k, cluster, path="zmq")) for k in KINDS * 2]
+        cluster.wait(lambda: all(kv.put(key, b"ours") == 2 for kv in clients), "two copies")
+        cluster["n0"].kill()
+        stack.enter_context(Cluster(1, etcd=etcd, control_port=port))
+        for kv in clients:  # forget that the connection has ended, which makes one ask for the ring
+            driver = getattr(kv, "_client", kv)._driver
+            if isinstance(driver, SocketDriver):
+                driver._channels.discard(driver._channels.take(1.0))
+        assert [kv.get(key) for kv in clients[:2]] == [b"ours"] * 2
+        assert [kv.put(key, b"new") for kv in clients[2:]] == [1] * 2

@@ -70,7 +70,7 @@ def test_the_backup_of_an_owner_that_does_not_answer_is_asked_at_once(
 def test_an_owner_with_copies_has_a_second_to_answer(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get([K0], None))
     assert isinstance(script.effect, Exchange)
-    assert script.effect.deadline_ns - desk.now == SECOND_NS
+    assert script.given_up_ns - desk.now == SECOND_NS
 
 
 def test_of_a_short_deadline_the_owner_gets_a_third_so_that_its_backup_has_a_chance(
@@ -78,11 +78,11 @@ def test_of_a_short_deadline_the_owner_gets_a_third_so_that_its_backup_has_a_cha
 ) -> None:
     script = desk.start(desk.ops.batch_get([K0], 0.3))
     assert isinstance(script.effect, Exchange)
-    assert script.effect.deadline_ns - desk.now == SECOND_NS // 10
-    desk.now = script.effect.deadline_ns
+    assert script.given_up_ns - desk.now == SECOND_NS // 10
+    desk.now = script.given_up_ns
     script.answer(LATE)
     assert asked(script) == [(B, [K0])]
-    assert script.effect.deadline_ns > desk.now
+    assert script.given_up_ns > desk.now
 
 
 @pytest.mark.parametrize("mode", ["any", "primary"])
@@ -91,7 +91,7 @@ def test_what_only_the_owner_may_answer_has_all_the_time_there_is(mode: str) -> 
     read = desk.ops.batch_get([K0], 0.3) if mode == "primary" else desk.ops.batch_exists([K0], 0.3)
     script = desk.start(read)
     assert isinstance(script.effect, Exchange)
-    assert script.effect.deadline_ns - desk.now == round(0.3 * SECOND_NS)
+    assert script.given_up_ns - desk.now == round(0.3 * SECOND_NS)
 
 
 def test_of_a_batch_only_the_keys_of_the_lost_owner_go_to_its_backup(desk: Desk) -> None:
@@ -304,7 +304,7 @@ def test_an_owner_that_was_only_slow_is_asked_again_with_more_time(desk: Desk) -
     script = desk.start(desk.ops.get(K0)).answer(LATE)
     for _ in range(ROUNDS_WITHOUT):
         script.answer(values(NOT_PRIMARY)).pause().routes()
-    assert (script.request.to, script.effect.deadline_ns - desk.now) == (A, SECOND_NS)
+    assert (script.request.to, script.given_up_ns - desk.now) == (A, SECOND_NS)
 
 
 def test_the_refusal_of_a_copy_does_not_hide_the_silence_of_the_owner(desk: Desk) -> None:
@@ -321,7 +321,7 @@ def put_without_a(desk: Desk, timeout: float, over_s: float = 99) -> tuple[Any, 
         elif not script.requests:
             script.answer()
         elif script.request.to == A:
-            desk.now = min(desk.now + SECOND_NS, script.effect.deadline_ns)
+            desk.now = min(desk.now + SECOND_NS, script.given_up_ns)
             script.answer(DROPPED, sent=False)
         elif script.request.kind == Kind.ROUTES:
             script.routes(ring(B, C, 2) if desk.now - began >= over_s * SECOND_NS else None)
@@ -360,7 +360,7 @@ def test_a_write_sees_a_failover_within_a_quarter_of_a_second(desk: Desk) -> Non
 def test_healthy_owners_keep_their_time_beside_one_that_fails_over(desk: Desk) -> None:
     put_without_a(desk, 1)
     script = desk.start(desk.ops.batch_put({K0: b"0", K1: b"1"}, wire.PutOptions(), 5)).routes()
-    assert script.effect.deadline_ns - desk.now == 5 * SECOND_NS
+    assert script.given_up_ns - desk.now == 5 * SECOND_NS
 
 
 def test_an_owner_that_was_cut_off_serves_the_first_call_after_it_is_back(desk: Desk) -> None:

@@ -610,7 +610,7 @@ def test_a_large_put_that_finds_the_key_at_the_commit_stored_nothing(small: Desk
 def test_a_large_put_whose_writing_fails_begins_again(small: Desk, answer: Any) -> None:
     script = start_put(small).answer(allocated()).answer(statuses(), answer, statuses(), statuses())
     assert (script.request.to, script.request.body) == (A, wire.Abort([7]))
-    assert script.effect.deadline_ns == small.now + 1_000_000_000, "waits for it a second at most"
+    assert script.given_up_ns == small.now + 1_000_000_000, "waits for it a second at most"
     script.answer(statuses()).pause().routes(table([B] * BUCKETS, revision=2))
     assert (script.request.to, script.request.kind) == (B, Kind.ALLOC)
     assert written(script, 8).answer(statuses()).result == 1
@@ -860,9 +860,9 @@ def test_a_bucket_that_moved_within_a_scan_is_asked_for_at_its_new_owner(halves:
 def test_a_scan_that_gets_on_without_keys_has_time_for_each_step(halves: Desk) -> None:
     script = start_scan(halves, ScanCursor(b"rare", 9))
     for _ in range(3):
-        halves.now = script.effect.deadline_ns - 1
+        halves.now = script.given_up_ns - 1
         script.answer(page(finished=1))
-        assert script.effect.deadline_ns > halves.now + 1
+        assert script.given_up_ns > halves.now + 1
 
 
 def test_a_scan_of_one_tag_asks_for_one_bucket(desk: Desk) -> None:
@@ -1030,7 +1030,7 @@ def test_a_range_is_deleted_for_as_long_as_that_makes_progress(desk: Desk) -> No
     script = desk.start(desk.ops.delete_range("k", 1.0))
     for _ in range(10):
         script.pass_time(0.9).answer(reply(wire.Deleted(5, 0, Status.OK)))
-        assert script.effect.deadline_ns == desk.now + 10**9
+        assert script.given_up_ns == desk.now + 10**9
     assert "50 keys were deleted" in str(script.give_up().error)
 
 

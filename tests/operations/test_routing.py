@@ -130,10 +130,10 @@ def test_the_next_seed_is_asked_when_one_does_not_answer_or_talks_nonsense() -> 
 def test_a_question_for_the_ring_waits_a_second_at_most() -> None:
     desk = Desk()
     script = desk.start(desk.ops.get(K0)).found("tcp://1:1", "tcp://2:1")
-    assert script.effect.deadline_ns == desk.now + SECOND_NS
+    assert script.given_up_ns == desk.now + SECOND_NS
     script.pass_time(4.5)
     script.answer(BROKEN)
-    assert script.effect.deadline_ns == desk.now + SECOND_NS // 2
+    assert script.given_up_ns == desk.now + SECOND_NS // 2
 
 
 def test_no_ring_before_the_deadline_is_unreachable() -> None:
@@ -538,9 +538,9 @@ def test_a_long_key_is_cut_in_messages() -> None:
 def test_the_deadline_of_a_call_is_that_of_its_exchanges() -> None:
     desk = Desk(table())
     script = desk.start(desk.ops.batch_get([K0], timeout=2.5))
-    assert script.effect.deadline_ns == desk.now + round(2.5 * SECOND_NS)
+    assert script.given_up_ns == desk.now + round(2.5 * SECOND_NS)
     script = desk.start(desk.ops.batch_get([K0]))
-    assert script.effect.deadline_ns == desk.now + 5 * SECOND_NS
+    assert script.given_up_ns == desk.now + 5 * SECOND_NS
 
 
 def test_a_read_without_an_answer_exceeds_its_deadline() -> None:

@@ -14,7 +14,7 @@ from replicating import Cluster, Node, keys_in, plant
 
 from p2pkv.config import NodeConfig
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Lost, Reply, Request
+from p2pkv.protocol.requests import Exchange, Lost, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas import state_machine
 from p2pkv.replicas.anti_entropy import AntiEntropy
@@ -39,6 +39,9 @@ class Peers:
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]:
         return [self._carry(request) for request in requests]
+
+    async def carry_out(self, exchange: Exchange) -> Sequence[Any]:
+        return await self.exchange(exchange.requests, exchange.deadline_ns)
 
     def _carry(self, request: Request) -> Reply | Lost:
         cluster = self.cluster

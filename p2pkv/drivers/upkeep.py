@@ -1,0 +1,48 @@
+"""A thread that gives back what a blocking client no longer needs, while that makes no calls."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Final
+
+UPKEEP_S: Final = 0.5
+"""The time between two rounds. A node that is restarted takes longer until it needs its memory."""
+STOP_S: Final = 2.0
+"""A round that is under way is waited for this long."""
+
+
+class Upkeep:
+    """Calls ``work`` every UPKEEP_S, from ``start`` to ``stop``."""
+
+    def __init__(self, work: Callable[[], None]) -> None:
+        self.started = False
+        self._stops: SimpleQueue[None] = SimpleQueue()
+        self._thread = threading.Thread(
+            target=self._run, args=(work,), name="p2pkv-upkeep", daemon=True
+        )
+        self._once = threading.Lock()
+
+    def start(self) -> None:
+        """May be called again, by any thread."""
+        if self._once.acquire(blocking=False):
+            self.started = True
+            with suppress(RuntimeError):  # the process may have no more threads
+                self._thread.start()
+
+    def stop(self) -> None:
+        """Waits for the thread to end, but not for ever: a signal handler may call this while its
+        own thread holds a lock that ``work`` needs."""
+        self._stops.put(None)
+        if self._thread.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join(STOP_S)
+
+    def _run(self, work: Callable[[], None]) -> None:
+        while True:
+            try:
+                return self._stops.get(timeout=UPKEEP_S)
+            except Empty:
+                pass
+            work()
