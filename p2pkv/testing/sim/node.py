@@ -35,7 +35,7 @@ from p2pkv.testing.sim.audit import Auditor, Violation
 from p2pkv.testing.sim.beliefs import Beliefs
 from p2pkv.testing.sim.copying import Copier, Piece, Student
 from p2pkv.testing.sim.etcd_model import EtcdModel
-from p2pkv.testing.sim.objects import VALUE_BYTES, Content, SimObjects, changed
+from p2pkv.testing.sim.objects import VALUE_BYTES, Content, FullObjects, SimObjects, changed
 from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, Network, Pending, World
 from p2pkv.types import BucketId, Member, NodeId, Revision
 
@@ -140,7 +140,8 @@ class SimNode:
         self.life.start()
 
     def new_life(self, member: Member) -> Life:
-        return Life(self, member, SimObjects(measures.BUCKETS))
+        objects = FullObjects if self.around.plan.full else SimObjects
+        return Life(self, member, objects(measures.BUCKETS))
 
     def crash(self) -> None:
         if self.life is not None:
@@ -315,6 +316,7 @@ class Life:
         self._write_back()
         if plan.evictions and self.world.now < measures.FAULTS_NS and random() < 0.03:
             self._evict()
+        self.objects.top_up(now)
         if not self.is_older:
             self._say(self.promises.tick(self.view, now))
         self._ticker.tick(now, now - self.contact_ns < measures.AWAY_NS)

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping
+from itertools import count
 
-from p2pkv.protocol.replica_messages import Op, OpKind
+from p2pkv.protocol.replica_messages import BATCH, Op, OpKind
 from p2pkv.replication_log import Event, LostCopy, Row, Traced
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import DECIDED, Object
+from p2pkv.store.objects import DECIDED, Object, extent_bytes
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions
 
 ARENA_BYTES = 64 << 10
 VALUE_BYTES = 4
+FILLER_BYTES = 2 << 10
+"""The largest extent of a filler value."""
 TTL_MS = 1 << 30
 """Longer than a schedule."""
 
@@ -67,6 +70,9 @@ class SimObjects:
             made = self.store.allocate_batch([bucket] * len(sizes), [b"-"] * len(sizes), sizes, now)
             self.store.abort_batch(item for item in made if isinstance(item, Object))
 
+    def top_up(self, now: int) -> None:
+        """Is called at each tick. These objects leave their free memory as it is."""
+
     def content(self, bucket: int) -> Content:
         items, value = self.store.objects(bucket, 0), self.store.value
         return {o.key: (int.from_bytes(value(o)), bool(o.expires_at)) for o in items}
@@ -89,3 +95,40 @@ class SimObjects:
         self.store.delete_batch([bucket] * len(items), list(items), now)
         made = [self._fill(bucket, k, v[0], DECIDED, TTL_MS * v[1]) for k, v in items.items() if v]
         self.store.commit_batch(filter(None, made), now)
+
+
+class FullObjects(SimObjects):
+    """A store without free memory, in which puts and copies get their room by eviction.
+
+    Filler values take all that is free. They lie in a bucket that no replica knows, and in the
+    batch pool, so they are evicted first, and a miss of any other key still proves a loss.
+    """
+
+    def __init__(self, buckets: int) -> None:
+        super().__init__(buckets + 1)
+        self._filler_bucket = buckets
+        self._numbers = count()
+        self._topped_up = False
+        self.store.open_bucket(buckets)
+        self.store.set_alone(buckets, 1)
+        self.store.buckets.remove(buckets)
+
+    def take(self, event: Event, now: int) -> None:
+        self._topped_up = False
+        super().take(event, now)
+
+    def evict(self, now: int) -> None:
+        self._topped_up = False
+        super().evict(now)
+
+    def top_up(self, now: int) -> None:
+        store, bucket = self.store, [self._filler_bucket]
+        while not self._topped_up:
+            size = min(store.stats().largest_free_bytes, FILLER_BYTES) - extent_bytes(0)
+            if size < 0:
+                break
+            key = b"%d" % next(self._numbers)
+            [item] = store.allocate_batch(bucket, [key], [size], now, flags=BATCH)
+            assert isinstance(item, Object), item
+            store.commit_batch([item], now)
+        self._topped_up = True

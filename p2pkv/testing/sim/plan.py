@@ -74,6 +74,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     of promises."""
     lull: range = range(0)
     """The times at which no client calls, so that nodes come to rest."""
+    full: bool = False
+    """Whether filler takes all free memory, so that puts have to evict it."""
     evictions: bool = False
     echoes: bool = False
     """Whether old messages come again when a bucket changes hands or is copied."""
@@ -101,6 +103,7 @@ def draw(rng: Random, seed: int) -> Plan:
         rebuild_ns=rng.choice([400, 10_000]) * MILLISECOND_NS,
         older=rng.choice([0, 2, 5]),
         lull=range(lull_ns, lull_ns + rng.choice([0, 0, 0, 0, FAULTS_NS // 2, HEALING_NS])),
+        full=True,
         evictions=rng.random() < 0.2,
         echoes=rng.random() < 0.3,
         ambushes=rng.random() < 0.3,
@@ -117,6 +120,7 @@ def draw_short(rng: Random, seed: int) -> Plan:
         fault_gap_ns=0,
         round_trips=seed % 16 == 0,
         rebuild_ns=SLOW_NS,
+        full=True,
         range_turns=True,
         short=True,
     )
