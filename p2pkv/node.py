@@ -75,6 +75,7 @@ from p2pkv.server.one_sided import Fabric, OneSided
 from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Session, Sessions
+from p2pkv.server.used_values import UsedValues
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
@@ -457,6 +458,9 @@ class Node:
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk
         )
+        self._used_values = UsedValues(
+            self._journal, self._anti_entropy, driver, lambda m: self._router.welcomes.of.get(m)
+        )
 
     def _compose_placement(self, authority: Authority) -> None:
         """What says in etcd where buckets belong."""
@@ -495,6 +499,7 @@ class Node:
             self._hot_lender.handlers,
             self._hot_holder.handlers,
             self._monitor.handlers,
+            self._used_values.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
             OneSided(self._fabric, self._sessions, self._store).handlers,
         ):
@@ -511,6 +516,7 @@ class Node:
             copier=self._copier,
             learning=self._learning,
             anti_entropy=self._anti_entropy,
+            used_values=self._used_values,
             listeners=self._listeners,
             frontend=self._frontend,
             handlers=self._handlers,
@@ -573,6 +579,7 @@ class Node:
                 self._reach.run(at_rest(4)),
                 self._replicator.run(),
                 self._anti_entropy.run(asyncio.sleep if eager else at_rest(COMPARING_STRETCH)),
+                self._used_values.run(at_rest(CHORES_STRETCH)),
                 self._scrub.run(),
                 self.liveness.run(),
                 self._link_prober.run(),

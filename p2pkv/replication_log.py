@@ -223,6 +223,10 @@ class Logs:
         """The object of each key that no operation is about to change. Eviction counts a use."""
         return list(self.call("settled", now, list(zip(buckets, keys, strict=True))))
 
+    def keep(self, places: Sequence[tuple[int, bytes]], now: int) -> bytes:
+        """Counts a use of each bucket and key, and returns the statuses of ``wire.Kept``."""
+        return bytes(self.call("keep", now, places))
+
     def submit(
         self,
         op: Op,

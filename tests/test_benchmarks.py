@@ -15,6 +15,7 @@ BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
 import advice  # noqa: E402
+import lost_node  # noqa: E402
 import replay  # noqa: E402
 import soak  # noqa: E402
 import targets  # noqa: E402
@@ -79,6 +80,15 @@ def test_a_replay_finds_more_with_a_disk_even_across_a_kill(tmp_path: Path, caps
     found = json.loads(capsys.readouterr().out)
     assert min(found["disk_share"], found["second_half_share"]) > found["memory_share"] > 0
     assert found["bytes_read"] > 0
+
+
+@pytest.mark.slow
+def test_a_node_is_killed_in_a_cluster_that_has_turned_over(tmp_path: Path, capsys) -> None:
+    trace = conversations(tmp_path / "trace", 600)
+    lost_node.main([f"--trace={trace}", "--json", "--block-bytes=64KiB", "--seconds=2"])
+    found = json.loads(capsys.readouterr().out)
+    assert found["turnovers"] >= 5
+    assert found["wrong"] == 0 < min(found["in_use"], found["hit_percent_after"])
 
 
 def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> None:

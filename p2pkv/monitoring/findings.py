@@ -22,6 +22,9 @@ from p2pkv.placement.records import View
 LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
 """Requests fail; they are at risk, or slower than need be; good to know."""
 NEARLY_FULL = 0.9
+MISSING_SHARE = 0.25
+"""Backups lack too much beyond this share of all objects in memory. Some lack is usual, since each
+node evicts unread values at its own pace. The alert P2pkvCopiesMissing has the same number."""
 SLOW_S, SLOW_TIMES = 0.02, 5
 """A slow node takes so long to answer a probe, and so many times as long as the others."""
 SLOW_ETCD_S = 0.1
@@ -243,10 +246,22 @@ def _copies(seen: Observation) -> Findings:
 
 
 def _values(seen: Observation) -> Findings:
-    if missing := sum(said.figure("copies_missing") for _, said in _each(seen)):
-        message = f"{counted(missing, 'value lacks', 'values lack')} a copy on a backup"
-        remedy = "usual in a full cache; with more `memory_limit_bytes` they are sent again"
-        yield Finding(NOTE, "copies", message, remedy)
+    in_use, found, missing, objects = (
+        sum(said.figure(name) for _, said in _each(seen))
+        for name in ("copies_in_use_missing", "copies_found_missing", "copies_missing", "objects")
+    )
+    remedy = "they die with their node; give all nodes the same `memory_limit_bytes`, or more"
+    if in_use:
+        message = (
+            f"{counted(in_use, 'value in use lacks', 'values in use lack')} a copy on a backup"
+        )
+        yield Finding(WARNING, "copies", message, remedy)
+    elif missing:
+        message = f"{counted(found or missing, 'value lacks', 'values lack')} a copy on a backup"
+        if found > MISSING_SHARE * objects:
+            yield Finding(WARNING, "copies", message, remedy)
+        else:
+            yield Finding(NOTE, "copies", message, "each is sent again when it is read")
     for node, said in _each(seen):
         if corrupt := said.figure("objects_corrupt_total"):
             message = f"{node} has dropped {counted(corrupt, 'corrupt value', 'corrupt values')}"

@@ -171,6 +171,8 @@ class Kind(IntEnum):
     SPARE = 84
     BORROW = 85
     LOANS = 86
+    USED = 87
+    KEPT = 88
 
 
 class Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -250,6 +252,8 @@ DISK = "disk"
 """The node has a disk tier, and takes OFFER."""
 HOT = "hot"
 """The node takes LEND."""
+USES = "uses"
+"""The node takes USED."""
 HOST = "host"
 """A number that all processes of the node's host have in common, in whichever container."""
 CLOCK_OFFSET = "clock_offset_ns"
@@ -824,6 +828,21 @@ class Dropped(Body, frozen=True):
     copies: Annotated[dict[Bucket, Count], Limit(max_length=BATCH_KEYS_MAX)]
 
 
+class Used(Body, frozen=True):
+    """Tells a backup with USES which values were used at their primary. Answered by KEPT."""
+
+    places: Annotated[list[tuple[Bucket, Key]], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class Kept(Body, frozen=True):
+    """What a backup has of the values in use."""
+
+    statuses: bytes
+    """One for each value; empty: all OK. MISS: it lacks the value. Any other: ask again."""
+    room: Size
+    """If it lacks any: the bytes that it can store without evicting a value in use."""
+
+
 class Lend(Body, frozen=True):
     """A busy primary asks a peer what it can spare. With ``offers``, that begins to borrow."""
 
@@ -935,6 +954,8 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.SPARE: Spare,
     Kind.BORROW: Borrow,
     Kind.LOANS: Loans,
+    Kind.USED: Used,
+    Kind.KEPT: Kept,
 }
 
 MUTATING = frozenset(

@@ -9,6 +9,8 @@ here, or that this node gave up when it was a backup and now has room for; if no
 all give it up. Everything goes through the log, so it takes its place among the writes of clients,
 and needs no rules of its own.
 
+Comparing evicts nothing for a copy. For values in use ``server/used_values.py`` does.
+
 Notes are of the memory. A node that has the same write on its disk does not lack it.
 """
 
@@ -16,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
@@ -53,7 +55,7 @@ ASKED_MAX = 16
 """How often a copy is asked for a note before it is left for another time."""
 RESEND_KEYS = 256
 RESEND_BYTES = 16 << 20
-"""Written again after one comparison, unless one value is more."""
+"""Written again at once, unless one value is more."""
 FETCH_KEYS = 64
 SPARE_SHARE = 32
 """One part in so many of the arena is no room: it is left for writes of clients."""
@@ -113,6 +115,12 @@ class AntiEntropy:
         """Copies that members in sync of this node's buckets are known to lack."""
         self._missing.retain(self.in_step())
         return self._missing.total
+
+    @property
+    def found_missing(self) -> int:
+        """Copies that those members lacked when each bucket was last compared."""
+        self._missing.retain(self.in_step())
+        return self._missing.found
 
     def _tell_lacking(self, bucket: int) -> None:
         self._replicas.by_bucket[bucket].note_lacking(self._missing.members(bucket), self._now())
@@ -225,8 +233,8 @@ class AntiEntropy:
                 wanted.update(found.missing, found.stale)
                 self._report(bucket, member, found, copies.stamps[member])
             await self._mend_extra(bucket, copies)
-            if wanted and self._resend(bucket, wanted, copies):
-                self._turns.doubt(bucket)
+            if wanted:
+                self._resend(bucket, wanted, copies)
         self._missing.set(bucket, missing)
         self._tell_lacking(bucket)
 
@@ -266,22 +274,32 @@ class AntiEntropy:
 
     # -- mending
 
-    def _resend(self, bucket: int, hashes: set[int], copies: Copies) -> bool:
-        """Write these objects again, as far as all copies have room. Whether any was."""
+    def _resend(self, bucket: int, hashes: set[int], copies: Copies) -> None:
+        """Write these objects again, as far as all copies have free memory."""
         answers = copies.answers.values()
         room = min(answer.room for answer in answers)
         largest = min(answer.largest for answer in answers)
-        now, sent, total = self._now(), 0, 0
-        for item in self._store.objects(bucket, now):
-            if key_hash(item.key) not in hashes or item.extent_bytes > min(room, largest):
-                continue
+        fitting: list[Object] = []
+        for item in self._store.objects(bucket, self._now()):
+            if key_hash(item.key) in hashes and item.extent_bytes <= min(room, largest):
+                fitting.append(item)
+                room -= item.extent_bytes
+        self.write_again(fitting)
+
+    def write_again(self, items: Iterable[Object]) -> set[int]:
+        """Writes the first of these objects to all copies again, and returns their buckets."""
+        buckets: set[int] = set()
+        sent = total = 0
+        for item in items:
             if sent == RESEND_KEYS or total >= RESEND_BYTES:
                 break
-            if self._is_whole(item) and self._journal.repair(bucket, item.key, item):
-                sent, total, room = sent + 1, total + item.size, room - item.extent_bytes
+            if self._is_whole(item) and self._journal.repair(item.bucket, item.key, item):
+                sent, total = sent + 1, total + item.size
+                buckets.add(item.bucket)
+                self._turns.doubt(item.bucket)
         self.resent_total += sent
         self.resent_bytes_total += total
-        return sent > 0
+        return buckets
 
     def _is_whole(self, item: Object) -> bool:
         """What is written again replaces every copy, also the good ones of a corrupt value."""

@@ -50,7 +50,7 @@ class Frontend:
         self._sessions = sessions
         self._cluster_view = cluster_view
         self._server = server
-        abilities = {wire.HINTS: 1, wire.DISK: int(bool(config.disk_path))}
+        abilities = {wire.HINTS: 1, wire.USES: 1, wire.DISK: int(bool(config.disk_path))}
         abilities[wire.HOT] = int(config.hot_copies)
         self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
         self._lending = Lending()

@@ -38,6 +38,7 @@ from p2pkv.server.one_sided import Fabric
 from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrub
 from p2pkv.server.sessions import Sessions
+from p2pkv.server.used_values import UsedValues
 from p2pkv.store.objects import Reason, StoreStats
 from p2pkv.store.store import Store
 from p2pkv.transport.guard import Refusal
@@ -59,6 +60,7 @@ class Metrics:
     copier: Copier
     learning: Learning
     anti_entropy: AntiEntropy
+    used_values: UsedValues
     listeners: Listeners
     frontend: Frontend
     handlers: Handlers
@@ -159,6 +161,8 @@ class Metrics:
         return {
             "copies_dropped_total": self.journal.copies_dropped,
             "copies_missing": self.anti_entropy.missing,
+            "copies_found_missing": self.anti_entropy.found_missing,
+            **self.used_values.figures(),
             "copies_compared_total": self.anti_entropy.compared_total,
             "copies_differing_total": self.anti_entropy.differing_total,
             "copies_stale_total": self.anti_entropy.stale_total,

@@ -137,6 +137,8 @@ class MissingCopies:
 
     def __init__(self) -> None:
         self._missing: dict[int, dict[Member, int]] = {}
+        self._found: dict[int, dict[Member, int]] = {}
+        """The same as of each bucket's last comparison."""
 
     def add(self, bucket: int, member: Member, count: int) -> None:
         """It gave up so many more."""
@@ -147,9 +149,10 @@ class MissingCopies:
         """So many each member lacks; others are none of this bucket's any more."""
         kept = {member: count for member, count in counts.items() if count}
         if kept:
-            self._missing[bucket] = kept
+            self._missing[bucket], self._found[bucket] = kept, dict(kept)
         else:
             self._missing.pop(bucket, None)
+            self._found.pop(bucket, None)
 
     def members(self, bucket: int) -> Collection[Member]:
         """Those that lack something."""
@@ -161,13 +164,23 @@ class MissingCopies:
 
     def retain(self, members: Mapping[int, Collection[Member]]) -> None:
         """Forget all but these buckets of ours and their members."""
-        for bucket, here in list(self._missing.items()):
-            others = members.get(bucket, ())
-            self.set(bucket, {m: n for m, n in here.items() if m in others})
+        for counts in (self._missing, self._found):
+            for bucket, here in list(counts.items()):
+                counts[bucket] = {
+                    m: n for m, n in here.items() if n and m in members.get(bucket, ())
+                }
+                if not counts[bucket]:
+                    del counts[bucket]
 
     @property
     def total(self) -> int:
         return sum(sum(here.values()) for here in self._missing.values())
+
+    @property
+    def found(self) -> int:
+        """The number that comparing has found. In a full cache ``total`` runs ahead of it, as the
+        primary soon evicts most of what a member gives up, and that is not subtracted."""
+        return sum(sum(here.values()) for here in self._found.values())
 
 
 DOUBTS = 3

@@ -60,6 +60,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "summary": Summary | None,
     "take_carried": list[Carried],
     "take_reads": tuple[int, list[Object | None]],
+    "take_uses": list[tuple[int, bytes]] | None,
     "take_losses": list[Loss] | None,
 }
 
@@ -272,6 +273,17 @@ class Store:
         """
         keys: list[bytes] | None = self._call("take_changes", bucket, int(watch))
         return keys
+
+    def take_uses(self, most: int) -> list[tuple[int, bytes]]:
+        """Returns bucket and key of objects that were used since they were last returned.
+
+        Buckets that are alone are left out. Each call goes on where the last one ended.
+        """
+        return self._call("take_uses", most) or []
+
+    def cold_bytes(self) -> int:
+        """Returns how many bytes can be stored without evicting a value that was read."""
+        return int(self._call("cold_bytes"))
 
     def take_losses(self) -> list[Loss]:
         """What was evicted for room, or corrupt, in buckets that are not alone."""

@@ -105,6 +105,26 @@ tests:
         exp_samples:
           - {labels: '{alertname="P2pkvUnderReplicated"}', value: 1}
 
+  - name: values in use lack a copy, then a few others, then many
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_objects{job="p2pkv",instance="a"}', values: 100x70}
+      - {series: 'p2pkv_copies_in_use_missing{job="p2pkv",instance="a"}', values: 1x19 0x50}
+      - {series: 'p2pkv_copies_found_missing{job="p2pkv",instance="a"}', values: 10x39 30x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="P2pkvCopiesMissing"}', value: 1}
+      - expr: *firing
+        eval_time: 39m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 56m
+        exp_samples:
+          - {labels: '{alertname="P2pkvCopiesMissing"}', value: 1}
+
   - name: a loss is told once, and passes
     interval: 1m
     input_series:

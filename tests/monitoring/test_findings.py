@@ -54,6 +54,7 @@ def trips(**to):
 LOST = {"without_etcd": True, "etcd_contact_age_s": 7}
 OFFERED = {"rates": {"refused_peers": 1, "wrong_keys": 1}}
 OTHER_KEY = Said(None, "no key in common", refuses=True, wants_key=True)
+LACKING = {"copies_missing": 5, "copies_found_missing": 2}
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
 EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2 copies"]
 
@@ -89,6 +90,9 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a={"metadata_bytes": 9, "metadata_limit_bytes": 10}), ["warning a evicts for"]),
         (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
         (seen(a={"copies_missing": 2}), ["note 2 values lack a copy"]),
+        (seen(a=LACKING | {"objects": 8}), ["note 2 values lack a copy"]),
+        (seen(a=LACKING | {"objects": 7}), ["warning 2 values lack a copy"]),
+        (seen(a={"copies_in_use_missing": 1}), ["warning 1 value in use lacks a copy"]),
         (seen(a={"objects_corrupt_total": 1}), ["warning a has dropped 1 corrupt value"]),
         (seen(a={"disk_errno": 28}), ["warning a has turned its disk off (ENOSPC)"]),
         (seen(a={"disk_over_budget": 1}), ["note a has used up its budget of writes"]),

@@ -73,6 +73,9 @@ struct p2pkv_block {
 /* Given key and bucket, fills in the rest. From memory, by 96 bits of hash. */
 P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *block, uint64_t now);
 
+/* Returns whether the block at this position goes so soon that a use should write it anew. */
+bool p2pkv_disk_is_old(struct p2pkv_disk *disk, uint64_t position);
+
 enum p2pkv_disk_answer {
     P2PKV_DISK_BEGUN,
     P2PKV_DISK_PRESENT, /* with this stamp, end and flags; if it is old, only for want of budget */

@@ -129,6 +129,13 @@ enum p2pkv_disk_answer p2pkv_disk_begin(Disk *disk, struct p2pkv_block *block, u
     return answer;
 }
 
+bool p2pkv_disk_is_old(Disk *disk, uint64_t position) {
+    lock(disk);
+    bool old = is_old(disk, position);
+    unlock(disk);
+    return old;
+}
+
 void p2pkv_disk_fill(Disk *disk, const struct p2pkv_block *block, const void *value) {
     uint64_t serial = serial_of(block->position);
     lock(disk);

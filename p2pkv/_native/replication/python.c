@@ -144,6 +144,18 @@ LOGS(settled) {
     }
 }
 
+LOGS(keep) {
+    uint64_t now = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        bool open = log_of(logs, key.bucket);
+        enum p2pkv_status status = open ? p2pkv_keep(c->store, &key, now) : P2PKV_MOVING;
+        give(c, status == P2PKV_MISS && p2pkv_is_under_way(logs, &key) ? P2PKV_MOVING : status);
+        if (rows % P2PKV_PREFETCHED == 0)
+            p2pkv_yield(c->store);
+    }
+}
+
 LOGS(submit) {
     uint64_t now = number(c), token = number(c), min_replicas = number(c);
     struct p2pkv_op op = {(enum p2pkv_op_kind)number(c)};

@@ -37,6 +37,7 @@ static bool take_mark(Store *store, uint32_t id, uint64_t now) {
     if (!read)
         return false;
     atomic_store_explicit(mark, 0, memory_order_relaxed);
+    uses_note_cleared(store, id, read);
     tier_admit(store, id);
     uint16_t written = store->records[id].written;
     return (uint16_t)(read - written) >= EARLY_S ||

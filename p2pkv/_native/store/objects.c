@@ -307,6 +307,7 @@ static void note_age(Store *store, uint32_t id, uint64_t now) {
     header_of(store, id)->written_at = store->now = now;
     store->records[id].written = p2pkv_second(now);
     atomic_store_explicit(&p2pkv_marks(store->index)[id], 0, memory_order_relaxed);
+    store->reported[id] = 0;
 }
 
 static void show_hot_copy(Store *store, uint32_t id, uint32_t old) {

@@ -4,7 +4,7 @@
 /*
  * What the files of the store share. From the bottom up: table.c (numbers, keys, chains),
  * extents.c, expiry.c, order.c, stack.c, curve.c, objects.c (coming and going), compaction.c,
- * eviction.c, put.c, hot.c. For the disk: tier.c, writer.c, loads.c.
+ * eviction.c, put.c, hot.c, uses.c. For the disk: tier.c, writer.c, loads.c.
  *
  * Every extent of the arena, free or not, has a number: that of its entry in the index and of its
  * private record.
@@ -138,6 +138,8 @@ struct p2pkv_store {
     struct p2pkv_entry *entries;
     struct record *records;
     uint32_t *heap, *heap_at; /* `heap_at` by number: no pages where nothing expires */
+    uint16_t *reported;       /* By number, the mark that backups were told of last. */
+    uint32_t uses_swept;      /* The number that `p2pkv_take_uses` looked at last. */
     struct bucket *buckets;
     int fd;
     uint64_t index_at;
@@ -351,6 +353,11 @@ uint64_t hot_room(const Store *store);
 uint16_t hot_renew(Store *store, uint32_t id, uint64_t until);
 /* Takes the array. */
 void hot_set_lent(Store *store, uint32_t *hashes, size_t count);
+
+/* -- uses.c */
+
+/* Eviction has cleared this mark. If backups have not heard of it, the next sweep tells them. */
+void uses_note_cleared(Store *store, uint32_t id, uint16_t mark);
 
 /* -- tier.c */
 

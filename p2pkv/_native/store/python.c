@@ -153,6 +153,14 @@ METHOD(removals) {
     p2pkv_add_removals(store, since, number(c), &c->out);
 }
 
+METHOD(take_uses) {
+    p2pkv_take_uses(store, number(c), &c->out);
+}
+
+METHOD(cold_bytes) {
+    give(c, p2pkv_cold_bytes(store));
+}
+
 METHOD(take_losses) {
     p2pkv_take_losses(store, &c->out);
 }

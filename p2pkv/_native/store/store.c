@@ -8,13 +8,13 @@
 enum { SPINS = 2000, YIELDS = 200 };
 
 _Static_assert(sizeof(struct record) + sizeof(struct p2pkv_entry) + sizeof(struct p2pkv_chain) +
-                       sizeof(uint16_t) + 2 * sizeof(uint32_t) <= P2PKV_METADATA,
+                       2 * sizeof(uint16_t) + 2 * sizeof(uint32_t) <= P2PKV_METADATA,
                "an object is charged what it costs");
 
-/* Of records, heap and departures: address space for all there may be, so none is ever copied. */
+/* The private arrays have address space for all there may be, so none is ever copied. */
 static size_t private_bytes(const Store *store) {
     size_t entries = p2pkv_store_layout(&store->options).entries;
-    return entries * (sizeof(struct record) + 2 * sizeof(uint32_t)) +
+    return entries * (sizeof(struct record) + 2 * sizeof(uint32_t) + sizeof(uint16_t)) +
            DEPARTURES * sizeof(struct departure);
 }
 
@@ -36,6 +36,7 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
     store->heap = (void *)(store->records + store->index->layout.entries);
     store->heap_at = store->heap + store->index->layout.entries;
     store->departures = (void *)(store->heap_at + store->index->layout.entries);
+    store->reported = (void *)(store->departures + DEPARTURES);
     return store;
 }
 

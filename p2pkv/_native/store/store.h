@@ -262,6 +262,17 @@ void p2pkv_add_summary(const struct p2pkv_store *store, uint32_t bucket, struct 
 void p2pkv_add_stamps(const struct p2pkv_store *store, uint32_t bucket, uint32_t bits,
                       uint32_t number, struct p2pkv_packer *out);
 
+/* -- uses, which a primary passes to its backups */
+
+/* Adds (bucket, key) of up to `most` objects that were used since they were added last, in buckets
+ * that are not alone. Each call goes on where the last one ended. Yields. */
+void p2pkv_take_uses(struct p2pkv_store *store, uint64_t most, struct p2pkv_packer *out);
+/* Marks a value that was used at its primary. Returns OK, MISS, or DEFERRED if it is only in a block
+ * that the disk will soon give up. */
+enum p2pkv_status p2pkv_keep(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
+/* Returns the bytes that are free, or hold unread values that are next in turn for eviction. */
+uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store);
+
 /* -- keys in order */
 
 /* The keys of a bucket that start with `prefix`, up to `last` unless that is empty. */

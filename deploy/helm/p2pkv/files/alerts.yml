@@ -66,6 +66,18 @@ groups:
           description: >-
             Start the nodes or mend the links that `p2pkv status` names, and stop no other node.
 
+      - alert: P2pkvCopiesMissing
+        # Some unread values always lack a copy, since each node evicts at its own pace.
+        expr: >-
+          sum by (job) (p2pkv_copies_in_use_missing) > 0
+          or sum by (job) (p2pkv_copies_found_missing) > 0.25 * sum by (job) (p2pkv_objects)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} values of {{ $labels.job }} lack a copy on a backup"
+          description: >-
+            Give all nodes the same `memory_limit_bytes`, or more, and stop no node until then.
+
       - alert: P2pkvBucketsLost
         # Every node counts those of the whole cluster.
         expr: max by (job) (increase(p2pkv_buckets_reset_total[15m])) > 0

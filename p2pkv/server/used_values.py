@@ -1,0 +1,193 @@
+"""Makes backups keep the values that are used at their primary.
+
+Only the copy that is read gets a reference bit, so left alone a backup would evict exactly what its
+primary keeps. A few times a second the primary therefore sweeps its bits (``_native/store/uses.c``)
+and sends the keys to the backups, which set their own. Every kind of read sets the same bit, and
+none does any more work for this.
+
+A backup answers which of the values it lacks, and how many bytes it has that are free or unread.
+The primary writes so many again through the log, and the backup evicts for them as for any put. So
+a repair displaces colder values, and a backup that holds only values in use is left alone.
+
+All of this is advice to eviction. A message that is lost or late changes no answer to a client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from p2pkv import clock
+from p2pkv.errors import ProtocolError
+from p2pkv.membership.rhythm import Pause
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply, Request
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind, Status
+from p2pkv.replicas.anti_entropy import ANSWER_TIMEOUT_NS, AntiEntropy, Peers
+from p2pkv.replicas.state_machine import Journal
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.sessions import Session
+from p2pkv.store.loads import Place
+from p2pkv.store.objects import Object, extent_bytes
+from p2pkv.types import Member
+
+SWEEP_S = 0.25
+"""The time between two sweeps."""
+SWEEP_KEYS = 2048
+"""A sweep takes so many keys that were read, and as many of those that are unconfirmed."""
+UNCONFIRMED_MAX = 8 * SWEEP_KEYS
+"""So many unconfirmed keys are remembered. Any other comes up again with its next read."""
+IN_USE_NS = 60 * clock.SECOND_NS
+"""For so long after its last read a value counts as in use."""
+LACKING_ANSWERS = 2
+"""A value counts as lacking a copy after so many answers in a row, as the first starts a repair."""
+
+
+class _Use(NamedTuple):
+    read_ns: int
+    misses: int = 0
+    """The number of answers in a row in which a backup lacked the value."""
+
+
+class UsedValues:
+    """Both sides: what a primary tells, and what its backups answer.
+
+    ``welcomes`` has the greeting of each member that this node has talked to.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        anti_entropy: AntiEntropy,
+        driver: Peers,
+        welcomes: Callable[[Member], wire.Welcome | None],
+        now: Callable[[], int] = clock.monotonic,
+    ) -> None:
+        self.told_total = 0
+        self._journal = journal
+        self._store = journal.store
+        self._anti_entropy = anti_entropy
+        self._driver = driver
+        self._welcomes = welcomes
+        self._now = now
+        self._unconfirmed: dict[Place, _Use] = {}
+        """Values in use that some backup has not said it has, in the order of their next turn."""
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.USED: self._on_used}
+
+    def figures(self) -> dict[str, float]:
+        lacking = sum(use.misses >= LACKING_ANSWERS for use in self._unconfirmed.values())
+        return {"copies_in_use_missing": lacking, "copies_uses_told_total": self.told_total}
+
+    # -- as primary
+
+    async def run(self, dawdle: Pause) -> None:
+        """Sweeps until cancelled. ``dawdle`` is the longer pause while nothing is read."""
+        while True:
+            await (asyncio.sleep if await self.sweep() else dawdle)(SWEEP_S)
+
+    async def sweep(self) -> bool:
+        """Tells the backups of one batch of uses, and repairs. Returns whether there were any."""
+        if not self._journal.replicas.shared:
+            self._unconfirmed.clear()
+            return False
+        now = self._now()
+        again = list(islice(self._unconfirmed, SWEEP_KEYS))
+        places = list(dict.fromkeys(again + (read := self._store.take_uses(SWEEP_KEYS))))
+        if not places:
+            return False
+        unanswered, lacking, room = await self._tell(places)
+
+        before = {p: self._unconfirmed.pop(p) for p in self._unconfirmed.keys() & places}
+        just_read, open_places = set(read), [p for p in places if p in lacking or p in unanswered]
+        buckets, keys = [bucket for bucket, _ in open_places], [key for _, key in open_places]
+        wanted: list[tuple[Object, list[Member]]] = []
+        for place, item in zip(
+            open_places, self._store.find_batch(buckets, keys, now), strict=True
+        ):
+            use = before.get(place, _Use(now))
+            use = _Use(now if place in just_read else use.read_ns, use.misses + (place in lacking))
+            if item is None or now - use.read_ns > IN_USE_NS:
+                continue
+            if len(self._unconfirmed) < UNCONFIRMED_MAX:
+                self._unconfirmed[place] = use
+            if place in lacking:
+                wanted.append((item, lacking[place]))
+        self._repair(wanted, room)
+        return True
+
+    async def _tell(
+        self, places: Sequence[Place]
+    ) -> tuple[set[Place], dict[Place, list[Member]], dict[Member, int]]:
+        """Returns the places that are to be told again, who lacks which, and each backup's room.
+
+        A backup that has not said yet what it can do is only greeted, and an older one is left out.
+        """
+        in_step = self._anti_entropy.in_step()
+        told: dict[Member, list[Place]] = defaultdict(list)
+        for place in places:
+            for member in in_step.get(place[0], ()):
+                told[member].append(place)
+        requests: dict[Member, Request] = {}
+        for member, theirs in told.items():
+            if (welcome := self._welcomes(member)) is None:
+                requests[member] = Request(member, Kind.PING, wire.Empty())
+            elif welcome.limits.get(wire.USES):
+                requests[member] = Request(member, Kind.USED, wire.Used(theirs))
+                self.told_total += len(theirs)
+        unanswered: set[Place] = set()
+        lacking: dict[Place, list[Member]] = {}
+        room: dict[Member, int] = {}
+        deadline = self._now() + ANSWER_TIMEOUT_NS
+        replies = await self._driver.exchange(list(requests.values()), deadline) if requests else []
+        for member, reply in zip(requests, replies, strict=True):
+            if not isinstance(reply, Reply) or reply.kind != Kind.KEPT:
+                unanswered.update(told[member])
+                continue
+            room[member] = reply.body.room
+            for place, status in zip(told[member], reply.body.statuses, strict=False):
+                if status == Status.MISS:
+                    lacking.setdefault(place, []).append(member)
+                elif status:
+                    unanswered.add(place)
+        return unanswered, lacking, room
+
+    def _repair(
+        self, wanted: Sequence[tuple[Object, list[Member]]], room: dict[Member, int]
+    ) -> None:
+        """Writes values again, each if one of the backups that lack it has the room."""
+        fitting: list[Object] = []
+        for item, members in wanted:
+            if any(item.extent_bytes <= room[member] for member in members):
+                fitting.append(item)
+                for member in members:
+                    room[member] -= item.extent_bytes
+        for bucket in self._anti_entropy.write_again(fitting):
+            self._journal.copied(bucket)  # pins do not pass to the objects that copies got anew
+
+    # -- as backup
+
+    def _on_used(self, session: Session, body: wire.Used, frames: Frames, now: int) -> Response:
+        if session.member is None:
+            raise ProtocolError("only nodes tell which values are used")
+        statuses = self._journal.logs.keep(body.places, now)
+        if Status.DEFERRED in statuses:
+            rows = zip(body.places, statuses, strict=True)
+            self._renew([place for place, status in rows if status == Status.DEFERRED], now)
+        room = self._store.cold_bytes() if Status.MISS in statuses else 0
+        return Kind.KEPT, wire.Kept(statuses if any(statuses) else b"", room), ()
+
+    def _renew(self, places: Sequence[Place], now: int) -> None:
+        """Loads blocks that the disk is about to give up: it writes them anew, as after a read."""
+        store = self._store
+        found = store.presence([bucket for bucket, _ in places], [key for _, key in places], now)
+        sizes = {place: there.size for place, there in zip(places, found, strict=True) if there}
+        if store.tier and sizes:
+            store.take_pages(sum(map(extent_bytes, sizes.values())))
+            store.tier.loads.ask(sizes, None, now)

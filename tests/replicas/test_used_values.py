@@ -1,0 +1,170 @@
+"""Backups keep the values that are used at their primary, and get back those that they lack."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from nodeside import KIB, MIB, A, B
+from replicating import keys_in
+from test_anti_entropy import Compared, lose
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.protocol import wire
+from p2pkv.protocol.wire import Kind
+from p2pkv.server.used_values import IN_USE_NS, UsedValues
+
+VALUE = b"v" * 3000
+FITTING = 64 * KIB // 3072
+"""So many values the backup has room for."""
+USED = keys_in(0, 6, "used")
+K = USED[0]
+
+
+class Told(Compared):
+    """A serves bucket 0, and has much more memory than its backup B."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        super().__init__(stack, sizes={A: MIB, B: 64 * KIB})
+        self.welcome: Any = SimpleNamespace(limits={wire.USES: 1})
+        self.used = {
+            me: UsedValues(
+                node.journal, self.sides[me], self.peers[me], self._welcome_of, lambda: self.now
+            )
+            for me, node in self.nodes.items()
+        }
+        for me, node in self.nodes.items():
+            node.handlers.answer_also(self.used[me].handlers)
+
+    def _welcome_of(self, member: object) -> Any:
+        return self.welcome
+
+    def write_values(self, keys: Sequence[bytes], **options: Any) -> None:
+        for key in keys:
+            self[A].put(key, value=VALUE, **options)
+            self.replicate()
+        self.settle()
+
+    def read(self, *keys: bytes) -> None:
+        """Reads them in a second in which they were not read yet."""
+        for _ in range(50):
+            self.tick(SECOND_NS // 50)
+        assert self[A].get(*keys) == [VALUE] * len(keys)
+
+    def sweep(self, times: int = 1) -> None:
+        for _ in range(times):
+            asyncio.run(self.used[A].sweep())
+            self.settle()
+
+    @property
+    def lacking(self) -> float:
+        return self.used[A].figures()["copies_in_use_missing"]
+
+
+@pytest.fixture
+def cluster() -> Iterator[Told]:
+    with ExitStack() as stack, Told(stack) as cluster:
+        cluster.start(A, B)
+        yield cluster
+
+
+def test_a_backup_keeps_what_is_read_while_its_memory_turns_over(cluster: Told) -> None:
+    cluster.write_values(USED)
+    others = keys_in(0, 5 * FITTING, "once")
+    for at in range(0, len(others), 5):
+        cluster.read(*USED)
+        cluster.sweep()
+        cluster.write_values(others[at : at + 5])
+    assert cluster[B].keys() >= set(USED)
+    assert others[0] not in cluster[B].content()
+    assert cluster.sides[A].resent_total == 0
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 600_000])
+def test_a_copy_that_was_evicted_comes_back_in_place_of_a_colder_one(
+    cluster: Told, ttl_ms: int
+) -> None:
+    cluster.write_values(USED, ttl_ms=ttl_ms)
+    cluster.write_values(keys_in(0, FITTING, "once"))
+    assert cluster[B].keys().isdisjoint(USED)
+    cluster.read(*USED)
+    cluster.sweep(3)
+    assert cluster[B].keys() >= set(USED)
+    assert (cluster.sides[A].resent_total, cluster.lacking) == (len(USED), 0)
+
+
+def test_a_backup_full_of_values_in_use_is_left_alone_and_the_rest_is_counted(
+    cluster: Told,
+) -> None:
+    keys = keys_in(0, FITTING + 9)
+    cluster.write_values(keys)
+    cluster.read(*keys)
+    cluster.sweep(3)
+    assert (cluster.sides[A].resent_total, cluster.lacking) == (0, 9)
+    cluster[A].delete(*keys[:4])
+    cluster.settle()
+    cluster.sweep()
+    assert cluster.lacking == 5
+    cluster.now += IN_USE_NS
+    asyncio.run(cluster.used[A].sweep())
+    assert cluster.lacking == 0
+
+
+def test_a_read_is_told_once_and_also_if_eviction_has_cleared_its_mark(cluster: Told) -> None:
+    cluster.write_values(USED)
+    cluster.read(K)
+    cluster[A].evict(USED[1])
+    cluster.sweep(3)
+    assert cluster.used[A].told_total == 1
+
+
+def test_a_use_is_told_again_if_the_message_was_lost(cluster: Told) -> None:
+    cluster.write_values(USED)
+    lose(cluster[B], K)
+    cluster.read(K)
+    cluster.peers[A].lost = {Kind.USED}
+    cluster.sweep()
+    assert K not in cluster[B].content()
+    cluster.peers[A].lost = set()
+    cluster.sweep()
+    assert K in cluster[B].content()
+
+
+def test_a_value_that_the_backup_has_yet_to_commit_is_not_sent_twice(cluster: Told) -> None:
+    cluster[A].put(K, value=VALUE)
+    cluster.replicate()
+    assert cluster[A].get(K) == [VALUE]
+    assert K not in cluster[B].content()
+    cluster.sweep(2)
+    assert (cluster.sides[A].resent_total, cluster.used[A].told_total) == (0, 2)
+
+
+def test_a_value_that_is_written_again_stays_pinned(cluster: Told) -> None:
+    cluster.write_values([K])
+    cluster[A].ask(Kind.PIN, wire.Pin([K], 600_000))
+    cluster.settle()
+    lose(cluster[B], K)
+    cluster.read(K)
+    cluster.sweep()
+    cluster[B].evict(K)
+    assert K in cluster[B].content()
+
+
+def test_an_older_backup_is_told_nothing(cluster: Told) -> None:
+    cluster.welcome.limits.clear()
+    cluster.write_values(USED)
+    cluster.read(*USED)
+    cluster.sweep(2)
+    assert cluster.used[A].told_total == 0
+
+
+def test_only_nodes_tell_of_uses_and_any_bucket_is_answered(cluster: Told) -> None:
+    body = wire.Used([(3, K), (60_000, K)])
+    refused: Any = cluster[B].ask(Kind.USED, body)
+    assert refused[0] == Kind.ERROR
+    answer: Any = cluster[B].ask(Kind.USED, body, [], cluster._links[B, A])
+    assert list(answer[1].statuses) == [wire.Status.MOVING] * 2
