@@ -16,7 +16,8 @@ import time
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, nullcontext
 from itertools import accumulate
 from pathlib import Path
 from random import Random
@@ -34,6 +35,7 @@ from p2pkv.testing.faultplan import OF_LINKS, FaultKind, plan
 from p2pkv.testing.faults import inject
 from p2pkv.testing.history import Record, Recorder
 from p2pkv.testing.observer import Observer
+from p2pkv.testing.pressure import Pressure
 from p2pkv.testing.probe import quantiles
 from p2pkv.testing.recording import RecordedClient
 from p2pkv.testing.rounds import Injected, Scene
@@ -78,6 +80,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     within_s: float = 0.0
     """A round is late if a probed bucket takes longer to acknowledge a write; one round in
     ROUNDS_FOR_ONE_LATE may be. 0: times are reported and not judged."""
+    full: bool = False
+    """Whether the stores are filled first and turned over throughout; see ``pressure``. Each needs
+    64 MiB or more, and what else the cluster holds is evicted."""
 
     def __post_init__(self) -> None:
         for name, low, high in _LIMITS:
@@ -131,7 +136,8 @@ class Report(msgspec.Struct, kw_only=True):
     """Registers whose history nothing explains."""
     undecided: int
     evicted: int
-    """Objects that made room for others; if any did, a miss proves nothing."""
+    """Objects that made room for others; if any did, a miss proves nothing, unless ``Plan.full``
+    has kept the judged keys in use."""
     first_ack_after_kill_s: dict[str, Any]
     """From SIGKILL to the first acknowledged write, over buckets whose primary was killed."""
     first_read_after_kill_s: dict[str, Any]
@@ -227,7 +233,8 @@ class Session:
             )
             if not scene.whole(START_TIMEOUT_S):
                 raise TimeoutError(_told(scene.lacking()))
-            failures = self._load(scene, jobs, kv)
+            with self._pressure() if self._plan.full else nullcontext():
+                failures = self._load(scene, jobs, kv)
             self._watch.say("the final reading of every key")
             unread = self._audit(kv)
             self._count_evictions(kv)
@@ -235,6 +242,22 @@ class Session:
         return self._report(self._done, failures + unread)
 
     # -- load and faults
+
+    @contextmanager
+    def _pressure(self) -> Iterator[None]:
+        """Fills the stores, and turns them over until the load ends."""
+        self._watch.say("filling the stores")
+        with self._client(read="primary") as kv, _recorder(self._directory, "pressure") as recorder:
+            recorded = RecordedClient(kv, recorder, self._plan.timeout_s)
+            pressure = Pressure(kv, recorded, self._observer.replication_factor())
+            pressure.fill()
+            with ThreadPoolExecutor(1) as thread:
+                running = thread.submit(pressure.run, self._stopped)
+                try:
+                    yield
+                finally:
+                    self._stopped.set()
+                running.result()
 
     def _load(self, scene: Scene, jobs: list[Job], kv: Client) -> list[str]:
         """Clients at work, and all faults; what went wrong with the harness itself."""
@@ -307,8 +330,8 @@ class Session:
         count = sum(self._plan.faults.values())
         return max(0.3, min(5.0, self._plan.seconds / (count + 1) / 4))
 
-    def _client(self) -> Client:
-        config = self._target.client_config(timeout_s=self._plan.timeout_s)
+    def _client(self, **changes: Any) -> Client:
+        config = self._target.client_config(timeout_s=self._plan.timeout_s, **changes)
         return Client.from_config(config)
 
     # -- afterwards
@@ -341,7 +364,7 @@ class Session:
     def _report(self, done: list[Injected], failures: list[str]) -> Report:
         records = list(history.read(self._directory))
         evicted = int(sum(self._evicted.values()))
-        verdict = judge.judge(history.by_key(records), evicted=evicted > 0)
+        verdict = judge.judge(history.by_key(records), evicted=evicted > 0 and not self._plan.full)
         seconds = (self._ended_ns - self._began_ns) / 1e9
         load = sum(self._began_ns <= r.called < self._ended_ns for r in records)
         rate = load / seconds

@@ -83,6 +83,9 @@ def failover(
     fast: Annotated[
         bool, typer.Option("--fast", help="Short deadlines, as in tests.", rich_help_panel=_OWN)
     ] = False,
+    full: Annotated[
+        bool, typer.Option(help="Keep the stores full, and evicting.", rich_help_panel=_OWN)
+    ] = True,
     etcd: Annotated[
         str, typer.Option(metavar="URL,...", help="Its etcd.", rich_help_panel=_YOURS)
     ] = "",
@@ -112,6 +115,7 @@ def failover(
         fault_s_max=longest,
         fault_s=lasting,
         within_s=within,
+        full=full and not etcd,
     )
     if hosts or rounds:
         _check_hosts(hosts, nodes, etcd)
@@ -143,7 +147,7 @@ def failover(
                 fast=fast,
                 min_in_sync=min_in_sync,
                 bucket_count=buckets,
-                memory_limit_bytes=256 * MiB,
+                memory_limit_bytes=(64 if full else 256) * MiB,
             )
             report = _run_own(wanted, own, _made(history), watch)
     if as_json:

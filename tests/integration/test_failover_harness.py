@@ -73,10 +73,11 @@ def test_what_one_copy_survives_is_found_to_be_survived() -> None:
 
 @pytest.mark.slow
 def test_with_two_copies_a_kill_loses_nothing() -> None:
-    report = hurt("kill=2", replicas=2)
+    report = hurt("kill=2", replicas=2, full=True)
     assert report.passed, report.reasons
     assert report.faults == {"kill": 2}
     assert report.replicas == 2
+    assert report.evicted > 0
     assert report.first_ack_after_kill_s["count"] > 0
 
 
