@@ -24,6 +24,8 @@ PORTIONS = 16
 """So many portions of filler turn the memory over."""
 PAUSE_S = 1.0
 """The time between two portions."""
+FILL_TIMEOUT_S = 60.0
+"""The timeout of each put before the load begins, when a slow one is no finding."""
 GENERATIONS_KEPT = 8
 """Older registers are read a last time and deleted, or they would fill the memory in a long run."""
 
@@ -40,7 +42,7 @@ class Pressure:
 
     def fill(self) -> None:
         """Fills every store before the load begins. Raises P2PKVError."""
-        self._write(self._capacity_bytes * 3 // 2)
+        self._write(self._capacity_bytes * 3 // 2, FILL_TIMEOUT_S)
 
     def run(self, stopped: threading.Event) -> None:
         """Turns the memory over until ``stopped`` is set."""
@@ -51,10 +53,10 @@ class Pressure:
             except P2PKVError:
                 continue  # a fault is under way, and the recorded clients show what it does
 
-    def _write(self, size: int) -> None:
+    def _write(self, size: int, timeout_s: float | None = None) -> None:
         for _ in range(1 + size // (BATCH * len(FILLER_VALUE))):
             keys = [f"{FILLER}{next(self._numbers)}" for _ in range(BATCH)]
-            self._kv.batch_put(dict.fromkeys(keys, FILLER_VALUE))
+            self._kv.batch_put(dict.fromkeys(keys, FILLER_VALUE), timeout=timeout_s)
 
     def _use_judged_keys(self) -> None:
         prefixes = REGISTER, BLOCK, probe.PREFIX
