@@ -34,7 +34,9 @@ from p2pkv.disk.folders import MARKS, SEGMENTS, forget, open_disk
 BUCKETS, PAGE, KEY, HEAD = 1024, 4096, 64, 128
 READERS, PREFIX_BLOCKS, SET_BYTES = 16, 32, 1 << 30
 
-opened = partial(open_disk, cluster="benchmark", node_id="benchmark", buckets=BUCKETS)
+opened = partial(
+    open_disk, cluster="benchmark", node_id="benchmark", buckets=BUCKETS, index_limit_bytes=1 << 60
+)
 
 
 def fabricate(folder: Path, shape: Shape, size: int) -> int:

@@ -289,6 +289,10 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """At most so much is written to each drive."""
     disk_writes_per_day: Annotated[float, Limit(ge=0, le=1e6)] = 3.0
     """How often disk_limit may be written in a day, as drives are rated; 0: without a bound."""
+    disk_index_limit_bytes: Bytes = 0
+    """Memory for the disk's index, at 48 bytes a block; 0: disk_limit / 1024, at least 128 MiB."""
+    disk_wipe: bool = False
+    """Whether to empty a disk tier whose blocks cannot be kept, such as another cluster's."""
 
     # -- sessions
     session_ttl_s: Positive = 30.0

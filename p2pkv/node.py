@@ -12,7 +12,7 @@ import logging
 import random
 import secrets
 from collections.abc import Coroutine, Iterable
-from contextlib import aclosing, closing, nullcontext
+from contextlib import aclosing, closing, nullcontext, suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
@@ -89,6 +89,8 @@ from p2pkv.types import Member, NodeId
 log = logging.getLogger("p2pkv.node")
 
 HOUSEKEEPING_S = 0.1
+FAREWELL_S = 2.0
+"""A node that ends waits so long for each answer of etcd."""
 CHORES_STRETCH, COMPARING_STRETCH = 20, 80
 """So many times longer these wait on a node that rests."""
 CONTACTS_PER_LIMIT = 4
@@ -115,6 +117,7 @@ class Node:
         self._random = random.Random()
         self._stopping = asyncio.Event()
         self._ended = False
+        self._may_wipe = config.disk_wipe
         self._renewed = asyncio.Event()
         self._ready: asyncio.Future[None] | None = None
         self._main: asyncio.Task[None] | None = None
@@ -151,10 +154,11 @@ class Node:
 
         Returns whether that was reached; False after ``timeout_s`` (default: drain_timeout_s) or
         when there is nobody to take them. Nodes that are away, and did not leave in order, are
-        waited for.
+        waited for. It is False, too, if the others could not take every value.
         """
         limit = self.config.drain_timeout_s if timeout_s is None else timeout_s
-        return await self._draining.drain(limit)
+        before = self._copier.left_behind_total
+        return await self._draining.drain(limit) and self._copier.left_behind_total == before
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -178,6 +182,7 @@ class Node:
                 if given is not None or self._ended:
                     raise
                 log.warning("%s", e)
+                self._may_wipe = True  # the blocks are of the cluster that has given way
                 self._stopping.clear()
                 self._renewed.clear()
 
@@ -249,7 +254,9 @@ class Node:
         config = self.config
         told = await authority.disks.testimony(config.node_id) if config.disk_path else None
         self._disk_is_witnessed = told is not None
-        return await asyncio.to_thread(disk_of, config, meta.fingerprint, meta.bucket_count, told)
+        return await asyncio.to_thread(
+            disk_of, config, meta.fingerprint, meta.bucket_count, told, self._may_wipe
+        )
 
     def _make_store(self, meta: Meta, arena: Arena, disk: Disk | None) -> Store:
         config = self.config
@@ -307,9 +314,22 @@ class Node:
                         await _quietly(self._disk_witness.take_receipt())
             finally:
                 await _quietly(authority.resign())
-                await _quietly(authority.deregister())
+                reached = await _quietly(authority.deregister())
+            last = await self._last_records(authority) if reached and self._store.tier else {}
         finally:
             listeners.close()
+        if self._store.tier:
+            self._replicas.bequeath(last, clock.monotonic())
+
+    async def _last_records(self, authority: Authority) -> News:
+        """Returns the records as this node ends. A bucket may have come to it a moment ago."""
+        known = self._cluster_view.view
+        with suppress(P2PKVError, TimeoutError):
+            async with asyncio.timeout(FAREWELL_S):
+                view = await authority.load()
+            if (view.meta, view.history) == (known.meta, known.history):
+                return {b: v for b, v in view.buckets.items() if b < self._store.bucket_count}
+        return {}
 
     # -- the parts. A lambda stands for one that is made later than the part that calls it.
 
@@ -639,6 +659,8 @@ class Node:
             self._sessions.reap(now)
             self._handlers.sharing.quarantine.reap(now)
             self._listeners.data.drop_stalled(now)
+            if self._store.tier:
+                self._store.tier.log_recovery(now)
             self._open_gates()
             await self._rhythm.pause(HOUSEKEEPING_S, stretch)
 
@@ -759,10 +781,12 @@ class _Refounded(Conflict):
     """The cluster that this node is in has given way to another one of the same name."""
 
 
-async def _quietly(ending: Coroutine[Any, Any, None]) -> None:
-    """Say good-bye to etcd, if it is there."""
+async def _quietly(ending: Coroutine[Any, Any, None]) -> bool:
+    """Say good-bye to etcd, if it is there; returns whether it was."""
     try:
-        async with asyncio.timeout(2.0):
+        async with asyncio.timeout(FAREWELL_S):
             await ending
     except (P2PKVError, TimeoutError) as e:
         log.info("could not tell etcd: %s", e)
+        return False
+    return True

@@ -552,6 +552,17 @@ class Replica:
             self.active = True
             self._changed(now)
 
+    def bequeath(self, now: int) -> None:
+        """Lets the disk count for the next life, though this primary stops before it has served.
+
+        It has prepared all that earlier primaries have acknowledged (I5), and they can acknowledge
+        no more without it. So it commits that alone, as it would have done with the others (I9).
+        The node must take no message and no request any more.
+        """
+        if self.tenure and not (self.active or self.inferior):
+            self.log.commit(self.log.last, now)
+            self.log.note_epoch(self.tenure)
+
     @property
     def _bound(self) -> bool:
         """Nothing may be committed that an eligible member does not have (invariant I15)."""

@@ -22,9 +22,10 @@ Folders = Annotated[list[str], typer.Argument(metavar="FOLDER...", help="The nod
 
 
 def check(paths: Folders, *, as_json: Json = False) -> None:
-    """Read every block, and drop those that fail their checksums. Code 1 if there were any.
+    """Read every block, and drop those that fail their checksums. Code 1 for any damage.
 
-    With --json, as for compact: {"blocks", "value_bytes", "corrupt", "taken_bytes"}.
+    With --json, as for compact: {"blocks", "value_bytes", "corrupt", "taken_bytes", "damaged",
+    "opening"}.
     """
     from p2pkv.disk import upkeep
 
@@ -62,16 +63,19 @@ def _run(job: Callable[[Disk, int], None], paths: Sequence[str], as_json: bool) 
     from p2pkv.disk import folders
 
     with progress("reading all blocks"), closing(folders.open_as_it_is(paths)) as disk:
+        opening, losses = f"The disk tier {folders.in_words(disk)}.", disk.losses()
         job(disk, clock.monotonic())
         told = disk.figures()
     if told.error:
         raise Failure(f"{disk.name}: {os.strerror(told.error)}")
     taken = folders.taken_bytes(paths)
+    damaged = bool(told.corrupt or losses.damaged_marks or losses.no_header or losses.failed)
     if as_json:
         counts = {name: getattr(told, name) for name in ("blocks", "value_bytes", "corrupt")}
-        print_json(counts | {"taken_bytes": taken})
+        print_json(counts | {"taken_bytes": taken, "damaged": damaged, "opening": opening})
     else:
+        print(opening)
         print(f"{told.blocks} sound blocks of {size(told.value_bytes)} take {size(taken)}.")
         print(f"{told.corrupt} were corrupt.")
-    if told.corrupt:
+    if damaged:
         raise typer.Exit(FAILED)

@@ -77,6 +77,7 @@ class LocalCluster:
         self.config = config
         self.cluster = config.cluster
         self.count = nodes
+        self._is_temporary = own_etcd and bool(config.disk_path)
         self.endpoints = () if own_etcd else config.etcd.endpoints
         self.nodes: list[NodeProcess] = []
         self._etcd: EtcdCluster | None = None
@@ -115,7 +116,8 @@ class LocalCluster:
             ports["http_address"] = f"{self.config.http_address.rpartition(':')[0]}:{http_port}"
         name = f"n{index + 1}"
         folders = tuple(os.path.join(path, name) for path in self.config.disk_path)
-        return replace(self.config, node_id=name, disk_path=folders, **ports)
+        wipe = self.config.disk_wipe or self._is_temporary  # no blocks outlive its etcd
+        return replace(self.config, node_id=name, disk_path=folders, disk_wipe=wipe, **ports)
 
     def unused_settings(self, clients: ClientConfig) -> Iterator[str]:
         """A sentence for each thing that is set, and that these nodes do not take."""

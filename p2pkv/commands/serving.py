@@ -30,6 +30,7 @@ class End(enum.Enum):
     DRAINED = "all buckets were handed over"
     STOPPED = "it was told to stop at once, or was the last node"
     GAVE_UP = "others did not take its buckets within drain_timeout_s"
+    LEFT_VALUES = "others took its buckets, but not all their values"
 
 
 def run(
@@ -44,7 +45,7 @@ def run(
         end = runner.run(serve(config, as_json))
     if as_json:
         print_json({"event": "stopped", "drained": end is End.DRAINED})
-    sys.exit(FAILED if end is End.GAVE_UP else OK)
+    sys.exit(FAILED if end in (End.GAVE_UP, End.LEFT_VALUES) else OK)
 
 
 async def serve(config: NodeConfig, as_json: bool) -> End:
@@ -129,7 +130,11 @@ async def _drain(node: Node, stop: asyncio.Event) -> End:
         return End.STOPPED
     if draining.result():
         return End.DRAINED
-    held = int(node.stats().figures["buckets_owned"])
+    figures = node.stats().figures
+    held, left = int(figures["buckets_owned"]), int(figures["values_left_behind_total"])
+    if left and not held:
+        log.warning("%d values were not handed over: others had no room or no disk for them", left)
+        return End.LEFT_VALUES
     but = ", but for what is on disk if this node is back in time" * bool(node.config.disk_path)
     log.warning("%d buckets were not handed over; what they held is lost%s", held, but)
     return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED

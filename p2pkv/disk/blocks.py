@@ -95,6 +95,26 @@ class Figures(msgspec.Struct, frozen=True):
     unrecorded: bool
     """Nothing would remember that, so a restart may find what was voided since."""
     uring: bool
+    full: bool
+    """A drive has no room, so writes wait for some, or the tier holds less than its limit."""
+
+
+class Losses(msgspec.Struct, frozen=True):
+    """What an opening has dropped, by cause. The first four count blocks."""
+
+    unsynced: int
+    """Their bucket was changing, or they were being written, when the page cache was lost."""
+    expired: int
+    unindexed: int
+    """They were the oldest, and the index had reached its limit."""
+    damaged: int
+    """Their footer, or the page of their bucket, fails its checksum."""
+    damaged_marks: int
+    """Words of live bits that fail their check or are missing. Their blocks cannot be counted."""
+    no_header: bool
+    """The marks have no sound header, as is also true of a new disk."""
+    failed: bool
+    """There was a tombstone."""
 
 
 class Disk:
@@ -113,7 +133,8 @@ class Disk:
         self.shape = shape
         self._release = release
         self._reported = (0, False)
-        self._reported_size = False
+        self._reported_size = self._reported_full = False
+        self._options = options  # C keeps pointers into these
         fields = {"shape": msgspec.structs.asdict(shape), **options}
         self._disk = lib.p2pkv_disk_open(ffi.new("struct p2pkv_disk_options *", fields))
         if not self._disk:
@@ -145,10 +166,13 @@ class Disk:
             return None
         return Block(key, *(getattr(found, name) for name in Block.__struct_fields__[1:]))
 
-    def write(self, block: Block, value: Buffer, now: int, checksum: int = 0) -> Answer:
-        """Copies the value, to be written soon."""
+    def write(
+        self, block: Block, value: Buffer, now: int, checksum: int = 0, *, moved: bool = False
+    ) -> Answer:
+        """Copies the value, to be written soon. The daily budget leaves out what is ``moved``."""
         source = _memory(value, block, writable=False)
-        begun = ffi.new("struct p2pkv_block *", self._fields(block) | {"checksum": checksum})
+        fields = self._fields(block) | {"checksum": checksum, "moved": moved}
+        begun = ffi.new("struct p2pkv_block *", fields)
         answer = Answer(lib.p2pkv_disk_begin(self._disk, begun, now))
         if answer is Answer.BEGUN:
             lib.p2pkv_disk_fill(self._disk, begun, source)
@@ -225,6 +249,11 @@ class Disk:
         """Its blocks, with those that have expired."""
         return int(lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)).blocks)
 
+    def held(self, buckets: Iterable[int]) -> tuple[int, int]:
+        """Returns the blocks of these buckets, and the bytes of their values."""
+        told = [lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)) for bucket in buckets]
+        return sum(one.blocks for one in told), sum(one.bytes for one in told if one.blocks)
+
     def doubt(self, bucket: int) -> None:
         """Hides the blocks that it has now."""
         lib.p2pkv_disk_doubt(self._disk, self._checked(bucket))
@@ -234,21 +263,26 @@ class Disk:
         block = ffi.new("struct p2pkv_block *", self._fields(Block(key, bucket, stamp, 0)))
         return bool(lib.p2pkv_disk_confirm(self._disk, block))
 
-    def drop_doubted(self, bucket: int) -> None:
-        """Voids what is still hidden."""
-        lib.p2pkv_disk_drop_doubted(self._disk, self._checked(bucket))
+    def drop_doubted(self, bucket: int) -> int:
+        """Voids what is still hidden, and returns how many blocks that were."""
+        return int(lib.p2pkv_disk_drop_doubted(self._disk, self._checked(bucket)))
 
     def blocks(
         self, buckets: Iterable[int] | None, now: int, prefix: bytes = b"", last: bytes = b""
     ) -> Iterator[Block]:
-        """Of these buckets or all, oldest first; a key that is written meanwhile may come twice.
+        """Of these buckets or all; a key that is written meanwhile may come twice.
 
-        Waits: one bucket costs a small read for each block, several cost the footers.
+        The blocks of a bucket come oldest first, and with None so do all. The call waits for a
+        small read of each block, or for all footers if several buckets have more to read than that.
         """
         keys = _range(prefix, last)
         numbers = range(self.shape.buckets) if buckets is None else set(map(self._checked, buckets))
-        if len(numbers) == 1:
-            yield from _decoded(lib.p2pkv_disk_list_bucket(self._disk, *numbers, 0, keys, now))
+        if len(numbers) == 1 or (
+            buckets is not None
+            and not lib.p2pkv_disk_prefers_footers(self._disk, self.held(numbers)[0])
+        ):
+            for bucket in numbers:
+                yield from _decoded(lib.p2pkv_disk_list_bucket(self._disk, bucket, 0, keys, now))
             return
         wanted = bytes(bucket in numbers for bucket in range(self.shape.buckets))
         cursor = ffi.new("uint64_t *")
@@ -265,27 +299,40 @@ class Disk:
     # -- the whole
 
     def figures(self) -> Figures:
-        """Also logs it, once, if the disk has turned off or a value was too large."""
+        """Also logs it, once, if the disk has turned off or is full, or a value was too large."""
         told = lib.p2pkv_disk_figures(self._disk)
         figures = Figures(*(getattr(told, name) for name in Figures.__struct_fields__))
         if (state := (figures.error, figures.unrecorded)) > self._reported:
             self._reported = state
             log.error(
                 "the disk tier in %s is off and its blocks are lost: %s. Memory serves on. "
-                "Mend the drive or lower disk_limit, %sthen restart the node",
+                "Mend the drive, %sthen restart the node",
                 self.name,
                 "the drive hangs" if figures.error == ETIMEDOUT else os.strerror(figures.error),
                 "run `p2pkv disk forget` lest old values return, " * figures.unrecorded,
             )
+        if figures.full and not self._reported_full:
+            log.warning(
+                "a drive of the disk tier in %s is full, with %s of values in the tier. New blocks "
+                "wait a minute for room, and then replace the oldest. Free the drive, or lower "
+                "disk_limit",
+                self.name,
+                f"{figures.value_bytes >> 20:,} MiB",
+            )
+        self._reported_full = figures.full
         if figures.refused_size and not self._reported_size:
             self._reported_size = True
             log.warning(
                 "values that do not fit into %d KiB never reach the disk in %s. "
-                "With a disk_limit of 2GiB or more it takes those of up to 64 MiB",
+                "A tier that is created with a disk_limit of 2GiB or more takes up to 64 MiB",
                 self.shape.segment_bytes >> 10,
                 self.name,
             )
         return figures
+
+    def losses(self) -> Losses:
+        told = lib.p2pkv_disk_losses(self._disk)
+        return Losses(*(getattr(told, name) for name in Losses.__struct_fields__))
 
     def trim(self) -> None:
         """Gives segments without blocks back to the file system."""

@@ -6,38 +6,55 @@ import errno
 import fcntl
 import logging
 import math
+import mmap
 import os
 import secrets
 import shutil
+import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 import xxhash
+from msgspec.structs import astuple, replace
 
 from p2pkv import clock
+from p2pkv._native.library import ffi, lib
+from p2pkv.disk import reshaping
 from p2pkv.disk.blocks import DEVICES_MAX, Disk, Shape
+from p2pkv.disk.reshaping import PAGE
 from p2pkv.errors import ConfigError
-from p2pkv.host import BOOT_ID, local_state
+from p2pkv.host import BOOT_ID, SHM_DIRECTORY, local_state
 from p2pkv.host.node_lock import HostLock, NodeIdInUse
 
 log = logging.getLogger("p2pkv.node")
 
-FORMAT: Final = 1
+FIRST_FORMAT: Final = 1
+FORMAT: Final = 2
+"""Only a disk that was reshaped has this format, so earlier releases open all others."""
 IDENTITY, MARKS, SEGMENTS = "p2pkv.json", "p2pkv.marks", "p2pkv.segments"
 RECEIPT: Final = "p2pkv.receipt"
+NEW_IDENTITY, NEW_MARKS = f"{IDENTITY}.new", f"{MARKS}.new"
+DIGESTS_BYTES: Final = 16
+SEGMENTS_MIN: Final = 4
 SEGMENT_MIN, SEGMENT_MAX = 64 << 10, 64 << 20
 SEGMENTS_WANTED: Final = 32
 """A small disk has smaller segments, so that not much of it gives way at once."""
-PAGE: Final = 4096
 SPARE: Final = 256
 """One part in so many is added for keys and footer. Else 64 MiB would hold one value of 32 MiB."""
 PATIENCE_NS: Final = 5 * clock.SECOND_NS
 BLOCKS_MAX: Final = 1 << 28
-"""Bounds the index, however small the values are."""
+"""A new disk has live bits for at most so many blocks."""
+ENTRIES_MAX: Final = 1 << 32
+"""The links of the index can name so many blocks, which bounds how far a disk can grow."""
+INDEX_SHARE: Final = 1024
+"""By default the index may take one part in so many of the disk's limit."""
+INDEX_MIN: Final = 128 << 20
+"""By default the index of a small disk may take so much."""
 
 
 class _Versioned(msgspec.Struct, frozen=True):
@@ -52,6 +69,17 @@ class Identity(_Versioned, frozen=True):
     disk_id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16}$")]
     shape: Shape
     device: int = 0
+    places: tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...] = ()
+    """Has the place of each slot, once the disk was reshaped."""
+
+    def __post_init__(self) -> None:
+        shape = self.shape
+        if min(astuple(shape)) < 1 or shape.segments > ENTRIES_MAX // 32:
+            raise ValueError(f"{shape} is impossible")
+        if len(self.places) not in (0, shape.segments) or any(
+            place % DEVICES_MAX >= shape.devices for place in self.places
+        ):
+            raise ValueError("the places do not fit the shape")
 
 
 class Testimony(NamedTuple):
@@ -66,7 +94,7 @@ def shape_for(limit_bytes: int, devices: int, buckets: int) -> Shape:
     """The segments of a disk of this size. Raises ConfigError."""
     if not 1 <= devices <= DEVICES_MAX:
         raise ConfigError(f"disk_path: {devices} folders, must be 1 to {DEVICES_MAX}", "disk_path")
-    least, most = 4 * devices * SEGMENT_MIN, BLOCKS_MAX // 32 * SEGMENT_MAX
+    least, most = SEGMENTS_MIN * devices * SEGMENT_MIN, BLOCKS_MAX // 32 * SEGMENT_MAX
     if not least <= limit_bytes <= most:
         raise ConfigError(f"disk_limit = {limit_bytes}: must be {least} to {most}", "disk_limit")
     size = _power_of_two(min(max(limit_bytes // SEGMENTS_WANTED, SEGMENT_MIN), SEGMENT_MAX))
@@ -87,14 +115,17 @@ def open_disk(
     writes_per_day: float = 0,
     uring: bool = True,
     testimony: Testimony | None = None,
+    index_limit_bytes: int = 0,
+    wipe: bool = False,
 ) -> Disk:
-    """A node's disk, which begins empty unless cluster, folders and shape are as before.
+    """Opens a node's disk, and logs what it has found. Another limit or more folders keep blocks.
 
     ``cluster`` is the fingerprint; ``bytes_per_s`` is for all folders together. Raises ConfigError
-    for a folder that is in use, another node's, of a later format, or cannot be written.
+    for a folder that is in use, another node's, of a later format, or cannot be written; and
+    unless ``wipe`` is set, for blocks that cannot be kept with these arguments.
     """
     shape = shape_for(limit_bytes, len(paths), buckets)
-    fresh = Identity(FORMAT, cluster, node_id, secrets.token_hex(8), shape)
+    identity = Identity(FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape)
     with _locked(paths, create=True) as (folders, held):
         found = {folder: _identity_of(folder) for folder in folders}
         for folder, its in found.items():
@@ -104,15 +135,57 @@ def open_disk(
                     f"belongs to node {its.node_id!r}, not to {node_id!r}; set that node_id, "
                     f"choose another folder, or run `p2pkv disk forget {folder}`",
                 )
-        whole = _as_whole(found)
-        why = _why_empty(whole, fresh, testimony or Testimony())
-        if whole is None or why:
-            if any(found.values()):
-                log.warning("the disk tier begins empty: %s", why)
-            _create(fresh, folders)
-            whole = fresh, folders
-        per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)
-        return _open(*whole, held, bytes_per_s=bytes_per_s, bytes_per_day=per_day, uring=uring)
+        whole = _as_whole({f: its for f, its in found.items() if its or _has_tier(f)})
+        is_new = not any(map(_has_tier, folders))
+        why = "" if is_new else _why_unfit(whole, identity, limit_bytes)
+        if why and not wipe:
+            raise _refusal(
+                _name(folders),
+                f"{why}. Correct the settings, or give up the blocks with disk_wipe = true or "
+                f"`p2pkv disk forget {' '.join(map(str, folders))}`",
+            )
+        if whole and not (is_new or why):
+            why = _why_outdated(whole, testimony or Testimony())
+        if whole is None or is_new or why:
+            _check_file_sizes(identity, folders)
+            _create(identity, folders)
+            opening = f"has dropped all its blocks: {why}" if why else "is new"
+        else:
+            folders = whole[1] + [folder for folder in folders if folder not in whole[1]]
+            identity, opening = _reshape(whole[0], folders, limit_bytes), ""
+        disk = _open(
+            identity,
+            folders,
+            held,
+            bytes_per_s=bytes_per_s,
+            bytes_per_day=min(math.ceil(writes_per_day * limit_bytes), 1 << 63),
+            uring=uring,
+            index_bytes_max=index_limit_bytes or max(limit_bytes // INDEX_SHARE, INDEX_MIN),
+        )
+    lossy = bool(why) if opening else any(astuple(disk.losses()))
+    level = logging.WARNING if lossy else logging.INFO
+    log.log(level, "the disk tier in %s %s", disk.name, opening or in_words(disk))
+    return disk
+
+
+def in_words(disk: Disk) -> str:
+    """Says what the opening of a disk that is not new has found, what it has dropped, and why."""
+    losses, figures = disk.losses(), disk.figures()
+    if losses.failed:
+        return "has dropped all its blocks: it has failed before"
+    if losses.no_header:
+        return f"has dropped all its blocks: {MARKS} is missing, or its header is damaged"
+    causes = {
+        "that had expired": losses.expired,
+        "that were not synced when the host, the file system or the node failed": losses.unsynced,
+        "beyond disk_index_limit_bytes": losses.unindexed,
+        "that are damaged": losses.damaged,
+    }
+    dropped = [f"{count:,} {cause}" for cause, count in causes.items() if count]
+    if losses.damaged_marks:
+        dropped.append(f"those of {losses.damaged_marks:,} damaged or missing places in {MARKS}")
+    found = f"has found {figures.blocks:,} blocks of {figures.value_bytes >> 20:,} MiB"
+    return f"{found}, and dropped {'; '.join(dropped) or 'none'}"
 
 
 def keep_receipt(path: str | Path, receipt: int) -> None:
@@ -174,6 +247,9 @@ def _locked(
             folder, "is in use, or named twice; stop its node or choose another"
         ) from None
     except OSError as e:
+        if e.errno == errno.ENOLCK:
+            why = "is on a file system without locks; mount it with them, or choose a local drive"
+            raise _refusal(folder, why) from None
         raise _refusal(_name(paths), f"must be folders that can be written: {e}") from None
 
 
@@ -198,21 +274,93 @@ def _as_whole(found: dict[Path, Identity | None]) -> tuple[Identity, list[Path]]
     one = next(iter(folders), None)
     if one is None or one.shape.devices != len(found):
         return None
-    parts = [msgspec.structs.replace(one, device=n) for n in range(len(found))]
+    parts = [replace(one, device=n) for n in range(len(found))]
     return (one, [folders[part] for part in parts]) if folders.keys() == set(parts) else None
 
 
-def _why_empty(
-    whole: tuple[Identity, list[Path]] | None, wanted: Identity, testimony: Testimony
+def _has_tier(folder: Path) -> bool:
+    """Returns False for a folder in which no disk was ever opened."""
+    return (folder / MARKS).exists() or taken_bytes([folder]) > 0
+
+
+def _why_unfit(
+    whole: tuple[Identity, list[Path]] | None, wanted: Identity, limit_bytes: int
 ) -> str:
-    """Nothing, if its blocks may count."""
-    if whole is None or (whole[0].cluster, whole[0].shape) != (wanted.cluster, wanted.shape):
-        return "cluster, disk_path or disk_limit is new"
+    """Says why the blocks cannot be kept with these settings, or nothing."""
+    if whole is None:
+        return f"a folder of the tier is missing or another tier's, or its {IDENTITY} is damaged"
+    old = whole[0]
+    if (old.cluster, old.shape.buckets) != (wanted.cluster, wanted.shape.buckets):
+        return "the tier is of another cluster, or of one that was founded in another etcd"
+    size = old.shape.segment_bytes
+    least, most = SEGMENTS_MIN * size, (ENTRIES_MAX // old.shape.segment_blocks - 32) * size
+    if not least <= limit_bytes <= most and old.shape != wanted.shape:
+        return f"disk_limit = {limit_bytes}: the tier's segments allow only {least} to {most}"
+    return ""
+
+
+def _why_outdated(whole: tuple[Identity, list[Path]], testimony: Testimony) -> str:
+    """Says why the blocks may have been deleted or replaced since, or nothing."""
     if whole[0].disk_id.encode() == testimony.failed:
         return "it has failed before"
     if max(map(_receipt_in, whole[1])) > testimony.receipt:
         return "etcd has gone back behind what it knows, as after a restore"
     return ""
+
+
+def _reshape(old: Identity, folders: list[Path], limit_bytes: int) -> Identity:
+    """Fits the disk to its limit and folders. A crash in here can cost the blocks, but brings none
+    back: the header of the marks is sound only together with the shape that its rows have."""
+    size = old.shape.segment_bytes
+    shape = replace(old.shape, devices=len(folders), segments=limit_bytes // size)
+    if shape == old.shape:
+        return old
+    marks, fresh = folders[0] / MARKS, folders[0] / NEW_MARKS
+    content = marks.read_bytes() if marks.exists() else b""
+    made = reshaping.reshape(content, old.shape, old.places, shape)
+    new = replace(old, format=FORMAT, shape=shape, places=made.places)
+    _check_file_sizes(new, folders)
+    with ExitStack() as held:
+        files = [_open_file(folder / SEGMENTS, held) for folder in folders]
+        for number, device in (divmod(place, DEVICES_MAX) for place in made.freed):
+            lib.p2pkv_disk_punch(files[device], number * size, size)
+    fresh.touch(0o600)
+    fresh.write_bytes(made.marks)
+    _sync(fresh)
+    _write_identities(new, folders)
+    fresh.replace(marks)
+    log.info(
+        "the disk tier now has %d segments in %d folders; its %d oldest segments have given way",
+        shape.segments,
+        shape.devices,
+        len(made.freed),
+    )
+    return new
+
+
+def _file_sizes(identity: Identity) -> list[int]:
+    """Returns how long the segments' file of each folder must be."""
+    sizes = [0] * identity.shape.devices
+    for place in reshaping.places_of(identity.shape, identity.places):
+        number, device = divmod(place, DEVICES_MAX)
+        sizes[device] = max(sizes[device], (number + 1) * identity.shape.segment_bytes)
+    return sizes
+
+
+def _check_file_sizes(identity: Identity, folders: list[Path]) -> None:
+    """Raises ConfigError, before anything is changed, if a file system has no files so long."""
+    for folder, size in zip(folders, _file_sizes(identity), strict=True):
+        try:
+            with tempfile.TemporaryFile(dir=folder) as probe:
+                probe.truncate(size)
+        except OSError as e:
+            if e.errno == errno.EFBIG:
+                raise ConfigError(
+                    f"disk_limit: needs a file of {size >> 30:,} GiB in {folder}, which is more "
+                    "than is allowed there (on ext4, 16 TiB); name more folders in disk_path, "
+                    "which may be on the same drive, or lower disk_limit",
+                    "disk_limit",
+                ) from None
 
 
 def _receipt_in(folder: Path) -> int:
@@ -230,20 +378,30 @@ def _remove(folder: Path) -> None:
     identity = None
     with suppress(ConfigError):
         identity = _identity_of(folder)
-    for name in (MARKS, SEGMENTS, IDENTITY, RECEIPT):
+    for name in (MARKS, SEGMENTS, IDENTITY, RECEIPT, NEW_IDENTITY, NEW_MARKS):
         (folder / name).unlink(missing_ok=True)
     _sync(folder)
     if identity and identity.device == 0:
+        with suppress(OSError):
+            _digests_path(identity).unlink()
         with suppress(ConfigError, OSError):
             (local_state.directory("disks") / _witness_name(identity)).unlink()
 
 
 def _create(identity: Identity, folders: list[Path]) -> None:
-    for device, folder in enumerate(folders):
+    for folder in folders:
         _remove(folder)
-        its = msgspec.structs.replace(identity, device=device)
-        (folder / IDENTITY).write_bytes(msgspec.json.encode(its))
-        _sync(folder / IDENTITY)
+    _write_identities(identity, folders)
+
+
+def _write_identities(identity: Identity, folders: list[Path]) -> None:
+    """Replaces none before all are written, so that a full drive leaves them as they were."""
+    for device, folder in enumerate(folders):
+        (folder / NEW_IDENTITY).write_bytes(msgspec.json.encode(replace(identity, device=device)))
+        _sync(folder / NEW_IDENTITY)
+    for folder in folders:
+        (folder / NEW_IDENTITY).replace(folder / IDENTITY)
+        _sync(folder)
 
 
 def _sync(path: Path) -> None:
@@ -261,12 +419,9 @@ def _open_file(path: Path, held: ExitStack) -> int:
     return fd
 
 
-def _open_segments(folder: Path, shape: Shape, held: ExitStack) -> int:
+def _open_segments(folder: Path, size: int, held: ExitStack) -> int:
     fd = _open_file(folder / SEGMENTS, held)
-    size = math.ceil(shape.segments / shape.devices) * shape.segment_bytes
     os.ftruncate(fd, size)
-    if size > (room := shutil.disk_usage(folder).free + taken_bytes([folder])):
-        log.warning("%s has room for %d of its %d bytes: lower disk_limit", folder, room, size)
     try:
         fcntl.fcntl(fd, fcntl.F_SETFL, os.O_DIRECT)
     except OSError as e:
@@ -274,6 +429,15 @@ def _open_segments(folder: Path, shape: Shape, held: ExitStack) -> int:
             raise
         log.info("%s allows no direct I/O, so blocks pass through the page cache", folder)
     return fd
+
+
+def _warn_of_small_drives(identity: Identity, folders: list[Path]) -> None:
+    devices = Counter(p % DEVICES_MAX for p in reshaping.places_of(identity.shape, identity.places))
+    for device, folder in enumerate(folders):
+        share = devices[device] * identity.shape.segment_bytes
+        if share > (room := shutil.disk_usage(folder).free + taken_bytes([folder])):
+            message = "%s has room for %d of its %d bytes, so the tier holds less than disk_limit"
+            log.warning(message, folder, room, share)
 
 
 def _open_witness(identity: Identity, held: ExitStack) -> int:
@@ -295,11 +459,43 @@ def _host_boot() -> int:
         return secrets.randbits(64)
 
 
+def _open_marks(folder: Path, shape: Shape, held: ExitStack) -> int:
+    """Takes all its room now, so that a drive which fills later still takes every void."""
+    fd = _open_file(folder / MARKS, held)
+    with suppress(OSError):  # the pages that it has may be enough
+        os.posix_fallocate(fd, 0, reshaping.marks_bytes(shape))
+    return fd
+
+
+def _digests_path(identity: Identity) -> Path:
+    return Path(SHM_DIRECTORY, f".p2pkv.{identity.disk_id}.digests")
+
+
+def _open_digests(identity: Identity, held: ExitStack) -> Any:
+    """Returns memory that outlives a killed process, but depends on no drive (``marks.c``)."""
+    path = _digests_path(identity)
+    try:
+        with ExitStack() as briefly:
+            fd = _open_file(path, briefly)
+            os.posix_fallocate(fd, 0, DIGESTS_BYTES)
+            memory = mmap.mmap(fd, DIGESTS_BYTES)
+    except OSError as e:
+        log.warning("if this node is killed, its disk loses buckets that changed lately: %s", e)
+        return ffi.new("uint64_t[2]")
+    held.callback(path.unlink, missing_ok=True)
+    return ffi.from_buffer("uint64_t[]", memory)
+
+
 def _open(identity: Identity, folders: list[Path], held: ExitStack, **more: int) -> Disk:
+    marks = _open_marks(folders[0], identity.shape, held)
+    _warn_of_small_drives(identity, folders)
+    sized = zip(folders, _file_sizes(identity), strict=True)
     options = {
-        "files": [_open_segments(folder, identity.shape, held) for folder in folders],
-        "marks": _open_file(folders[0] / MARKS, held),
+        "files": [_open_segments(folder, size, held) for folder, size in sized],
+        "marks": marks,
         "witness": _open_witness(identity, held),
+        "digests": _open_digests(identity, held),
+        "places": ffi.new("uint32_t[]", identity.places) if identity.places else ffi.NULL,
         "host_boot": _host_boot(),
         # The wall clock first: a pause between the two must not make it seem to go back later.
         "wall": time.time_ns(),

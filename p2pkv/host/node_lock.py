@@ -14,6 +14,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from p2pkv.errors import ConfigError
@@ -35,6 +36,7 @@ class HostLock:
     The file is locked twice. ``flock`` is what other versions look at, but a child that the process
     has forked keeps it. That of ``fcntl`` ends with the process itself, and also when that closes
     the file, however often it was opened: so this module opens none that is held here.
+    On NFS and SMB the two locks exclude each other, and that of ``fcntl`` does for both.
     """
 
     def __init__(self, path: Path, fd: int) -> None:
@@ -75,7 +77,8 @@ class HostLock:
             if self._pid == os.getpid():
                 _held.discard(_identity(os.fstat(self._fd)))
                 if _is_at(self.path, self._fd):
-                    self.path.unlink()
+                    with contextlib.suppress(OSError):  # its file system may be read-only by now
+                        self.path.unlink()
             os.close(self._fd)
             self._fd = -1
 
@@ -126,18 +129,28 @@ def _open_locked(path: Path) -> int | None:
 
 def _lock(fd: int) -> int:
     """_OURS: both locks; _ORPHANED: only children of a process that has ended have the file."""
-    state = _OURS
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        if not os.pread(fd, 32, 0).endswith(_BY_PROCESS.encode()):
+    if not _takes(fcntl.flock, fd):
+        try:
+            by_process = os.pread(fd, 32, 0).endswith(_BY_PROCESS.encode())
+        except PermissionError:  # SMB lets nobody read a locked file
             return _TAKEN
-        state = _ORPHANED
-    try:
-        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
+        return _ORPHANED if by_process and _takes(fcntl.lockf, fd) else _TAKEN
+    if _takes(fcntl.lockf, fd):
+        return _OURS
+    fcntl.flock(fd, fcntl.LOCK_UN)  # on a network file system it is our own that is in the way
+    if not _takes(fcntl.lockf, fd):
         return _TAKEN
-    return state
+    _takes(fcntl.flock, fd)
+    return _OURS
+
+
+def _takes(lock: Callable[[int, int], object], fd: int) -> bool:
+    """Returns False if the lock is taken. Raises OSError if the file system has no locks."""
+    try:
+        lock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return False
+    return True
 
 
 def _holder(path: Path) -> str:

@@ -307,8 +307,11 @@ def _disk(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if error := int(said.figure("disk_errno")):
             message = f"{node} has turned its disk off ({errorcode.get(error, error)})"
-            remedy = "free or replace the drive, or lower `disk_limit`; then restart the node"
+            remedy = "mend or replace the drive, then restart the node"
             yield Finding(WARNING, "disk", message, remedy)
+        elif said.figure("disk_full"):
+            message = f"{node} has a full drive, so its disk holds less than `disk_limit`"
+            yield Finding(WARNING, "disk", message, "free the drive, or lower `disk_limit`")
         elif said.figure("disk_over_budget"):
             message = f"{node} has used up its budget of writes, so not all values reach its disk"
             remedy = "set `disk_admission` to `second_use`, or raise `disk_writes_per_day`"

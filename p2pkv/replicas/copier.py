@@ -54,6 +54,8 @@ class Copier:
         self.copied_total = 0
         self.copied_bytes_total = 0
         self.failed_total = 0
+        self.left_behind_total = 0
+        """Values of complete copies that their learners could not take."""
 
     @property
     def under_way(self) -> int:
@@ -131,5 +133,6 @@ class Copier:
         except StopIteration:
             self.copied_total += 1
             self.copied_bytes_total += outgoing.sent_bytes
+            self.left_behind_total += outgoing.dropped
         finally:
             copying.close()

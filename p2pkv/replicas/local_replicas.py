@@ -208,6 +208,14 @@ class Replicas:
                 self._follow_up(replica)
         self.settle(now)
 
+    def bequeath(self, last: Mapping[BucketId, Versioned | None], now: int) -> None:
+        """Ends this life in order, given the last records of etcd. No other call may follow."""
+        for bucket, versioned in last.items():
+            if versioned and versioned.record.primary == self.me:
+                self._replica(bucket).adopt(versioned, now)
+        for replica in self.by_bucket.values():
+            replica.bequeath(now)
+
     def _is_named(self, record: BucketRecord) -> bool:
         return self.me.node in record.assigned or self.me in copies(record)
 

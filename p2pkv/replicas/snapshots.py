@@ -96,6 +96,7 @@ class Outgoing:
         self._replica = replica
         self.sent_bytes = 0
         self.dropped = 0
+        """Values that the learner had no room for, and blocks that it has no disk for."""
         self._store = store
         self._base = 0
         self._rate = bytes_per_s
@@ -125,6 +126,9 @@ class Outgoing:
             self._base = base
             self._take_changes()
             yield from self._send(clock, list(self._dirty), throttled=False, last=True)
+            if (tier := self._store.tier) and not disk and (held := tier.disk.count(self.bucket)):
+                sent = sum(bool(tier.disk.find(self.bucket, key, 0)) for key in self._told)
+                self.dropped += held - sent
         finally:
             copying = self._replica.copying
             if copying is None or copying.taken_back or copying.session == self.session:

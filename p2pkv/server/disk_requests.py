@@ -33,7 +33,9 @@ from p2pkv.store.tier import Tier
 
 PATIENCE_MS: Final = 3000
 """A disk that hangs makes misses, before clients give up."""
-BACKLOG_POLL_S, BACKLOG_POLLS = 0.002, 500
+BACKLOG_POLL_S: Final = 0.002
+BACKLOG_NS: Final = 2000 * MILLISECOND_NS
+"""A piece of a bucket waits so long for the disk, which is well within its sender's timeout."""
 
 Answer = Response | Deferred
 Run = Callable[[Handler, int], Answer]
@@ -227,24 +229,40 @@ class DiskRequests:
 
         if not (buckets := self._with_blocks(stored)):
             return delete([])
-        # One by one, which costs by their blocks and not by the disk's size.
-        blocks = (block for b in buckets for block in self._tier.disk.blocks([b], now, body.prefix))
+        blocks = self._tier.disk.blocks(buckets, now, body.prefix)
         return self._after(self._tier.threads, lambda: list(blocks), delete)
 
     # -- snapshots
 
     def _learn(self, kind: int, body: wire.Snapshot, run: Run, now: int) -> Answer:
-        """Another disk's blocks must not come faster than this one takes them."""
+        """Writes all that comes with a bucket, but no faster than this disk takes it.
+
+        Blocks of the other disk are acknowledged when this one has them, or else as dropped.
+        """
         ack, answer = run(self._handlers[kind], now), Deferred()
-        if not any(entry.flags & COLD for entry in body.entries):
+        whole = [e for e in body.entries if e.size >= 0 and e.piece in (-1, e.size - e.start)]
+        self._tier.take_moves(body.bucket, [entry.key for entry in whole], now)
+        blocks = [entry for entry in whole if entry.flags & COLD]
+        if not blocks:
             return ack
 
-        def poll(queued: int, left: int) -> None:
-            counts = self._tier.counts() if self._store.address else None
-            if counts and counts.taken < queued and not counts.over_budget and left:
-                asyncio.get_running_loop().call_later(BACKLOG_POLL_S, poll, queued, left - 1)
-            elif counts:
-                answer.follow(ack)
+        def amend(response: Response) -> Response:
+            told, content, payload = response
+            if told != Kind.SNAPSHOT_ACK or content.status:
+                return response
+            find, later = self._tier.disk.find, monotonic()
+            waited_ms = (later - now) // MILLISECOND_NS + 1
+            lasting = (entry for entry in blocks if not 0 < entry.ttl_ms <= waited_ms)
+            lacking = sum(not find(body.bucket, entry.key, later) for entry in lasting)
+            return told, replace(content, dropped=max(content.dropped, lacking)), payload
 
-        poll(self._tier.counts().queued, BACKLOG_POLLS)
+        def poll(queued: int) -> None:
+            if not self._store.address:
+                return
+            if self._tier.counts().moves_taken < queued and monotonic() - now < BACKLOG_NS:
+                asyncio.get_running_loop().call_later(BACKLOG_POLL_S, poll, queued)
+            else:
+                answer.follow(mapped(ack, amend))
+
+        poll(self._tier.counts().moves_queued)
         return answer

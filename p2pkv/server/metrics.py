@@ -152,6 +152,7 @@ class Metrics:
             "buckets_copied_total": self.copier.copied_total,
             "buckets_copied_bytes_total": self.copier.copied_bytes_total,
             "buckets_copy_failures_total": self.copier.failed_total,
+            "values_left_behind_total": self.copier.left_behind_total,
             "buckets_balanced_total": self.planner.balanced_total,
             "buckets_promoted_total": replicas.promotions,
         }
@@ -228,14 +229,20 @@ class Metrics:
         if tier is None or requests is None:
             return {}
         disk, counts = tier.disk.figures(), tier.counts()
+        blocks, value_bytes = tier.disk.held(self.store.buckets)
         return {
             "disk_errno": disk.error,
             "disk_limit_bytes": self.config.disk_limit,
-            "disk_blocks": disk.blocks,
-            "disk_value_bytes": disk.value_bytes,
+            "disk_blocks": blocks,
+            "disk_value_bytes": value_bytes,
+            "disk_dormant_blocks": max(disk.blocks - blocks, 0),
+            "disk_full": int(disk.full),
+            "disk_uring": int(disk.uring),
             "disk_index_bytes": disk.index_bytes,
             "disk_read_queue_bytes": disk.queued_bytes,
-            "disk_writes_waiting": counts.queued - counts.taken,
+            "disk_writes_waiting": (
+                counts.queued - counts.taken + counts.moves_queued - counts.moves_taken
+            ),
             "disk_over_budget": counts.over_budget,
             "disk_written_total": disk.written_blocks,
             "disk_written_bytes_total": disk.written_bytes,
@@ -252,6 +259,7 @@ class Metrics:
             "disk_corrupt_total": disk.corrupt,
             "disk_syncs_total": disk.syncs,
             "disk_recovered_total": tier.recovered,
+            "disk_outdated_total": tier.outdated,
             "disk_dirty_buckets_dropped_total": disk.dirty_dropped,
         }
 

@@ -170,6 +170,9 @@ class TierCounts(msgspec.Struct, frozen=True):
     """Evicted before the disk took them."""
     loaded: int
     loaded_bytes: int
+    moves_queued: int
+    """Values that came with their bucket. They have a queue of their own."""
+    moves_taken: int
 
 
 class ReaderCounts(msgspec.Struct, frozen=True):

@@ -7,6 +7,7 @@ bucket up, the blocks lie dormant and miss what is written elsewhere. They come 
 earlier ones acknowledged (I9), and it commits each further write before that is acknowledged (I4).
 So its disk is current to the end of the epoch. If the very next epoch starts the bucket anew on the
 same node, nobody else has written (I1). A life without the disk takes an epoch too.
+A primary that stops in order before it has begun to serve notes its epoch then (``bequeath``).
 
 *As a learner.* All blocks are in doubt, and one counts when the primary offers its key and stamp.
 What changes after the offer comes with the snapshot or the log. The rest is voided.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple
 
+from p2pkv.clock import SECOND_NS
 from p2pkv.config import NodeConfig, default
 from p2pkv.disk.blocks import Disk
 from p2pkv.disk.folders import Testimony, open_disk
@@ -13,12 +15,16 @@ from p2pkv.store import recovery
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts
 
+log = logging.getLogger("p2pkv.node")
+
 GHOSTS_MAX: Final = 1 << 25
 LISTERS: Final = 4
+LOG_EVERY_NS: Final = 5 * SECOND_NS
+"""The fate of dormant blocks is logged at most so often, as buckets open one by one."""
 
 
 def disk_of(
-    config: NodeConfig, fingerprint: str, buckets: int, testimony: Testimony | None
+    config: NodeConfig, fingerprint: str, buckets: int, testimony: Testimony | None, wipe: bool
 ) -> Disk | None:
     """Waits. Raises ConfigError."""
     if not config.disk_path:
@@ -32,6 +38,8 @@ def disk_of(
         bytes_per_s=config.disk_write_bytes_per_s * len(config.disk_path),
         writes_per_day=config.disk_writes_per_day,
         testimony=testimony,
+        index_limit_bytes=config.disk_index_limit_bytes,
+        wipe=wipe,
     )
 
 
@@ -51,6 +59,10 @@ class Tier:
         self.disk = disk = options.disk
         self.recovered = 0
         """Blocks that lay dormant and count again."""
+        self.outdated = 0
+        """Blocks that lay dormant and were dropped, as their keys may have changed meanwhile."""
+        self._logged = 0, 0
+        self._log_at = 0
         self._call = call
         self._lineage = options.lineage
         self._unseen = set(range(disk.shape.buckets))
@@ -75,6 +87,10 @@ class Tier:
         """One turn of the thread's work; whether it got on."""
         return bool(self._call("write", now))
 
+    def take_moves(self, bucket: int, keys: Sequence[bytes], now: int) -> None:
+        """Writes these values, which have come with their bucket, whatever the daily budget."""
+        self._call("take_moves", now, [(bucket, key) for key in keys])
+
     @property
     def off(self) -> bool:
         return bool(self.disk.figures().error)
@@ -91,14 +107,14 @@ class Tier:
         for closed in self._unseen or [bucket]:
             note = disk.note(closed)
             if (any(note) or disk.count(closed)) and not recovery.is_comparable(note, lineage):
-                disk.drop(closed)
+                self._drop(closed)
         self._unseen.clear()
         if recovery.is_heir(disk.note(bucket), epoch):
             self.recovered += disk.count(bucket)
         elif not epoch:
             disk.doubt(bucket)
         else:
-            disk.drop(bucket)
+            self._drop(bucket)
         self.note_epoch(bucket, epoch)
 
     def note_epoch(self, bucket: int, epoch: int) -> None:
@@ -110,4 +126,20 @@ class Tier:
         self.recovered += self.disk.confirm(bucket, key, stamp)
 
     def learned(self, bucket: int) -> None:
-        self.disk.drop_doubted(bucket)
+        self.outdated += self.disk.drop_doubted(bucket)
+
+    def _drop(self, bucket: int) -> None:
+        self.outdated += self.disk.count(bucket)
+        self.disk.drop(bucket)
+
+    def log_recovery(self, now: int) -> None:
+        """Says what has become of dormant blocks since it was last said."""
+        recovered, outdated = self.recovered - self._logged[0], self.outdated - self._logged[1]
+        if (recovered or outdated) and now >= self._log_at:
+            self._logged, self._log_at = (self.recovered, self.outdated), now + LOG_EVERY_NS
+            log.info(
+                "%d blocks on disk are served again; %d were dropped, because their buckets went "
+                "on without this disk",
+                recovered,
+                outdated,
+            )

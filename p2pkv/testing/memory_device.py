@@ -25,10 +25,13 @@ class MemoryDevice:
         self.steps = 0
         """Writes and syncs so far."""
         self.killed = False
+        self.full = False
+        """While this is set, the drive has no room for blocks."""
         self._rng = rng
         self._size = segments, segment_bytes
         self._broken = False
         self._host_boot = 1
+        self._digests = ffi.new("uint64_t[2]")
         self._fault: tuple[int, Fault | None] = 0, None
         # By file and sector: all that it has held since the last sync, but for what it holds now.
         self._earlier: dict[int, dict[int, list[bytearray]]] = defaultdict(dict)
@@ -48,6 +51,7 @@ class MemoryDevice:
             "witness": WITNESS,
             "device": self._device,
             "host_boot": self._host_boot,
+            "digests": self._digests,
             "now": now,
             "wall": wall,
             "random": self._rng.getrandbits(64),
@@ -62,11 +66,16 @@ class MemoryDevice:
     def kill(self) -> None:
         """Nothing that the open disk does from now on reaches the files."""
         self.killed = True
+        self._digests = ffi.new("uint64_t[2]", list(self._digests))
 
     def power_cut(self, kept: float = 0.5) -> None:
-        """Also takes each sector back to its last sync, or by this chance to any time since."""
-        self.kill()
+        """Loses the cache, and restarts the host."""
+        self.lose_cache(kept)
         self._host_boot += 1
+
+    def lose_cache(self, kept: float = 0.5) -> None:
+        """Kills, and takes each sector back to its last sync, or by this chance to a later time."""
+        self.kill()
         for file in list(self._earlier):
             self._lose(file, kept)
 
@@ -83,7 +92,8 @@ class MemoryDevice:
     def _step(self, file: int) -> Fault | None:
         fault = self._fault[1] if self._fault[0] == self.steps else None
         self.steps += 1
-        self.killed |= fault == "kill"
+        if fault == "kill":
+            self.kill()
         self._broken |= fault == "broken"
         return "broken" if self._broken and file != WITNESS else fault
 
@@ -95,6 +105,8 @@ class MemoryDevice:
     def _write(self, file: int, source: Any, length: int, at: int) -> int:
         if self.killed:
             return length
+        if self.full and file in SEGMENTS:
+            return -errno.ENOSPC
         fault = self._step(file)
         if fault == "broken":
             return -errno.EIO

@@ -106,6 +106,28 @@ def test_a_power_cut_takes_only_buckets_that_changed_lately(rig, quiet_s, left):
     assert (rig.keys(), rig.disk.figures().dirty_dropped) == (left, 2 - len(left))
 
 
+@pytest.mark.parametrize("lost", ["a", "b"])
+def test_a_void_that_the_file_system_has_lost_brings_nothing_back(rig, lost):
+    """The host stays up. Each void is in another word, and only one of the two is lost."""
+    for key in (b"a", *(b"%d" % n for n in range(40)), b"b"):
+        rig.put(key)
+    rig.put(b"quiet", 1)
+    rig.reopen()
+    marks = rig.device.files[MARKS]
+    assert rig.disk.void(0, b"0")
+    for key in "ab":
+        before = bytes(marks)
+        rig.disk.void(0, key.encode())
+        rig.disk.settle()
+        if key == lost:
+            undone = {at: byte for at, byte in enumerate(before) if marks[at] != byte}
+    rig.device.kill()
+    for at, byte in undone.items():
+        marks[at] = byte
+    rig.reopen()
+    assert (rig.keys(), rig.disk.losses().unsynced) == ([b"quiet"], 40)
+
+
 def test_a_bucket_is_clean_only_when_its_voids_are_synced(rig):
     for attempt in range(90):
         rig.put(b"a"), rig.put(b"b")
@@ -234,6 +256,49 @@ def test_writes_keep_their_budget(rig, budget, period_s):
     assert bool(written(0)) == (budget == "bytes_per_s")
 
 
+def test_moved_blocks_neither_need_nor_spend_the_daily_budget(rig):
+    def written(name, moved):
+        blocks = [Block(b"%b%d" % (name, n), 0, 1, 10_000) for n in range(8)]
+        answers = [rig.disk.write(block, bytes(10_000), 0, moved=moved) for block in blocks]
+        return answers.count(Answer.BEGUN)
+
+    rig.reopen(bytes_per_day=30_000)
+    assert [written(b"a", True), written(b"b", False), written(b"c", True)] == [8, 3, 8]
+
+
+def test_the_oldest_give_way_to_a_bounded_index_for_good(rig):
+    keys = [b"%d" % n for n in range(6 * 64)]
+    for key in keys:
+        rig.put(key, size=1)
+    rig.reopen()
+    rig.reopen(index_bytes_max=4 * 64 * 48)
+    assert (rig.keys(), rig.disk.losses().unindexed) == (keys[128:], 128)
+    more = [b"more %d" % n for n in range(64 + 1)]
+    for key in more:
+        rig.put(key, size=1)
+    rig.disk.flush()
+    left = rig.keys()
+    assert left == keys[256:] + more
+    rig.device.power_cut(kept=0)
+    rig.reopen()
+    assert rig.keys() in (left, left[:-1])
+
+
+def test_a_small_range_is_swept_without_the_footers_of_the_whole_disk(rig):
+    for n in range(6 * 64):
+        rig.put(b"%200d" % n, 1, size=1)
+        if n in (0, 150, 300):
+            rig.put(b"%c%d" % (b"ab"[n > 0], n))
+    rig.reopen()
+    before = rig.disk.figures().read_bytes
+    rig.disk.void_range(0, b"b")
+    rig.disk.work(0)
+    assert rig.disk.count(0) == 1
+    assert rig.disk.figures().read_bytes - before <= 3 * 2 * 4096
+    rig.reopen()
+    assert [block.key for block in rig.disk.blocks([0], 0)] == [b"a0"]
+
+
 def test_reads_are_sorted_and_joined(rig):
     for n in range(3 * 64):
         rig.put(b"%d" % n)
@@ -244,17 +309,37 @@ def test_reads_are_sorted_and_joined(rig):
     assert rig.disk.figures().reads - before == 3
 
 
-def test_a_full_drive_turns_it_off_with_one_line_until_the_restart(rig, caplog):
+def test_a_failing_drive_turns_it_off_with_one_line_until_the_restart(rig, caplog):
     rig.put(b"a")
     rig.reopen()
     rig.put(b"b")
-    rig.device.fail(2, "enospc")
+    rig.device.fail(2, "eio")
     rig.disk.flush()
-    assert [rig.disk.figures().error for _ in range(2)] == [errno.ENOSPC] * 2
-    assert sum("No space" in line for line in caplog.messages) == 1
+    assert [rig.disk.figures().error for _ in range(2)] == [errno.EIO] * 2
+    assert sum("is off" in line for line in caplog.messages) == 1
     assert (rig.put(b"c"), rig.keys()) == (Answer.OFF, [])
     rig.reopen()
     assert (rig.put(b"c"), rig.keys()) == (Answer.BEGUN, [b"c"])
+
+
+def test_a_drive_that_is_full_for_a_moment_costs_no_block(rig, caplog):
+    keys = [b"%d" % n for n in range(6)]
+    for key in keys[:4]:
+        rig.put(key, size=20_000)
+    rig.disk.flush()
+    rig.device.full = True
+    for key in keys[4:]:
+        rig.put(key, size=20_000)
+    for second in range(60):
+        rig.disk.work(second * SECOND)
+    assert (rig.keys(), rig.disk.figures().full) == (keys, True)
+    assert sum("is full" in line for line in caplog.messages) == 1
+    rig.device.full = False
+    rig.disk.flush()
+    assert not rig.disk.figures().full
+    rig.device.kill()
+    rig.reopen()
+    assert rig.keys() == keys
 
 
 def test_no_flipped_bit_gives_a_wrong_or_void_block(rig):

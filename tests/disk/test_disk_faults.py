@@ -24,12 +24,12 @@ class Life:
     def __init__(self, seed):
         self.rng = Random(seed)
         self.device = MemoryDevice(Random(seed), segments=4, segment_bytes=12 << 10)
-        self.told, self.tried = {}, {}
+        self.told, self.tried, self.limits = {}, {}, {}
         self.stamp = self.now = self.found = 0
 
     def run(self, calls, power_cut=None):
         """From an opening to a crash."""
-        self.disk = self.device.open(BUCKETS, self.now, WALL + self.now)
+        self.disk = self.device.open(BUCKETS, self.now, WALL + self.now, **self.limits)
         if not self.device.killed:
             self.told = self.tried = self.check()
         for _ in range(calls):
@@ -44,7 +44,10 @@ class Life:
             self.check()
         if self.rng.random() < 0.2:
             self.disk.close()
-        self.device.kill() if power_cut is None else self.device.power_cut(power_cut)
+        if power_cut is None:
+            self.device.kill()
+        else:
+            self.rng.choice([self.device.power_cut, self.device.lose_cache])(power_cut)
         self.disk.close()
 
     def call(self):
@@ -112,5 +115,7 @@ def test_many_crashes_in_a_row(seed):
     for _ in range(400):
         fault = life.rng.choice(["kill"] * 10 + list(get_args(Fault)))
         life.device.fail(life.rng.randrange(60), fault)
+        life.device.full = life.rng.random() < 0.1
+        life.limits = {"index_bytes_max": life.rng.choice([0, 0, 6 * 48])}
         life.run(life.rng.randrange(30), life.rng.choice([None, None, 0, 0.5]))
     assert life.found > 400

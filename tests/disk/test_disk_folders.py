@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import itertools
 import json
+import os
+import resource
+import struct
 import subprocess
 import sys
 import zipfile
@@ -12,6 +16,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import astuple
 from typer.testing import CliRunner
 
 from p2pkv import clock
@@ -133,14 +138,157 @@ def test_then_writes_wait_for_a_witness_if_there_is_one(paths):
     assert "forget" not in log
 
 
+def another_cluster(paths):
+    return paths, {"cluster": "d"}
+
+
+def a_missing_folder(paths):
+    return paths[1:], {}
+
+
+def an_emptied_identity(paths):
+    (paths[0] / folders.IDENTITY).write_bytes(b"")
+    return paths, {}
+
+
+def a_limit_below_four_segments(paths):
+    return paths, {"limit": 512 << 10}
+
+
 @pytest.mark.parametrize(
-    ("count", "change"), [(2, {"cluster": "d"}), (2, {"limit": 5 << 20}), (1, {})]
+    "change", [another_cluster, a_missing_folder, an_emptied_identity, a_limit_below_four_segments]
 )
-def test_after_a_change_it_is_empty_also_when_that_is_undone(paths, count, change):
+def test_only_the_flag_wipes_a_tier_and_then_for_good(paths, change):
+    fill(paths, limit=8 << 20)
+    identity = (paths[0] / folders.IDENTITY).read_bytes()
+    these, options = change(paths)
+    options = {"limit": 8 << 20} | options
+    with pytest.raises(ConfigError, match="disk_wipe"):
+        opened(these, **options)
+    (paths[0] / folders.IDENTITY).write_bytes(identity)
+    with opened(paths, 8 << 20, wipe=True) as disk:
+        assert content(disk) == VALUES
+    change(paths)
+    with opened(these, **options, wipe=True) as disk:
+        assert content(disk) == {}
+    with opened(paths, options["limit"], wipe=True) as disk:
+        assert content(disk) == {}
+
+
+def test_another_limit_or_more_folders_keep_the_newest_blocks(paths):
+    """A segment takes one of these values, and the ring goes round in several shapes."""
+    paths, kept, serial = [*paths, paths[0].with_name("c")], {}, itertools.count()
+    for count, segments, more in [(1, 32, 45), (1, 40, 3), (2, 64, 70), (2, 9, 5), (3, 20, 30)]:
+        kept = dict(list(kept.items())[-segments:])
+        with opened(paths[:count][::-1], segments * (128 << 10)) as disk:
+            assert content(disk) == kept
+            assert not any(astuple(disk.losses())[:5])
+            for n in itertools.islice(serial, more):
+                key, value = b"%d" % n, bytes([n]) * 100_000
+                assert disk.write(Block(key, 0, 1, len(value)), value, 0) is Answer.BEGUN
+                disk.flush()
+                kept[key] = value
+            kept = dict(list(kept.items())[-segments:])
+            assert content(disk) == kept
+        assert folders.taken_bytes(paths) < (segments + 1) * (128 << 10)
+    assert all(folders.taken_bytes([path]) for path in paths)
+
+
+def test_a_limit_above_the_largest_file_is_refused_for_that_and_harms_nothing(paths):
     fill(paths)
-    for these, options in ((paths[-count:], change), (paths, {})):
-        with opened(these, **options) as disk:
-            assert content(disk) == {}
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, limits[1]))
+    try:
+        for these in (paths, [paths[0].with_name("new")]):
+            with pytest.raises(ConfigError, match=r"disk_limit.*more folders"):
+                opened(these, 4 << 30)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    with opened(paths) as disk:
+        assert content(disk) == VALUES
+
+
+def test_locks_that_meet_as_on_nfs_keep_out_only_others(paths, monkeypatch):
+    def flock(fd, how):
+        kind = fcntl.F_UNLCK if how & fcntl.LOCK_UN else fcntl.F_WRLCK
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, 0, 0, 0, 0))
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+    fill(paths)
+    with opened(paths) as disk, (paths[0] / ".p2pkv.disk.tier.lock").open("r+") as other:
+        assert content(disk) == VALUES
+        with pytest.raises(BlockingIOError):
+            flock(other, fcntl.LOCK_EX)
+
+
+@pytest.mark.parametrize("harm", ["header", "bucket", "live bits", "cut", "removed"])
+def test_damaged_marks_are_reported_once(paths, harm):
+    fill(paths)
+    marks = paths[0] / folders.MARKS
+    content = bytearray(marks.read_bytes())
+    rows = 3 * 4096
+    if at := {"header": 20, "bucket": 4096 + 30, "live bits": rows + 17 * 8 + 8}.get(harm):
+        content[at] ^= 4
+    marks.write_bytes(content[:rows] if harm == "cut" else content)
+    if harm == "removed":
+        marks.unlink()
+    code, checked = command("check", paths)
+    assert (code, checked["damaged"], checked["blocks"] < len(VALUES)) == (1, True, True)
+    assert command("check", paths)[0] == 0
+
+
+def test_each_opening_says_what_it_has_found_and_dropped(paths, caplog):
+    fill(paths)
+    with opened(paths) as disk:
+        disk.write(Block(b"ends", 0, 1, 0, expires_at=1), b"", 0)
+    caplog.clear()
+    with caplog.at_level("INFO"), opened(paths):
+        [line] = [line for line in caplog.messages if "found" in line]
+    assert "40 blocks" in line
+    assert "1 that had expired" in line
+
+
+SMALL_DRIVE = """
+import sys
+from p2pkv import clock
+from p2pkv.disk import blocks, folders
+from p2pkv.disk.folders import Disk
+
+def without_threads(name, shape, options, *more):
+    return Disk(name, shape, options | {"threads": False}, *more)
+
+folders.Disk = without_threads
+for life in range(2):
+    disk = folders.open_disk(sys.argv[1:], 8 << 20, cluster="c", node_id="n", buckets=1)
+    assert disk.count(0) >= 6 * life
+    now, pauses = clock.monotonic(), 0
+    for n in range(100):
+        key, value = b"%d %d" % (life, n), bytes([n]) * 200_000
+        assert disk.write(blocks.Block(key, 0, 1, len(value)), value, now) is blocks.Answer.BEGUN
+        written = disk.figures().written_bytes
+        disk.flush()
+        while disk.figures().written_bytes < written + len(value):
+            pauses += 1
+            now += 61 * clock.SECOND_NS
+            disk.work(now)
+            disk.flush()
+            assert pauses == 1
+    found = list(disk.blocks(None, now))
+    assert None not in disk.read(found, [bytearray(block.size) for block in found])
+    assert found[-1].key == key and 8 <= len(found) <= 10 and disk.figures().full
+    disk.close()
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small drive needs root")
+def test_on_a_drive_below_the_limit_it_holds_less_and_goes_on(paths):
+    paths[0].mkdir()
+    script = 'mount -t tmpfs -o size=2m tmpfs "$2" || exit 77; exec "$0" -c "$1" "$2"'
+    arguments = ["unshare", "-m", "sh", "-c", script, sys.executable, SMALL_DRIVE, paths[0]]
+    done = subprocess.run(arguments, capture_output=True, text=True, timeout=60)
+    if done.returncode == 77 or done.stderr.startswith("unshare"):
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(("receipt", "kept"), [(6, {}), (7, VALUES), (8, VALUES)])
@@ -166,8 +314,8 @@ def test_refusals_name_the_field_and_harm_nothing(paths):
     with opened(paths) as disk:
         assert "in use" in command("forget", paths)[1]["message"]
         assert content(disk) == VALUES
-    (paths[0] / folders.IDENTITY).write_text('{"format": 2}')
-    with pytest.raises(ConfigError, match="later format 2"):
+    (paths[0] / folders.IDENTITY).write_text('{"format": 3}')
+    with pytest.raises(ConfigError, match="later format 3"):
         opened(paths)
 
 

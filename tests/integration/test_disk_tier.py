@@ -4,11 +4,14 @@ import random
 import resource
 import shutil
 
+import dataside
 import pytest
 from support import client_of, figure
 
 from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.config import NodeConfig, build
 from p2pkv.disk.folders import RECEIPT
+from p2pkv.node import Node
 from p2pkv.operations.calls import Operations
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import restore
@@ -205,6 +208,54 @@ def test_blocks_go_with_their_bucket(etcd, tmp_path):
         cluster["n0"].terminate()
         assert cluster["n0"].drained
         assert wrong(kv, values) == []
+
+
+def test_a_drain_needs_no_budget_and_only_readable_blocks_count(etcd, tmp_path):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0")
+        values = fill(kv, b"k")
+        disk = {"disk_path": [str(tmp_path / "n1")], "disk_limit": 256 * MIB}
+        cluster.add_node("n1", **disk, disk_writes_per_day=1e-6)
+        wait_for(lambda: figure(kv, "disk_blocks") == len(values), "each block counts once")
+        assert figure(kv, "disk_dormant_blocks")
+        cluster["n0"].terminate()
+        assert cluster["n0"].drained
+        assert wrong(kv, values) == []
+
+
+def test_a_drain_that_leaves_blocks_behind_is_no_success(etcd, tmp_path):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0")
+        cluster.add_node("diskless")
+        fill(kv, b"k", 600)
+        assert cluster["n0"].terminate() == 1
+        assert not cluster["n0"].drained
+
+
+async def test_a_backup_that_stops_as_it_takes_over_keeps_the_blocks(etcd, tmp_path):
+    """etcd makes it primary, but it stops before it hears of that."""
+    values = {b"%d" % n: b"value %d" % n for n in range(40)}
+
+    def node(name):
+        disk = {"disk_path": [str(tmp_path / name)], "disk_limit": 16 * MIB}
+        where = {"cluster": tmp_path.name, "etcd": {"endpoints": etcd.endpoints}, "node_id": name}
+        return Node(build(NodeConfig, SMALL | disk | where | {"replication_factor": 2}))
+
+    async def until(condition):
+        await dataside.until(condition, "the buckets have their places", 60)
+
+    def count(name, *nodes):
+        return sum(one.stats().figures[name] for one in nodes)
+
+    async with node("n0") as first, node("n1") as second:
+        await until(lambda: count("buckets_owned", first) == count("buckets_owned", second) == 4)
+        await until(lambda: count("buckets_backed_up", first, second) == 8)
+        await first.client(timeout=30).batch_put(list(values.items()))
+        second._replicas.adopt = second._replicas.decided = lambda *_: None
+        await first.stop()
+        await until(lambda: count("buckets_owned", second) == 8)
+    async with node("n1") as second, node("n0"):
+        assert await second.client(timeout=30).batch_get(list(values)) == list(values.values())
 
 
 @pytest.mark.slow

@@ -45,7 +45,7 @@ FOUND_BY = {
     },
     "disks": {
         "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 1, "keepdoubted": 9,
-        "unsettled": 50, "keepold": 0, "keepdeleted": 0, "keeprange": 0, "keepend": 7,
+        "unsettled": 16, "keepold": 0, "keepdeleted": 0, "keeprange": 0, "keepend": 7,
         "lateload": 0, "quietvoid": 323,
     },
 }  # fmt: skip

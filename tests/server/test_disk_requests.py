@@ -193,7 +193,7 @@ async def test_a_get_passes_prefetches_and_gets_that_were_given_up(host):
 
 async def test_a_failing_disk_fails_no_request_and_says_so_once(host, caplog):
     host.stow({b"a": b"1", b"b": b"1"})
-    host.device.fail(0, "enospc")
+    host.device.fail(0, "eio")
     host.stow({b"c": b"1"})
     host.put({b"a": b"2"})
     assert [host.read(b"a"), host.read(b"b")] == [b"2", MISS]

@@ -1,7 +1,5 @@
 /* Opening and closing, threads, and what is done every second. */
 
-#include <fcntl.h>
-
 #include "private.h"
 #include "uring.h"
 
@@ -161,6 +159,7 @@ void p2pkv_disk_close(Disk *disk) {
 struct p2pkv_disk_figures p2pkv_disk_figures(Disk *disk) {
     lock(disk);
     struct p2pkv_disk_figures figures = disk->figures;
+    figures.full = disk_is_full(disk);
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         const struct bucket *bucket = &disk->buckets[i];
         uint64_t chains = bucket->chain_count;
@@ -176,15 +175,18 @@ struct p2pkv_disk_figures p2pkv_disk_figures(Disk *disk) {
     return figures;
 }
 
+struct p2pkv_disk_losses p2pkv_disk_losses(Disk *disk) {
+    return disk->losses;
+}
+
 void p2pkv_disk_trim(Disk *disk) {
     lock(disk);
     for (uint64_t serial = disk->oldest; serial < disk->writing && is_on(disk); serial++) {
         bool used = false;
         for (uint32_t i = 0; i < segment_of(disk, serial)->count && !used; i++)
             used = disk_live_entry(disk, first_position(serial) + i);
-        if (!used && disk->options.device == &disk_system)
-            fallocate(file_of(disk, serial), FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE,
-                      start_of(disk, serial), disk->shape.segment_bytes);
+        if (!used)
+            disk_punch(disk, serial);
     }
     unlock(disk);
 }

@@ -7,7 +7,7 @@
  *
  * It may lose any block, but never brings back one that was voided: not after `kill -9` once the
  * call has returned, and not after a power cut once `p2pkv_disk_settle` has. At its first error it
- * turns off: then it is empty, also after a restart.
+ * turns off: then it is empty, also after a restart. A drive without room for blocks is no error.
  *
  * Any thread may call anything. Only what says "Waits" waits for a device; all else may be called
  * under the store's lock. Times are those of clock.h.
@@ -49,6 +49,13 @@ struct p2pkv_disk_options {
     uint64_t patience; /* with threads: a drive that holds up `p2pkv_disk_settle` longer has failed */
     bool threads; /* without them nothing happens but in `p2pkv_disk_work` and calls that wait */
     bool uring;   /* if the kernel allows it */
+    /* Two words of memory that outlive the process, for the digest of the marks (marks.c). If this
+     * is NULL, the page cache is trusted for as long as `host_boot` stays. */
+    uint64_t *digests;
+    /* For each slot of the ring, its number in the file times P2PKV_DISK_DEVICES, plus the device.
+     * If this is NULL, the slots go round the devices. It remains the caller's. */
+    const uint32_t *places;
+    uint64_t index_bytes_max; /* Beyond this the oldest segments give way. 0 sets no bound. */
 };
 
 /* Waits. NULL: no such shape, or no memory. The files remain the caller's. */
@@ -68,6 +75,7 @@ struct p2pkv_block {
     uint64_t checksum;   /* XXH3; a write may leave it 0, and only a read tells it */
     uint64_t position;   /* names this copy; rises with each write */
     uint16_t flags;      /* the caller's */
+    bool moved;          /* It comes from another node, so the daily budget does not apply. */
 };
 
 /* Given key and bucket, fills in the rest. From memory, by 96 bits of hash. */
@@ -94,7 +102,7 @@ P2PKV_EXPORT enum p2pkv_disk_answer p2pkv_disk_begin(struct p2pkv_disk *disk,
  * written within 50 ms. The key is not looked at. A value that fails its checksum is voided. */
 P2PKV_EXPORT void p2pkv_disk_fill(struct p2pkv_disk *disk, const struct p2pkv_block *block,
                                   const void *value);
-/* Waits until all that was begun would outlive the process. */
+/* Waits until all that was begun would outlive the process, or finds the drive full. */
 P2PKV_EXPORT void p2pkv_disk_flush(struct p2pkv_disk *disk);
 
 /* -- reading */
@@ -183,7 +191,8 @@ P2PKV_EXPORT void p2pkv_disk_set_note(struct p2pkv_disk *disk, uint32_t bucket,
 P2PKV_EXPORT void p2pkv_disk_doubt(struct p2pkv_disk *disk, uint32_t bucket);
 /* Given key, bucket and stamp: whether there is such a block, without an end. It is shown again. */
 P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
-P2PKV_EXPORT void p2pkv_disk_drop_doubted(struct p2pkv_disk *disk, uint32_t bucket);
+/* Returns how many blocks it has voided. */
+P2PKV_EXPORT uint64_t p2pkv_disk_drop_doubted(struct p2pkv_disk *disk, uint32_t bucket);
 
 /* MessagePack, to be freed. No bytes: there was no memory, and the disk is off. */
 struct p2pkv_disk_listing {
@@ -206,6 +215,9 @@ P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list(struct p2pkv_disk *disk,
                                                        const struct p2pkv_disk_range *range,
                                                        uint64_t *cursor, uint64_t now);
 
+/* Returns true if all footers are less to read than the heads of so many blocks. */
+P2PKV_EXPORT bool p2pkv_disk_prefers_footers(struct p2pkv_disk *disk, uint64_t blocks);
+
 /* -- the whole */
 
 struct p2pkv_disk_figures { /* disk.Figures says what they mean */
@@ -213,10 +225,19 @@ struct p2pkv_disk_figures { /* disk.Figures says what they mean */
     uint64_t written_blocks, written_bytes, rewritten, read_blocks, read_bytes, reads, syncs;
     uint64_t evicted, voided, corrupt, refused_busy, refused_budget, refused_size, dirty_dropped;
     int error;
-    bool unrecorded, uring;
+    bool unrecorded, uring, full;
 };
 P2PKV_EXPORT struct p2pkv_disk_figures p2pkv_disk_figures(struct p2pkv_disk *disk);
 
+struct p2pkv_disk_losses { /* disk.Losses says what they mean */
+    uint64_t unsynced, expired, unindexed, damaged, damaged_marks;
+    bool no_header, failed;
+};
+/* Returns what the opening has dropped. */
+P2PKV_EXPORT struct p2pkv_disk_losses p2pkv_disk_losses(struct p2pkv_disk *disk);
+
+/* Waits. Gives these bytes of a file back to the file system, if that can take them. */
+P2PKV_EXPORT void p2pkv_disk_punch(int file, uint64_t at, uint64_t length);
 /* Waits. Gives segments without blocks back to the file system. Not while blocks are written. */
 P2PKV_EXPORT void p2pkv_disk_trim(struct p2pkv_disk *disk);
 

@@ -1,5 +1,6 @@
 /* Transfers and syncs, and what happens when one fails. */
 
+#include <fcntl.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
@@ -54,6 +55,36 @@ bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
 
 bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
     return transfer(disk, true, file, bytes, n, at);
+}
+
+/* Writes into a segment, and returns true if that is done. A drive without room leaves the disk on:
+ * no live bit names these bytes yet, so they can be written again. */
+bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at) {
+    if (!is_on(disk))
+        return false;
+    unlock(disk);
+    int error =
+        disk_transfer(disk, true, file_of(disk, serial), bytes, n, start_of(disk, serial) + at);
+    lock(disk);
+    if (error == ENOSPC || error == EDQUOT) {
+        disk->starved_since = disk->starved ? disk->starved_since : disk->now;
+        disk->starved = true;
+        return false;
+    }
+    disk->figures.written_bytes += error ? 0 : n;
+    return disk_check(disk, error);
+}
+
+void p2pkv_disk_punch(int file, uint64_t at, uint64_t length) {
+    fallocate(file, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)at, (off_t)length);
+}
+
+void disk_punch(Disk *disk, uint64_t serial) {
+    if (disk->options.device != &disk_system)
+        return;
+    unlock(disk);
+    p2pkv_disk_punch(file_of(disk, serial), start_of(disk, serial), disk->shape.segment_bytes);
+    lock(disk);
 }
 
 /* -- failing */

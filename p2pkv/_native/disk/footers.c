@@ -7,8 +7,9 @@ void disk_begin_footer(struct buffer *buffer) {
     p2pkv_add_packed(&buffer->footer, &(uint64_t){0}, 8);
 }
 
-/* It counts once the row has its length, and by then the whole segment is synced. */
-void disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer) {
+/* It counts once the row has its length, and by then the whole segment is synced.
+ * Returns false if it could not be written. */
+bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer) {
     uint32_t at = footer_offset(disk, buffer->footer.length), n = disk->shape.segment_bytes - at;
     uint8_t *footer = buffer->bytes + at;
     unlock(disk);
@@ -16,11 +17,12 @@ void disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer) {
     memcpy(footer, buffer->footer.bytes, buffer->footer.length);
     *(uint64_t *)footer = sum_of(disk, footer, buffer->footer.length, first_position(serial));
     lock(disk);
-    disk_put(disk, file_of(disk, serial), footer, n, start_of(disk, serial) + at);
+    if (!disk_put_blocks(disk, serial, footer, n, at))
+        return false;
     disk_sync(disk, file_of(disk, serial));
-    disk->figures.written_bytes += n;
     segment_of(disk, serial)->footer_bytes = buffer->footer.length;
     disk_save_footer_bytes(disk, serial);
+    return true;
 }
 
 static bool copy_footer(const Disk *disk, Read *read, const uint8_t *bytes) {

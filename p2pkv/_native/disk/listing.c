@@ -121,6 +121,39 @@ static int rising(const void *a, const void *b) {
     return (*(uint64_t *)a > *(uint64_t *)b) - (*(uint64_t *)a < *(uint64_t *)b);
 }
 
+/* Voids the blocks of one bucket that range marks cover, and those whose key cannot be read. The
+ * keys of doubted blocks are not read. */
+void disk_sweep_heads(Disk *disk, uint32_t bucket) {
+    struct heads *heads = disk_need(disk, malloc(sizeof *heads));
+    uint64_t count, *positions = disk_positions(disk, bucket, &count);
+    for (uint64_t at = 0, n; (n = min(count - at, HEADS_AT_ONCE)) && !disk->closing; at += n) {
+        read_heads(disk, positions + at, n, heads);
+        for (Read *read = heads->reads; read < heads->reads + n; read++) {
+            const struct entry *entry = disk_live_entry(disk, read->block.position);
+            read->block.bucket = bucket;
+            read->block.stamp = entry ? entry->stamp : 0;
+            if (!read->block.key_length || disk_is_covered(disk, &read->block))
+                disk_void_at(disk, read->block.position);
+        }
+    }
+    free(positions);
+    free(heads);
+}
+
+bool disk_prefers_footers(const Disk *disk, uint64_t blocks) {
+    uint64_t bytes = 0;
+    for (uint64_t serial = disk->oldest; serial < disk->writing && bytes <= blocks * PAGE; serial++)
+        bytes += round_up(segment_of(disk, serial)->footer_bytes, PAGE);
+    return bytes <= blocks * PAGE;
+}
+
+bool p2pkv_disk_prefers_footers(Disk *disk, uint64_t blocks) {
+    lock(disk);
+    bool prefers = disk_prefers_footers(disk, blocks);
+    unlock(disk);
+    return prefers;
+}
+
 /* Those from a position on. Whether one has gone meanwhile, and may have been written again. */
 static bool list_heads(Disk *disk, uint32_t bucket, uint64_t from,
                        const struct p2pkv_disk_range *range, struct p2pkv_items *found) {

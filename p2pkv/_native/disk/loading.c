@@ -2,12 +2,19 @@
 
 #include "private.h"
 
-static void load_buckets(Disk *disk) {
-    bool host_restarted = disk->header.host_boot != disk->options.host_boot;
+/* A life that keeps digests writes the complement of the host's boot into the header. */
+static uint64_t boot_to_write(const Disk *disk) {
+    return disk->options.digests ? ~disk->options.host_boot : disk->options.host_boot;
+}
+
+static void load_buckets(Disk *disk, bool has_digest) {
+    bool cache_kept = disk->header.host_boot == disk->options.host_boot ||
+                      (disk->header.host_boot == boot_to_write(disk) && has_digest);
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         struct bucket_record *record = &disk->buckets[i].record;
-        if (!disk_load_bucket(disk, i) || (record->dirty && host_restarted)) {
+        if (!disk_load_bucket(disk, i) || (record->dirty && !cache_kept)) {
             disk->figures.dirty_dropped += record->dirty != 0;
+            disk->buckets[i].loss = record->dirty ? &disk->losses.unsynced : &disk->losses.damaged;
             *record = (struct bucket_record){record->sum, .floor = UINT64_MAX};
         }
     }
@@ -55,28 +62,49 @@ static void recover(Disk *disk, uint64_t serial) {
         disk_write_footer(disk, serial, buffer);
 }
 
+/* Of a segment without a first word of live bits. If it has a block, that word was lost. */
+static void check_unmarked(Disk *disk, uint64_t serial) {
+    uint8_t *bytes = disk->buffers[0].bytes;
+    if (disk_get(disk, file_of(disk, serial), bytes, PAGE, start_of(disk, serial)) &&
+        disk_parse_block(disk, bytes, disk->shape.segment_bytes, first_position(serial)))
+        disk->losses.damaged_marks++;
+    disk_save_live(disk, first_position(serial));
+}
+
 /* Leaves `footer_bytes` 0 if no block is live. */
 static void find_footer(Disk *disk, uint64_t serial, uint64_t *row) {
     uint64_t live = 0;
     disk_load_row(disk, serial, row);
     for (uint32_t i = 1; i < row_words(disk); i++)
-        live |= row[i];
+        live |= (uint32_t)row[i];
     segment_of(disk, serial)->serial = serial;
     if (live && row[0] >= 8 && fits(disk, 0, row[0]))
         segment_of(disk, serial)->footer_bytes = row[0];
     else if (live)
         recover(disk, serial);
+    else if (row[1] == BAD_WORD)
+        check_unmarked(disk, serial);
 }
 
-/* A clock that went back cannot tell how long the node was away. */
-static bool is_valid(const Disk *disk, const struct description *described, uint64_t position) {
+/* Also counts the loss, unless the block was voided. A clock that went back cannot tell how long
+ * the node was away. */
+static bool is_valid(Disk *disk, const struct description *described, uint64_t position) {
     struct p2pkv_block block = disk_block_of(described, position);
     uint64_t ends = described->ends * MILLISECOND, wall = disk->options.wall;
-    return position >= disk->buckets[block.bucket].record.floor && !disk_is_covered(disk, &block) &&
-           (!ends || (ends > wall && wall >= disk->header.wall));
+    const struct bucket *bucket = &disk->buckets[block.bucket];
+    if (bucket->loss != NULL)
+        ++*bucket->loss;
+    else if (bucket->record.floor == UINT64_MAX)
+        disk->losses.unsynced++;
+    if (position < bucket->record.floor || disk_is_covered(disk, &block))
+        return false;
+    bool expired = ends && (ends <= wall || wall < disk->header.wall);
+    disk->losses.expired += expired;
+    return !expired;
 }
 
-static void load_segment(Disk *disk, const Read *footer, const uint64_t *live) {
+static void load_segment(Disk *disk, const Read *footer, const uint64_t *row) {
+    const uint64_t *live = row + 1;
     uint64_t first = footer->block.position;
     struct segment *segment = segment_of(disk, serial_of(first));
     const struct description *at = NULL;
@@ -86,17 +114,34 @@ static void load_segment(Disk *disk, const Read *footer, const uint64_t *live) {
     if (count && !(segment->entries = disk_need(disk, calloc(count, sizeof(struct entry)))))
         return;
     segment->count = segment->written = count;
+    disk->entries += count;
     for (uint32_t i = 0; i < count; i++) {
         at = disk_next_description(disk, footer, i ? at : NULL);
         if (live[i / WORD_BLOCKS] >> i % WORD_BLOCKS & 1 && is_valid(disk, at, first + i))
             disk_enter(disk, first + i, at);
     }
     for (uint32_t i = 0; i < disk->shape.segment_blocks; i += WORD_BLOCKS, live++) {
-        if (*live && *live != disk_live_bits(disk, first + i))
+        if (*live == BAD_WORD ? i < count : *live != disk_live_bits(disk, first + i))
             disk_save_live(disk, first + i);
-        if (footer->status == P2PKV_READ_CORRUPT)
-            disk->figures.corrupt += __builtin_popcountll(*live);
+        /* A segment gets its footer after all its words. */
+        disk->losses.damaged_marks += *live == BAD_WORD && i < count && row[0] != BAD_WORD;
+        uint64_t described = min(count - min(count, i), WORD_BLOCKS);
+        uint64_t lost = __builtin_popcountll((uint64_t)(uint32_t)*live >> described);
+        *(footer->status == P2PKV_READ_OK ? &disk->losses.unsynced : &disk->losses.damaged) += lost;
     }
+}
+
+/* Drops the oldest segment, whose entries are not linked yet. */
+static void unload_oldest(Disk *disk) {
+    const struct segment *segment = segment_of(disk, disk->oldest);
+    for (uint32_t i = 0; i < segment->count; i++) {
+        const struct entry *entry = &segment->entries[i];
+        disk->buckets[entry->bucket].blocks -= entry->live;
+        disk->buckets[entry->bucket].bytes -= entry->live ? entry->size : 0;
+        disk->losses.unindexed += entry->live;
+    }
+    disk_unpublish(disk, disk->oldest);
+    disk_forget_oldest(disk);
 }
 
 static void load_segments(Disk *disk) {
@@ -109,8 +154,10 @@ static void load_segments(Disk *disk) {
             find_footer(disk, serials[i] = serial++, rows + i * words);
         disk_read_footers(disk, serials, n, footers);
         for (size_t i = 0; i < n; i++) {
-            load_segment(disk, &footers[i], rows + i * words + 1);
+            load_segment(disk, &footers[i], rows + i * words);
             free(footers[i].target);
+            while (disk_has_large_index(disk))
+                unload_oldest(disk);
         }
     }
     free(rows);
@@ -118,16 +165,20 @@ static void load_segments(Disk *disk) {
 
 void disk_load(Disk *disk) {
     struct header *header = &disk->header;
+    bool has_digest = disk_check_digest(disk);
     disk_load_header(disk);
     disk->writing = disk->next = header->newest + 1;
     disk->oldest = disk->next - min(header->newest, disk->shape.segments);
     disk->flushed_to = next_position(disk);
-    load_buckets(disk);
+    load_buckets(disk, has_digest);
     load_segments(disk);
     disk_link_all(disk);
     disk_sync(disk, disk->options.marks);
     reset_buckets(disk);
-    header->host_boot = disk->options.host_boot;
+    if (!has_digest)
+        disk_vouch_for_marks(disk);
+    disk->figures.corrupt += disk->losses.damaged;
+    header->host_boot = boot_to_write(disk);
     header->worn_until =
         disk->options.bytes_per_day ? min(header->worn_until, disk->options.wall + DAY) : 0;
     disk_save_header(disk);

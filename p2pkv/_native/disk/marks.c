@@ -2,9 +2,73 @@
  * The file that says which blocks count: a header, a page for each bucket, and a row of words for
  * each segment. It is written through the page cache, which outlives the process as a mapping
  * would, but answers a failure with an error instead of SIGBUS.
+ *
+ * A file system can lose that cache while the host stays up, and any part of it. So a digest of the
+ * whole file is kept in memory that outlives the process: while a write is under way, both the one
+ * before it and the one after it. If the file has neither at an opening, writes were lost.
  */
 
 #include "private.h"
+
+static uint64_t page_at(uint32_t bucket) {
+    return (1 + (uint64_t)bucket) * PAGE;
+}
+
+/* -- the digest: the sum of a hash of each word that is not zero, with its offset */
+
+/* This is added to the digest while an opening has yet to drop what lost writes have spoilt. */
+enum { DISTRUST = 1 };
+
+static uint64_t digest_of(const uint64_t *words, uint64_t n, uint64_t at) {
+    uint64_t digest = 0;
+    for (uint64_t end = at + n; at < end; at += 8, words++)
+        if (*words && at != TOMBSTONE_AT)
+            digest += p2pkv_hash_seeded((const uint8_t *)words, 8, at);
+    return digest;
+}
+
+static void keep_digests(Disk *disk, uint64_t next) {
+    volatile uint64_t *digests = disk->options.digests;
+    digests[0] = disk->digest;
+    digests[1] = disk->digest = next;
+}
+
+/* Precedes a write of at most a page. Returns 0 or an errno. */
+static int digest_write(Disk *disk, const void *bytes, uint64_t n, uint64_t at) {
+    uint64_t words[PAGE / 8], length = round_up(n, 8);
+    int error = disk_transfer(disk, false, disk->options.marks, words, length, at);
+    if (error)
+        return error;
+    uint64_t rest = disk->digest - digest_of(words, length, at);
+    memcpy(words, bytes, n);
+    keep_digests(disk, rest + digest_of(words, length, at));
+    return 0;
+}
+
+/* Begins an opening. Returns true if the file has all writes that were made to it. If it has not,
+ * no later opening finds that it has, until `disk_vouch_for_marks` is called. */
+bool disk_check_digest(Disk *disk) {
+    enum { CHUNK = 256 << 10 };
+    const uint64_t *digests = disk->options.digests;
+    if (digests == NULL)
+        return false;
+    uint64_t end = page_at(disk->shape.buckets) + 8ull * disk->shape.segments * row_words(disk);
+    uint64_t *words = disk_need(disk, malloc(CHUNK));
+    for (uint64_t at = 0, n; (n = min(end - at, CHUNK)); at += n)
+        if (disk_get(disk, disk->options.marks, words, n, at))
+            disk->digest += digest_of(words, n, at);
+    free(words);
+    bool whole = disk->digest == digests[0] || disk->digest == digests[1];
+    disk->digest += whole ? 0 : DISTRUST;
+    return whole;
+}
+
+void disk_vouch_for_marks(Disk *disk) {
+    if (disk->options.digests != NULL && is_on(disk))
+        keep_digests(disk, disk->digest -= DISTRUST);
+}
+
+/* -- writing */
 
 /* Writes land in the order in which they were made under the lock, even if they let go of it. */
 static void save(Disk *disk, void *bytes, uint64_t n, uint64_t at, bool let_go) {
@@ -13,7 +77,10 @@ static void save(Disk *disk, void *bytes, uint64_t n, uint64_t at, bool let_go) 
     pthread_mutex_lock(&disk->marks_lock);
     if (let_go)
         unlock(disk);
-    int error = disk_transfer(disk, true, disk->options.marks, bytes, n, at);
+    int error = disk->options.digests ? digest_write(disk, bytes, n, at) : 0;
+    error = error ? error : disk_transfer(disk, true, disk->options.marks, bytes, n, at);
+    if (disk->options.digests && !error)
+        keep_digests(disk, disk->digest);
     pthread_mutex_unlock(&disk->marks_lock);
     if (let_go)
         lock(disk);
@@ -44,7 +111,9 @@ void disk_load_header(Disk *disk) {
     disk_get(disk, disk->options.marks, header, sizeof *header, 0);
     bool sound = header->magic == MAGIC && header->sum == header_sum(disk) &&
                  header->newest < INT64_MAX / SEGMENT_MAX;
-    if (!sound || tombstones[0] || tombstones[1]) {
+    disk->losses.failed = tombstones[0] || tombstones[1];
+    disk->losses.no_header = !sound;
+    if (!sound || disk->losses.failed) {
         uint64_t salt = sum_of(disk, header, sizeof *header, disk->options.random);
         *header = (struct header){.magic = MAGIC, .salt = salt};
         disk_save_header(disk);
@@ -62,10 +131,6 @@ struct bucket_page {
     struct bucket_record record;
     uint8_t ranges[PAGE - sizeof(struct bucket_record)];
 };
-
-static uint64_t page_at(uint32_t bucket) {
-    return (1 + (uint64_t)bucket) * PAGE;
-}
 
 /* False: it was never saved, or is damaged. */
 bool disk_load_bucket(Disk *disk, uint32_t number) {
@@ -140,13 +205,13 @@ static uint64_t checked(const Disk *disk, uint64_t serial, uint32_t word, uint32
     return sum_of(disk, bytes, sizeof bytes, first_position(serial)) << 32 | value;
 }
 
-/* Words that are damaged, or left by an earlier segment, come as 0. */
+/* Words that are damaged, or left by an earlier segment, come as BAD_WORD. */
 void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row) {
     uint32_t words = row_words(disk);
     bool read = disk_get(disk, disk->options.marks, row, 8 * words, word_at(disk, serial, 0));
     for (uint32_t i = 0; i < words; i++) {
         uint32_t value = read ? (uint32_t)row[i] : 0;
-        row[i] = value && row[i] == checked(disk, serial, i, value) ? value : 0;
+        row[i] = read && row[i] && row[i] == checked(disk, serial, i, value) ? value : BAD_WORD;
     }
 }
 
@@ -185,5 +250,13 @@ void disk_publish(Disk *disk, uint64_t serial, uint32_t count) {
     uint32_t first = segment->written & -WORD_BLOCKS;
     segment->written = count;
     for (; first < count; first += WORD_BLOCKS)
+        save_live(disk, first_position(serial) + first, true);
+}
+
+/* Clears all live bits of a finished segment. Its entries stay in the index. */
+void disk_unpublish(Disk *disk, uint64_t serial) {
+    struct segment *segment = segment_of(disk, serial);
+    segment->written = 0;
+    for (uint32_t first = 0; first < segment->count; first += WORD_BLOCKS)
         save_live(disk, first_position(serial) + first, true);
 }

@@ -13,9 +13,11 @@
  *
  * - It is loaded only if its live bit is set, which happens after it is written, if it is still in
  *   the index. A void clears the bit, or leaves a mark in the bucket's record, before it returns.
- * - A power cut may undo that. But the bucket was made dirty first, which is synced before anybody
- *   is told, and it is clean again only after a later sync.
- * - The oldest segment leaves only when a synced header says that its place is taken.
+ * - A power cut may undo that, and so may a file system that loses its cache. But the bucket was
+ *   made dirty first, which is synced before anybody is told, and it is clean again only after a
+ *   later sync. A dirty bucket is loaded only if the digest of the marks shows that no write is lost.
+ * - The oldest segment leaves only when a synced header says that its place is taken, or when its
+ *   live bits are cleared and synced.
  * - Opening clears and syncs the bits of all that it does not load, whatever the reason.
  * - When any of this fails, a tombstone is written before the index counts as empty.
  */
@@ -34,6 +36,12 @@ typedef struct p2pkv_disk_read Read;
 enum { PAGE = 4096, LINE = 64, HUGE_PAGE = 2 << 20, SEGMENT_MAX = 65 << 20 };
 enum { BUFFERS_MAX = 16, READERS_MAX = 16, FOOTERS_AT_ONCE = 32 };
 enum { ORDINAL_BITS = 16, WORD_BLOCKS = 32, TOMBSTONE_AT = 512 };
+
+/* An entry and its share of the chains take at most so many bytes. */
+enum { INDEX_BYTES_EACH = 48 };
+
+/* A word of a row that fails its check is loaded as this, which has no live bit. */
+#define BAD_WORD (1ull << 32)
 
 #define MILLISECOND 1000000ull
 #define SECOND (1000 * MILLISECOND)
@@ -101,6 +109,7 @@ struct bucket {
     uint32_t *chains, chain_count;
     uint32_t sweeping; /* bytes of ranges that the sweep under way will do away with */
     uint64_t blocks, doubted, bytes, changed_at;
+    uint64_t *loss; /* If the opening drops this bucket, it counts the blocks here. */
 };
 
 struct p2pkv_disk {
@@ -125,6 +134,13 @@ struct p2pkv_disk {
     bool buried;  /* a tombstone is synced */
     bool awaits_witness;
     bool crowded; /* a bucket's range marks should be swept at once */
+
+    uint64_t digest;  /* of the marks; `marks_lock` covers it */
+    uint64_t entries; /* in all segments, live or not */
+    bool starved;     /* The last write of blocks found no room, */
+    uint64_t starved_since; /* and none has since this time. */
+    uint64_t drive_segments; /* So many segments filled the drive; 0 if it was never full for long. */
+    struct p2pkv_disk_losses losses;
 
     uint64_t *gone, gone_count; /* see `p2pkv_disk_take_gone`; NULL until it is called */
 
@@ -159,12 +175,18 @@ static inline uint64_t next_position(const Disk *disk) {
                            : first_position(disk->next);
 }
 
+static inline uint64_t slot_place(const Disk *disk, uint64_t serial) {
+    uint64_t slot = serial % disk->shape.segments, devices = disk->shape.devices;
+    return disk->options.places ? disk->options.places[slot]
+                                : slot / devices * P2PKV_DISK_DEVICES + slot % devices;
+}
+
 static inline int file_of(const Disk *disk, uint64_t serial) {
-    return disk->options.files[serial % disk->shape.segments % disk->shape.devices];
+    return disk->options.files[slot_place(disk, serial) % P2PKV_DISK_DEVICES];
 }
 
 static inline uint64_t start_of(const Disk *disk, uint64_t serial) {
-    return serial % disk->shape.segments / disk->shape.devices * disk->shape.segment_bytes;
+    return slot_place(disk, serial) / P2PKV_DISK_DEVICES * disk->shape.segment_bytes;
 }
 
 static inline uint32_t footer_offset(const Disk *disk, uint64_t footer_bytes) {
@@ -204,6 +226,8 @@ int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t
                   uint64_t at); /* - */
 bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
 bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
+bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at); /* * */
+void disk_punch(Disk *disk, uint64_t serial); /* * */
 bool disk_sync(Disk *disk, int file); /* * */
 void disk_sync_marks(Disk *disk, uint64_t needed); /* * */
 void disk_bury(Disk *disk); /* * */
@@ -218,6 +242,8 @@ void *disk_syncer(void *disk); /* - */
 void *disk_watchdog(void *disk); /* - */
 
 /* marks.c */
+bool disk_check_digest(Disk *disk); /* * */
+void disk_vouch_for_marks(Disk *disk);
 void disk_load_header(Disk *disk); /* * */
 void disk_save_header(Disk *disk); /* * */
 bool disk_load_bucket(Disk *disk, uint32_t bucket); /* * */
@@ -227,6 +253,7 @@ void disk_save_footer_bytes(Disk *disk, uint64_t serial); /* * */
 uint32_t disk_live_bits(const Disk *disk, uint64_t position);
 void disk_save_live(Disk *disk, uint64_t position);
 void disk_publish(Disk *disk, uint64_t serial, uint32_t count); /* * */
+void disk_unpublish(Disk *disk, uint64_t serial); /* * */
 bool disk_soil(Disk *disk, uint32_t bucket);
 void disk_clean(Disk *disk, uint64_t before); /* * */
 
@@ -249,7 +276,7 @@ void disk_sweep(Disk *disk); /* * */
 
 /* footers.c */
 void disk_begin_footer(struct buffer *buffer); /* - */
-void disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer); /* * */
+bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer); /* * */
 void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers); /* * */
 const struct description *disk_next_description(const Disk *disk, const Read *footer,
                                                 const struct description *last); /* - */
@@ -258,6 +285,16 @@ struct p2pkv_block disk_block_of(const struct description *described, uint64_t p
 /* listing.c */
 uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
                    const struct p2pkv_disk_range *range, struct p2pkv_items *found); /* * */
+bool disk_prefers_footers(const Disk *disk, uint64_t blocks);
+void disk_sweep_heads(Disk *disk, uint32_t bucket); /* * */
+
+/* room.c */
+void disk_forget_oldest(Disk *disk);
+void disk_retire_oldest(Disk *disk); /* * */
+bool disk_has_large_index(const Disk *disk);
+void disk_bound_index(Disk *disk); /* * */
+bool disk_is_full(const Disk *disk);
+bool disk_free_drive(Disk *disk); /* * */
 
 /* writes.c */
 void disk_close_segment(Disk *disk);

@@ -98,13 +98,14 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     return same;
 }
 
-void p2pkv_disk_drop_doubted(Disk *disk, uint32_t number) {
+uint64_t p2pkv_disk_drop_doubted(Disk *disk, uint32_t number) {
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
-    if (bucket->doubted && bucket->doubted == bucket->blocks) {
+    uint64_t doubted = bucket->doubted;
+    if (doubted && doubted == bucket->blocks) {
         empty(disk, bucket);
         save_change(disk, number);
-    } else if (bucket->doubted) {
+    } else if (doubted) {
         uint64_t count, *positions = disk_positions(disk, number, &count);
         for (uint64_t i = 0; i < count && is_on(disk); i++)
             if (disk_live_entry(disk, positions[i])->doubted)
@@ -112,6 +113,7 @@ void p2pkv_disk_drop_doubted(Disk *disk, uint32_t number) {
         free(positions);
     }
     unlock(disk);
+    return doubted;
 }
 
 /* -- ranges */
@@ -203,16 +205,25 @@ void p2pkv_disk_void_range(Disk *disk, uint32_t number, const struct p2pkv_disk_
     unlock(disk);
 }
 
-/* Voids one by one what range marks cover, and removes those. */
+/* Voids one by one what range marks cover, and removes those. The keys are read from the footers
+ * of the whole disk or from the heads of these buckets' blocks, whichever is less. */
 void disk_sweep(Disk *disk) {
     uint8_t *wanted = disk_need(disk, malloc(disk->shape.buckets));
-    uint64_t cursor = 0, end = disk->next;
+    uint64_t cursor = 0, end = disk->next, blocks = 0, doubted = 0;
     for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk); i++) {
         disk->buckets[i].sweeping = disk->buckets[i].record.range_bytes;
         cursor |= wanted[i] = disk->buckets[i].sweeping > 0;
+        blocks += wanted[i] * disk->buckets[i].blocks;
+        doubted += wanted[i] * disk->buckets[i].doubted;
     }
-    while (cursor && cursor < end && !disk->closing)
-        cursor = disk_walk(disk, wanted, cursor, NULL, NULL);
+    if (doubted || disk_prefers_footers(disk, blocks)) {
+        while (cursor && cursor < end && !disk->closing)
+            cursor = disk_walk(disk, wanted, cursor, NULL, NULL);
+    } else {
+        for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk); i++)
+            if (disk->buckets[i].sweeping)
+                disk_sweep_heads(disk, i);
+    }
     for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk) && !disk->closing; i++) {
         struct bucket *bucket = &disk->buckets[i];
         if (bucket->sweeping) {

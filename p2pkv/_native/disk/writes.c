@@ -2,14 +2,14 @@
 
 #include "private.h"
 
-enum { WRITE_BYTES = 4 << 20, RETIRED_AT_ONCE = 1024 };
+enum { WRITE_BYTES = 4 << 20 };
 #define GATHER (50 * MILLISECOND)
 
 /* -- budgets: each byte moves a time ahead, which may lead the clock by one period */
 
-static bool has_budget(const Disk *disk) {
+static bool has_budget(const Disk *disk, bool moved) {
     return disk->paced_until < disk->now + SECOND &&
-           disk->header.worn_until < disk->now + disk->wall_offset + DAY;
+           (moved || disk->header.worn_until < disk->now + disk->wall_offset + DAY);
 }
 
 static void spend(uint64_t *until, uint64_t now, uint64_t bytes, uint64_t budget, uint64_t period) {
@@ -17,9 +17,9 @@ static void spend(uint64_t *until, uint64_t now, uint64_t bytes, uint64_t budget
     *until = max(*until, now) + (uint64_t)(ahead < 1e18 ? ahead : 1e18);
 }
 
-static void charge(Disk *disk, uint64_t bytes) {
+static void charge(Disk *disk, uint64_t bytes, bool moved) {
     spend(&disk->paced_until, disk->now, bytes, disk->options.bytes_per_s, SECOND);
-    spend(&disk->header.worn_until, disk->now + disk->wall_offset, bytes,
+    spend(&disk->header.worn_until, disk->now + disk->wall_offset, moved ? 0 : bytes,
           disk->options.bytes_per_day, DAY);
 }
 
@@ -72,6 +72,7 @@ static void append(Disk *disk, struct p2pkv_block *block) {
     disk_enter(disk, block->position, described);
     disk_link(disk, block->position);
     segment_of(disk, disk->next - 1)->count++;
+    disk->entries++;
 
     bool first = buffer->used == buffer->written;
     buffer->used += block_bytes(block->key_length, block->size);
@@ -108,11 +109,11 @@ static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
         return P2PKV_DISK_PRESENT;
     if (block->key_length > P2PKV_KEY_MAX || !fits(disk, bytes, 8 + described))
         return P2PKV_DISK_TOO_LARGE;
-    if (!has_budget(disk))
+    if (!has_budget(disk, block->moved))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_OVER_BUDGET;
     if (!make_room(disk, bytes, described))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_BUSY;
-    charge(disk, bytes + described);
+    charge(disk, bytes + described, block->moved);
     append(disk, block);
     disk->figures.rewritten += same != 0;
     return P2PKV_DISK_BEGUN;
@@ -170,54 +171,36 @@ bool disk_await_fill(Disk *disk, uint64_t position) {
 
 /* -- writing */
 
-static void retire_oldest(Disk *disk) {
-    struct segment *segment = segment_of(disk, disk->oldest);
-    for (uint32_t i = 0; i < segment->count; i++) {
-        if (disk_live_entry(disk, first_position(disk->oldest) + i)) {
-            disk_give_up(disk, first_position(disk->oldest) + i);
-            disk->figures.evicted++;
-        }
-        if ((i + 1) % RETIRED_AT_ONCE == 0) {
-            unlock(disk);
-            sched_yield();
-            lock(disk);
-        }
-    }
-    free(segment->entries);
-    *segment = (struct segment){0};
-    disk->oldest++;
-}
-
 static void take_place(Disk *disk, uint64_t serial) {
     disk->header.newest = serial;
     disk_save_header(disk);
     if (disk_sync(disk, disk->options.marks) && serial - disk->oldest == disk->shape.segments)
-        retire_oldest(disk);
+        disk_retire_oldest(disk);
+    disk_save_live(disk, first_position(serial)); /* A row without its first word is damaged. */
 }
 
 /* Up to a page's end: no page is written twice, so a torn write harms no earlier block. */
 static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buffer) {
-    uint64_t serial = segment->serial, start = start_of(disk, serial);
+    uint64_t serial = segment->serial;
     uint32_t count = segment->count, end = round_up(buffer->used, PAGE);
     memset(buffer->bytes + buffer->used, 0, end - buffer->used);
-    charge(disk, end - buffer->used);
+    charge(disk, end - buffer->used, false);
     buffer->used = end;
     for (uint32_t i = segment->written; i < count; i++)
         if (!disk_await_fill(disk, first_position(serial) + i))
             return false;
-    for (uint32_t at = buffer->written, n; (n = min(end - at, WRITE_BYTES)); at += n) {
-        if (!disk_put(disk, file_of(disk, serial), buffer->bytes + at, n, start + at))
+    for (uint32_t at = buffer->written, n; (n = min(end - at, WRITE_BYTES)); at += n)
+        if (!disk_put_blocks(disk, serial, buffer->bytes + at, n, at))
             return false;
-        disk->figures.written_bytes += n;
-    }
     buffer->written = end;
     disk_publish(disk, serial, count);
     disk->flushed_to = first_position(serial) + count;
     return disk->unsynced = true;
 }
 
-static void finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
-    disk_write_footer(disk, segment->serial, buffer);
+static bool finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
+    if (!disk_write_footer(disk, segment->serial, buffer))
+        return false;
     /* Not by realloc, which would keep whole pages. */
     struct entry *exact = malloc(segment->count * sizeof *exact);
     if (exact != NULL) {
@@ -226,6 +209,8 @@ static void finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
         segment->entries = exact;
     }
     disk->flushed_to = first_position(++disk->writing);
+    disk_bound_index(disk);
+    return true;
 }
 
 static bool has_work(const Disk *disk) {
@@ -241,14 +226,17 @@ bool disk_write_some(Disk *disk) {
     struct segment *segment = segment_of(disk, disk->writing);
     if (!has_work(disk) && !has_closed_segment(disk))
         return false;
+    struct buffer *buffer = buffer_of(disk, disk->writing);
+    bool stepped = true;
     if (disk->header.newest < disk->writing)
         take_place(disk, disk->writing);
-    else if (segment->written == segment->count)
-        finish(disk, segment, buffer_of(disk, disk->writing));
-    else if (!write_blocks(disk, segment, buffer_of(disk, disk->writing)))
-        return false;
+    else if (segment->written == segment->count ? finish(disk, segment, buffer)
+                                                : write_blocks(disk, segment, buffer))
+        disk->starved = false;
+    else
+        stepped = disk->starved && disk_free_drive(disk);
     pthread_cond_broadcast(&disk->progress);
-    return true;
+    return stepped;
 }
 
 /* So that a power cut does not take a segment that fills slowly. */
@@ -272,7 +260,11 @@ void *disk_writer(void *argument) {
     while (!disk->closing) {
         if (has_work(disk) && may_gather(disk))
             disk_sleep(disk, &disk->to_write, GATHER);
-        if (!disk_write_some(disk) && !disk->closing)
+        if (disk_write_some(disk) || disk->closing)
+            continue;
+        if (disk->starved)
+            disk_sleep(disk, &disk->to_write, SECOND);
+        else
             pthread_cond_wait(&disk->to_write, &disk->lock);
     }
     unlock(disk);
@@ -284,10 +276,10 @@ void p2pkv_disk_flush(Disk *disk) {
     uint64_t end = disk->flush_to = next_position(disk);
     pthread_cond_signal(&disk->to_write);
     while (is_on(disk) && disk->flushed_to < end) {
+        if (disk->options.threads ? disk->starved : !disk_write_some(disk))
+            break;
         if (disk->options.threads)
             pthread_cond_wait(&disk->progress, &disk->lock);
-        else if (!disk_write_some(disk))
-            break;
     }
     unlock(disk);
 }

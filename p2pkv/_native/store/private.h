@@ -121,8 +121,10 @@ struct tier {
     struct p2pkv_tier_options options;
     struct tier_counts { /* objects.TierCounts */
         uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
+        uint64_t moves_queued, moves_taken;
     } counts;
     p2pkv_ref *queue; /* to be written; not held */
+    p2pkv_ref *moves; /* The same for values that come with their bucket. These go first. */
     uint16_t *ghosts;
     uint32_t swept;
     uint64_t holds; /* of writes and loads, which end in a moment */

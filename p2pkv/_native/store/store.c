@@ -42,7 +42,7 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
 
 void p2pkv_store_close(Store *store) {
     writer_stop(store);
-    free(store->tier.queue), free(store->tier.ghosts);
+    free(store->tier.queue), free(store->tier.moves), free(store->tier.ghosts);
     for (uint64_t i = 0; i < store->options.buckets; i++)
         free(store->buckets[i].changes.packed.bytes);
     free(store->losses.packed.bytes);

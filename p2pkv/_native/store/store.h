@@ -319,6 +319,8 @@ struct p2pkv_tier_options {
 bool p2pkv_tier_open(struct p2pkv_store *store, const struct p2pkv_tier_options *options);
 /* Writes some of what waits, giving up the lock meanwhile; whether it got on. */
 bool p2pkv_tier_write(struct p2pkv_store *store, uint64_t now);
+/* Queues a value that has come with its bucket, to be written whatever the daily budget says. */
+void p2pkv_tier_take_move(struct p2pkv_store *store, p2pkv_ref ref);
 
 /* Sets `*flags` if it is, unless that is NULL. */
 bool p2pkv_is_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key, uint32_t *flags,

@@ -20,8 +20,9 @@ bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
     struct tier *tier = &store->tier;
     tier->options = *options;
     tier->queue = calloc(QUEUE_MAX, sizeof *tier->queue);
+    tier->moves = calloc(QUEUE_MAX, sizeof *tier->moves);
     tier->ghosts = calloc(options->ghosts + 1, sizeof *tier->ghosts);
-    if (tier->queue == NULL || tier->ghosts == NULL)
+    if (tier->queue == NULL || tier->moves == NULL || tier->ghosts == NULL)
         return false;
     tier->disk = (void *)(uintptr_t)options->disk;
     store->entries[0].expires_at = 1; /* see index.h */
@@ -101,6 +102,13 @@ void tier_admit(Store *store, uint32_t id) {
     writer_wake(store);
 }
 
+void p2pkv_tier_take_move(Store *store, p2pkv_ref ref) {
+    struct tier *tier = &store->tier;
+    if (tier->disk && ref && tier->counts.moves_queued - tier->counts.moves_taken < QUEUE_MAX)
+        tier->moves[tier->counts.moves_queued++ % QUEUE_MAX] = ref;
+    writer_wake(store);
+}
+
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
     if (!MUTANT(keepold))
         p2pkv_void(store, key);
@@ -133,7 +141,7 @@ void tier_readmit(Store *store, uint32_t id) {
 /* -- writing */
 
 static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_block *block,
-                                    uint64_t now) {
+                                    bool moved, uint64_t now) {
     uint8_t key[P2PKV_KEY_MAX];
     struct p2pkv_object object = p2pkv_object_of(store, id);
     *block = (struct p2pkv_block){
@@ -145,6 +153,7 @@ static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_bloc
         .expires_at = object.expires_at,
         .checksum = p2pkv_checksum_of(store, id),
         .flags = object.flags & KEPT,
+        .moved = moved || store->records[id].flags & P2PKV_COLD,
     };
     enum p2pkv_disk_answer answer = p2pkv_disk_begin(store->tier.disk, block, now);
     block->key = NULL;
@@ -163,7 +172,7 @@ bool tier_keeps(Store *store, uint32_t id) {
         return false;
     }
     bool begun = store->entries[id].size <= COPIED_MAX &&
-                 begin(store, id, &block, store->now) == P2PKV_DISK_BEGUN;
+                 begin(store, id, &block, false, store->now) == P2PKV_DISK_BEGUN;
     if (begun)
         p2pkv_disk_fill(store->tier.disk, &block, header_of(store, id) + 1);
     store->tier.counts.skipped += !begun;
@@ -176,19 +185,22 @@ struct write {
     struct p2pkv_block block;
 };
 
-/* How many of a turn's worth are begun. What the disk cannot take yet stays first in the queue. */
+/* How many of a turn's worth are begun. What the disk cannot take yet stays first in its queue. */
 static size_t begin_queued(Store *store, struct write writes[TURN], uint64_t now) {
     struct tier_counts *counts = &store->tier.counts;
-    uint64_t end = min(counts->queued, counts->taken + TURN), count = 0, bytes = 0;
-    for (; counts->taken < end && bytes < COPIED_MAX; counts->taken++) {
+    bool moved = counts->moves_taken < counts->moves_queued;
+    const p2pkv_ref *queue = moved ? store->tier.moves : store->tier.queue;
+    uint64_t *taken = moved ? &counts->moves_taken : &counts->taken, count = 0, bytes = 0;
+    uint64_t end = min(moved ? counts->moves_queued : counts->queued, *taken + TURN);
+    for (; *taken < end && bytes < COPIED_MAX; ++*taken) {
         struct write *write = &writes[count];
-        write->ref = store->tier.queue[counts->taken % QUEUE_MAX];
+        write->ref = queue[*taken % QUEUE_MAX];
         uint32_t id = id_of(store, write->ref, COMMITTED, COMMITTED);
         if (!id || has_expired(store, id, now))
             continue;
-        enum p2pkv_disk_answer answer = begin(store, id, &write->block, now);
-        counts->over_budget = answer == P2PKV_DISK_OVER_BUDGET;
-        if (counts->over_budget || answer == P2PKV_DISK_BUSY)
+        enum p2pkv_disk_answer answer = begin(store, id, &write->block, moved, now);
+        counts->over_budget = moved ? counts->over_budget : answer == P2PKV_DISK_OVER_BUDGET;
+        if (answer == P2PKV_DISK_OVER_BUDGET || answer == P2PKV_DISK_BUSY)
             break;
         if (answer == P2PKV_DISK_BEGUN) {
             p2pkv_hold(store, write->ref);
@@ -202,7 +214,8 @@ static size_t begin_queued(Store *store, struct write writes[TURN], uint64_t now
 bool p2pkv_tier_write(Store *store, uint64_t now) {
     struct tier *tier = &store->tier;
     struct write writes[TURN];
-    uint64_t before = tier->counts.taken, count = begin_queued(store, writes, now);
+    uint64_t before = tier->counts.taken + tier->counts.moves_taken;
+    uint64_t count = begin_queued(store, writes, now);
     tier->holds += count;
     p2pkv_unlock(store);
     for (size_t i = 0; i < count; i++)
@@ -211,5 +224,5 @@ bool p2pkv_tier_write(Store *store, uint64_t now) {
     for (size_t i = 0; i < count; i++)
         p2pkv_release(store, writes[i].ref);
     tier->holds -= count;
-    return tier->counts.taken > before;
+    return tier->counts.taken + tier->counts.moves_taken > before;
 }

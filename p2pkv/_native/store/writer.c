@@ -5,8 +5,12 @@
 
 static const int64_t FAREWELL_NS = 10ll * SECOND; /* so long it goes on writing as the node stops */
 
+static bool has_moves(const struct tier *tier) {
+    return tier->counts.moves_taken < tier->counts.moves_queued;
+}
+
 static bool has_work(const struct tier *tier) {
-    return tier->counts.taken < tier->counts.queued;
+    return tier->counts.taken < tier->counts.queued || has_moves(tier);
 }
 
 /* Pauses when it does not get on. So in a stream of puts, none has to wake it. */
@@ -35,8 +39,8 @@ static void *run(void *argument) {
         while (!has_work(tier) && id < store->numbers.used)
             tier_readmit(store, id++);
         take_turn(store);
-    } while ((has_work(tier) || id < store->numbers.used) && !tier->counts.over_budget &&
-             p2pkv_now_ns() < end);
+    } while ((has_work(tier) || id < store->numbers.used) &&
+             (!tier->counts.over_budget || has_moves(tier)) && p2pkv_now_ns() < end);
     p2pkv_unlock(store);
     return NULL;
 }

@@ -550,7 +550,7 @@ def nodoubt() -> list[Patch]:
 
 @mutant("what was not offered to a learner stays on its disk, for the next life to find")
 def keepdoubted() -> list[Patch]:
-    return [(Disk, "drop_doubted", lambda self, bucket: None)]
+    return [(Disk, "drop_doubted", lambda self, bucket: 0)]
 
 
 @mutant("writes are acknowledged before the dirty bit is synced")
