@@ -16,7 +16,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 
 from p2pkv.clock import SECOND_NS, monotonic
@@ -24,6 +23,7 @@ from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.host.finalizers import aside
 from p2pkv.host.forks import leave_memory
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
@@ -37,6 +37,11 @@ RELEASE_BATCH: Final = 64
 """So many views that are gone are told of at once."""
 RELEASE_DELAY_S: Final = 0.02
 """Fewer are told of with the next request, with the last view, or after this time."""
+LATE_ANSWER_NS: Final = 300 * SECOND_NS
+"""The answer to a call that has ended is waited for this long. Its views stay until the last of
+the others goes if it comes later."""
+LATE_LOOK_NS: Final = SECOND_NS // 4
+"""Meanwhile it is checked this often whether any view is left that needs the connection."""
 
 
 class Lessor:
@@ -101,6 +106,7 @@ class Lessor:
                 return self._views(len(keys), self._open(keys, deadline_ns))
         except (TimeoutError, ProtocolError) as e:
             self.broken = True
+            raise_if_interrupt(e)
             self._lost = Lost(str(e), deadline=isinstance(e, TimeoutError))
             return self._lost
         finally:
@@ -112,13 +118,25 @@ class Lessor:
 
     def _give_back_late(self) -> None:
         """What a call asked for that has ended: else it would stay until the last view goes."""
-        with self._lock, suppress(OSError, ProtocolError):
-            reply = self._answer(self._opening, None)
-            for token in reply.body.tokens if reply.kind == Kind.OPENED else ():
-                if token and token not in self._live:
-                    self._live[token] = None
-                    self._gone.append(token)
-        self._flush()
+        deadline_ns = monotonic() + LATE_ANSWER_NS
+        while self._opening and self.views and monotonic() < deadline_ns:
+            with self._lock:
+                self._take_late_answer()
+            self._flush()  # of views that went while the lock was taken
+
+    def _take_late_answer(self) -> None:
+        try:
+            reply = self._answer(self._opening, monotonic() + LATE_LOOK_NS)
+        except TimeoutError:
+            return
+        except (OSError, ProtocolError):
+            self._opening = 0
+            return
+        self._opening = 0
+        for token in reply.body.tokens if reply.kind == Kind.OPENED else ():
+            if token and token not in self._live:
+                self._live[token] = None
+                self._gone.append(token)
 
     def end(self) -> None:
         """No more views are asked for. Those that there are stay."""
@@ -134,7 +152,7 @@ class Lessor:
         self._opening = 0
         return reply
 
-    def _answer(self, number: int, deadline_ns: int | None) -> Reply:
+    def _answer(self, number: int, deadline_ns: int) -> Reply:
         while (answer := self._protocol.next_answer()) is None or answer[0] != number:
             if answer is None:
                 self._wait_until(deadline_ns)
@@ -156,11 +174,8 @@ class Lessor:
         self._socket.sendall(preface + self._protocol.send(request))
         self._mute = False
 
-    def _wait_until(self, deadline_ns: int | None) -> None:
-        if deadline_ns is None:
-            self._socket.settimeout(None)
-        else:
-            self._socket.settimeout(max((deadline_ns - monotonic()) / SECOND_NS, WAIT_MIN_S))
+    def _wait_until(self, deadline_ns: int) -> None:
+        self._socket.settimeout(max((deadline_ns - monotonic()) / SECOND_NS, WAIT_MIN_S))
 
     def _give_back(self, deadline_ns: int) -> None:
         tokens = [self._gone.popleft() for _ in range(len(self._gone))]
@@ -238,8 +253,9 @@ class Lessor:
         try:
             if not self._mute:
                 self._give_back(0)
-        except OSError:
+        except OSError as e:
             self.broken = True
+            raise_if_interrupt(e)
         finally:
             self._end_if_unused()
 

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -274,6 +275,21 @@ class TestViews:
         wait_for(lambda: figure(kv, "memory_retiring_bytes") == 0, "memory given back", 10)
         with small:  # the error's traceback keeps this frame
             assert small == b"s"
+
+    def test_no_thread_waits_for_a_silent_node_once_the_last_view_has_gone(
+        self, cluster: Cluster, kv: Client
+    ) -> None:
+        publish(kv, {"small": b"s"})
+        small, before = kv.get("small", zero_copy=True), set(threading.enumerate())
+        cluster["n0"].pause()
+        try:
+            with pytest.raises(DeadlineExceeded):
+                kv.get("small", zero_copy=True, timeout=0.3)
+            wait_for(lambda: set(threading.enumerate()) - before, "a thread waits for the answer")
+            small.release()
+            wait_for(lambda: not set(threading.enumerate()) - before, "it has ended", 10)
+        finally:
+            cluster["n0"].resume()
 
     def test_the_views_of_a_killed_client_go(self, cluster: Cluster, kv: Client) -> None:
         publish(kv, {"k": bytes(MIB)})
