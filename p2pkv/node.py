@@ -44,6 +44,7 @@ from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.planner import PlannerLimits
+from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import Meta, View
 from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
@@ -405,8 +406,11 @@ class Node:
     def _make_replicas(self, member: Member, meta: Meta, objects: Objects) -> Replicas:
         config = self.config
         timing = Timing(slow_ns=clock.seconds(config.slow_s))
+        provisional = Provisional(clock.seconds(config.reset_after_s))
         return Replicas(
-            Settings(me=member, min_in_sync=meta.min_in_sync, timing=timing),
+            Settings(
+                me=member, min_in_sync=meta.min_in_sync, timing=timing, provisional=provisional
+            ),
             Pace(
                 beacon_ns=clock.seconds(config.beacon_s),
                 log=LogOptions(
@@ -485,7 +489,9 @@ class Node:
     def _compose_placement(self, authority: Authority) -> None:
         """What says in etcd where buckets belong."""
         view = self._cluster_view
-        limits = PlannerLimits(rebuild_delay_s=self.config.rebuild_delay_s)
+        limits = PlannerLimits(
+            rebuild_delay_s=self.config.rebuild_delay_s, reset_after_s=self.config.reset_after_s
+        )
         self._planner = ElectedPlanner(
             authority, view, self._fencing, self._link_monitor, limits, self.config.balance_every_s
         )
@@ -687,7 +693,10 @@ class Node:
         count = self._cluster_view.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
         self._monitor.hear(ours)
-        self._replicas.adopt(ours, clock.monotonic())
+        now = clock.monotonic()
+        may_be_lost = self._fencing.may_be_lost(now, self._contact_ns())
+        self._replicas.follow_history(self._cluster_view.view, now, may_be_lost)
+        self._replicas.adopt(ours, now)
 
     def _on_ring_change(self) -> None:
         self._router.install(self._cluster_view.table(), trusted=True)

@@ -3,14 +3,14 @@
 Primary-backup with the configuration in etcd, after W. Lin et al., "PacificA: Replication in
 log-based distributed storage systems" (MSR-TR-2008-25) and L. Lamport, D. Malkhi, L. Zhou,
 "Vertical Paxos and primary-backup replication" (PODC 2009). ``docs/design.md`` has the invariants
-I1 to I16 that the comments name.
+I1 to I17 that the comments name.
 
 A replica is told what happened (a record from etcd, a message, the time) by method calls, and
 appends what is to be done to ``out``: values, carried out in order by whoever owns it. Operations
 do not pass through it: it sets the terms on which the bucket's native log takes and commits them.
 
-``Replica`` has five sections: what the record in etcd makes of it, its part as a follower, its part
-as primary, whom a primary waits for, and promotion.
+``Replica`` has six sections: what the record in etcd makes of it, its part as a follower, its part
+as primary, whom a primary waits for, promotion, and what follows when etcd has lost data.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from p2pkv.config import NodeConfig, default
 from p2pkv.membership.loans import Loans
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.links import ALL_WELL, Verdict, Verdicts, goes_on_without
+from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import (
     LOG_ENTRIES_MAX,
@@ -64,6 +65,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     min_in_sync: int = default(NodeConfig, "min_in_sync")
     timing: Timing = Timing()
     loans: Loans = msgspec.field(default_factory=Loans)
+    provisional: Provisional = msgspec.field(default_factory=Provisional)
 
 
 class Role(Enum):
@@ -176,6 +178,7 @@ class Replica:
         self.timing = settings.timing
         self.leases = leases
         self.loans = settings.loans
+        self._provisional = settings.provisional
         self._member_of = member_of
         self.out = out
         self.record: BucketRecord | None = None
@@ -265,7 +268,10 @@ class Replica:
             return  # else etcd has lost it, and we remember what we had proposed, too
         before, record = self.record, new.record
         unconfirmed = before is not None and new.mod_revision == self.revision
-        self._unreleased = self.eligible if unconfirmed else ()
+        if unconfirmed:
+            self._unreleased = self.eligible
+        elif not self._provisional.covers(record):
+            self._unreleased = ()
         self.record, self.revision = record, new.mod_revision
         if before is None or before.epoch != record.epoch:
             self._adopted_ns = now
@@ -349,9 +355,11 @@ class Replica:
         """Whether ``sender`` is the primary of ``epoch``, and no later one has begun.
 
         Only etcd's word counts. A message may overtake the record that allows it: then it is of no
-        use yet, and its sender says it again.
+        use yet, and its sender says it again. A stale node follows no provisional record.
         """
         record = self.record
+        if self._provisional.stale and self.provisional:
+            return False
         return record is not None and (
             record.epoch == epoch >= self.epoch_seen and record.primary == sender
         )
@@ -546,6 +554,8 @@ class Replica:
         """Serve, once everything of before is committed and nobody else can be serving."""
         if self.active or not self.tenure or self.promised or self._unconfirmed():
             return
+        if self.provisional:
+            return  # invariant I17
         released = self._released and self._released == self.tenure - 1
         if released or self.leases.lapsed(self.bucket, now):
             self.log.note_epoch(self.tenure)
@@ -667,7 +677,11 @@ class Replica:
         if unconfirmed and now - self._offered_ns >= self.timing.resend_ns // 4:
             self._offer_epoch(now)
         self.activate(now)
-        if self.proposing is None and now >= self.patient_ns:
+        if self.proposing is not None:
+            return
+        if self.provisional:
+            self._ratify_or_reset(now)
+        elif now >= self.patient_ns:
             self._reconfigure(now, dead, etcd_answers, verdicts)
 
     # -- bringing in
@@ -895,6 +909,8 @@ class Replica:
             return False
         if record.generation != self.generation:
             return False
+        if self.provisional and not self._may_reset(now):
+            return False
         overdue = self._is_overdue(record, now, dead)
         return goes_on_without(verdicts.get(record.primary), primary=False, overdue=overdue)
 
@@ -921,6 +937,9 @@ class Replica:
         """Propose ourselves as the next primary (invariant I6: only one in sync, of this boot)."""
         record = self.record
         assert record is not None
+        if self.provisional:
+            self._propose(self._provisional.reset(self.me, record.assigned))
+            return
         others = [m for m in record.in_sync if m not in (record.primary, self.me)]
         eligible = [m for m in record.eligible if m != self.me]
         in_sync = (self.me, *others)
@@ -937,6 +956,30 @@ class Replica:
                 eligible=tuple(dict.fromkeys(eligible)),
             )
         )
+
+    # == After etcd has lost data; see ``placement.provisional``
+
+    @property
+    def provisional(self) -> bool:
+        """True if somebody may know a newer record that etcd has lost (invariant I17)."""
+        return self.record is not None and self._provisional.covers(self.record)
+
+    def _may_reset(self, now: int) -> bool:
+        written_back = self.revision > self._provisional.base
+        return written_back and now >= self.patient_ns and self._provisional.may_reset(now)
+
+    def _ratify_or_reset(self, now: int) -> None:
+        record, provisional = self.record, self._provisional
+        assert record is not None
+        if self.promised or self.revision <= provisional.base:
+            return
+        accepted = all(f.confirmed for f in self.followers.values()) and all(
+            self._grants(member, now) for member in self.eligible
+        )
+        if accepted and not provisional.stale:
+            self._propose(provisional.ratified(record))
+        elif self._may_reset(now):
+            self._propose(provisional.reset(self.me, record.assigned))
 
     # -- checking
 

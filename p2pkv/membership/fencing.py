@@ -442,6 +442,11 @@ class Fencing:
             self._asking_until_ns = now + self._seen_ns
         return {owner for owner in departed if self._is_lost(owner, now)}
 
+    def may_be_lost(self, now: int, last_etcd_contact_ns: int) -> bool:
+        """Returns True if ``lost`` may have named this node elsewhere since its last contact."""
+        silent = now - last_etcd_contact_ns >= _MARGIN * self._reset_ns
+        return silent and not self.may_serve(now, last_etcd_contact_ns)
+
     def _is_departed(self, owner: Member) -> bool:
         tenure = self._tenures.get(owner.node)
         return tenure is not None and tenure.left is not None

@@ -17,6 +17,7 @@ from p2pkv.monitoring.reports import Said
 from p2pkv.monitoring.words import counted, duration, listed, size
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
+from p2pkv.placement.provisional import provisional_base
 from p2pkv.placement.records import View
 
 LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
@@ -224,6 +225,20 @@ def _unserved(seen: Observation) -> Findings:
         yield Finding(ERROR, "buckets", f"{_have(waiting)} no primary", remedy)
 
 
+def _provisional(seen: Observation) -> Findings:
+    base = provisional_base(seen.view.history) if seen.view else 0
+    waiting = {
+        record: count
+        for record, count in seen.records.items()
+        if record.epoch <= base and not copies(record) <= seen.alive
+    }
+    if waiting:
+        absent = listed({m for record in waiting for m in copies(record)} - set(seen.alive))
+        buckets = counted(sum(waiting.values()), "bucket waits", "buckets wait")
+        remedy = "they start again empty after `reset_after_s` if half of the nodes are left"
+        yield Finding(ERROR, "buckets", f"{buckets} for {absent}, since etcd lost data", remedy)
+
+
 def _copies(seen: Observation) -> Findings:
     if seen.view is None or not seen.alive:
         return
@@ -329,6 +344,6 @@ def _disk(seen: Observation) -> Findings:
 
 
 _RULES = (
-    _silent, _dead, _etcd, _fenced, _links, _unserved, _copies, _slow, _load, _memory,
-    _shared_memory, _disk, _values, _versions, _keys,
+    _silent, _dead, _etcd, _fenced, _links, _unserved, _provisional, _copies, _slow, _load,
+    _memory, _shared_memory, _disk, _values, _versions, _keys,
 )  # fmt: skip

@@ -229,7 +229,9 @@ class Follower:
             history, meta = (kvs[0].mod_revision if kvs else 0 for kvs in reads)
             if self._decoder.history(reads[0]).mark != found.history.mark:
                 return  # somebody has been faster
-            value = msgspec.json.encode(Declaration(declared.mark, declared.line, declared.base))
+            value = msgspec.json.encode(
+                msgspec.convert(declared, Declaration, from_attributes=True)
+            )
             puts = [put(keys.history, value)]
             if known.meta is not None and known.meta != found.meta:
                 puts.append(put(keys.meta, msgspec.json.encode(known.meta)))

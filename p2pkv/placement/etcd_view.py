@@ -53,6 +53,7 @@ class Declaration(msgspec.Struct, frozen=True):
     mark: str
     line: tuple[str, ...]
     base: Annotated[int, msgspec.Meta(ge=0)]
+    provisional: bool = False
 
 
 class Keys:
@@ -137,9 +138,7 @@ class Decoder:
                     self._pass_over(kv.key, str(e))
                     continue
                 since = Revision(declared.base + kv.mod_revision)
-                return History(
-                    mark=declared.mark, line=declared.line, base=declared.base, since=since
-                )
+                return History(**msgspec.structs.asdict(declared), since=since)
         return FIRST
 
     def _place(self, key: bytes) -> tuple[str, Any] | None:

@@ -9,6 +9,7 @@ what the nodes have seen. What the nodes know is newer, so they write it back:
 2. Bucket records of before count no more, neither what etcd brought back nor what nodes remember.
    Each node writes back the records that it remembers (``written_back``), guarded by what stands
    there, unless what stands there is as new (``replaces``).
+3. A record that was written back is served only once it is ratified (``provisional``).
 
 *Whose memory wins.* The revision at which a record was written orders all that was ever known of a
 bucket, also of two that both think that they are its primary. So it becomes the epoch of the record
@@ -91,7 +92,7 @@ def following(known: View, mark: str) -> History:
     """The history to declare, by one who has seen ``known``."""
     before = known.history
     line = (*before.line, before.mark)[-LINE_MAX:] if before.mark else ()
-    return History(mark=mark, line=line, base=known.revision + MARGIN)
+    return History(mark=mark, line=line, base=known.revision + MARGIN, provisional=True)
 
 
 def recalled(known: Versioned, before: History, history: History) -> Versioned:

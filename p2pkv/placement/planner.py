@@ -23,6 +23,7 @@ from p2pkv.placement.census import Census, in_flight, of_any
 from p2pkv.placement.census import copies as copies
 from p2pkv.placement.detours import Detours
 from p2pkv.placement.histories import counts, next_epoch
+from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, BucketRecord, History, Versioned, View
 from p2pkv.ring import Factors, NodeSpec, Placement, sample
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
@@ -65,12 +66,14 @@ class PlannerLimits(msgspec.Struct, frozen=True, kw_only=True):
     back, and what it held need not be copied all over the cluster."""
     return_s: float = 20.0
     """So long the nodes have to write back records that etcd has lost (``histories``)."""
+    reset_after_s: float = default(NodeConfig, "reset_after_s")
+    """A record that was written back is not reset any sooner (``provisional``)."""
 
     def __post_init__(self) -> None:
         for field in ("moves_in_flight", "moves_per_node"):
             if getattr(self, field) < 1:
                 raise InvalidArgument(f"{field} = {getattr(self, field)}: must be at least 1")
-        for field in ("settle_s", "rebuild_delay_s", "return_s"):
+        for field in ("settle_s", "rebuild_delay_s", "return_s", "reset_after_s"):
             if getattr(self, field) < 0:
                 raise InvalidArgument(f"{field} = {getattr(self, field)}: must not be negative")
 
@@ -117,6 +120,7 @@ class Planner:
         """The history in which they had their time."""
         self._returning_to = History()
         self._returning_ns = 0
+        self.provisional = Provisional(seconds(self.limits.reset_after_s))
         self._inputs: _Inputs | None = None
         self._changed_ns: int | None = None
         self._joined = self._joined_ns = 0
@@ -159,6 +163,7 @@ class Planner:
         ``shares`` multiply the weights, should a plan be made; they are no reason for one.
         """
         self.busy = self.at_rest = False
+        self.provisional.follow(view, now)
         if view.meta is None or self._returning(view, now):
             return []
         if not (self._finishes(self._planning) and self._finishes(self._follow(view))):
@@ -171,8 +176,9 @@ class Planner:
                 return []
         self.rounds += 1
         self.detours.adopt(view, now)
-        changes = _Round(self, view, members, set(live), set(lost), expected).changes()
-        unplaced = changes or self.astray or self.missing or self.census.in_flight
+        round_ = _Round(self, view, members, set(live), set(lost), expected, now)
+        changes = round_.changes()
+        unplaced = changes or round_.waits or self.astray or self.missing or self.census.in_flight
         self.at_rest = not (unplaced or self.pending or expected or self.detours.ends)
         return [change for change in changes if untried.isdisjoint(change.record.assigned)]
 
@@ -298,6 +304,7 @@ class _Round:
         live: set[Member],
         lost: set[Member],
         expected: set[NodeId],
+        now: int,
     ) -> None:
         self.planner = planner
         self.limits = planner.limits
@@ -315,6 +322,9 @@ class _Round:
         """Not there at the moment: what they are to hold waits for them."""
         self.live = live
         self.gone = {m for m in planner.holders if _superseded(view, m)} | lost
+        self.now = now
+        self.waits = False
+        """True if a bucket without copies may not be reset yet."""
         self.moves = 0
         self.sources: Counter[NodeId] = Counter()
         self.targets: Counter[NodeId] = Counter()
@@ -350,12 +360,18 @@ class _Round:
         home = self.members.get(wanted[0]) if wanted else None
         if home is None:
             return None  # the next plan will have a node that is there
-        if versioned is None:
-            return BucketChange(bucket, Revision(0), _fresh(home, wanted, Epoch(1), 1))
-        old = versioned.record
-        epoch = next_epoch(versioned, self.view.history)
-        record = _fresh(home, wanted, epoch, old.generation + 1)
-        return BucketChange(bucket, versioned.mod_revision, record)
+        expected, record = Revision(0), _fresh(home, wanted, Epoch(1), 1)
+        if versioned is not None:
+            epoch = next_epoch(versioned, self.view.history)
+            expected = versioned.mod_revision
+            record = _fresh(home, wanted, epoch, versioned.record.generation + 1)
+        provisional = self.planner.provisional
+        if provisional.covers(versioned.record if versioned else record):
+            if not provisional.may_reset(self.now):
+                self.waits = True
+                return None
+            record = provisional.reset(home, wanted)
+        return BucketChange(bucket, expected, record)
 
     # -- buckets with an owner
 

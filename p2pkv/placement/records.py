@@ -114,6 +114,9 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     base: int = 0
     since: Revision = Revision(0)
     """When it was declared. Bucket records that are older do not count until written again."""
+    provisional: bool = False
+    """True if records that are written back must be ratified (``provisional``). Older versions
+    ratify nothing, and declare histories without it."""
 
 
 class View(msgspec.Struct, kw_only=True):

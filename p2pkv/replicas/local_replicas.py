@@ -19,7 +19,7 @@ from p2pkv.config import NodeConfig, default
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.census import copies
 from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
-from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
+from p2pkv.placement.records import BucketChange, BucketRecord, Versioned, View
 from p2pkv.protocol.replica_messages import (
     TALK_ITEMS_MAX,
     Beacon,
@@ -198,6 +198,20 @@ class Replicas:
         return sum(self.by_bucket[bucket].copies < wanted for bucket in self.served)
 
     # -- records
+
+    def follow_history(self, view: View, now: int, may_be_lost: bool) -> None:
+        """Take note of each change of the view, before ``adopt`` is told of its records.
+
+        ``may_be_lost`` is True if others may have given this node up (``Fencing.may_be_lost``).
+        A node is also stale if etcd loses its data again before the last loss is made good, since
+        an older memory that was written back in between then ranks above the node's own.
+        """
+        provisional = self._settings.provisional
+        outranked = 0 < provisional.base != view.history.base and any(
+            replica.provisional and (provisional.stale or replica.revision <= provisional.base)
+            for replica in self.by_bucket.values()
+        )
+        provisional.follow(view, now, may_be_lost or outranked)
 
     def adopt(self, news: Mapping[BucketId, Versioned | None], now: int) -> None:
         """What stands in etcd of these buckets."""

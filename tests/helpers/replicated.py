@@ -131,7 +131,7 @@ class Cluster:
         self.registered: dict[NodeId, Member] = {NodeId(n): member(n) for n in names}
         self.nodes = {n: Node(self, n, min_in_sync) for n in names}
         self.etcd: Versioned | None = None
-        self._revision = 10
+        self.revision = 10
 
     def __iter__(self) -> Any:
         return iter(self.nodes.values())
@@ -147,16 +147,16 @@ class Cluster:
             record = BucketRecord(epoch=Epoch(1), generation=1, **fields)
         else:
             record = msgspec.structs.replace(self.etcd.record, **fields)
-        self._revision += 1
-        self.etcd = Versioned(record, Revision(self._revision))
+        self.revision += 1
+        self.etcd = Versioned(record, Revision(self.revision))
         return self.etcd
 
     def carry_out(self, change: BucketChange) -> Versioned | None:
         """What stands in etcd after a guarded change."""
         current = self.etcd.mod_revision if self.etcd else 0
         if change.expected == current:
-            self._revision += 1
-            self.etcd = Versioned(change.record, Revision(self._revision))
+            self.revision += 1
+            self.etcd = Versioned(change.record, Revision(self.revision))
         return self.etcd
 
     def decide(self, node: Node) -> BucketChange:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Self
@@ -11,10 +12,13 @@ from typing import Self
 import pytest
 from support import Traffic, figure, new_seed
 from typer.testing import CliRunner
+from untimed import FOREVER_S
 
 from p2pkv import Client, P2PKVError
 from p2pkv.cli import app
-from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.placement.planner import holders
+from p2pkv.ring import buckets_of
+from p2pkv.testing.cluster import FAST, Cluster, wait_for
 from p2pkv.testing.etcd import empty, restore
 from p2pkv.types import BootId, NodeId
 
@@ -87,12 +91,16 @@ def delete_all(cluster: Cluster) -> None:
     cluster.etcd.ctl("del", "", "--prefix")
 
 
+def holds_copies(cluster: Cluster, name: str) -> bool:
+    return any(member.node == name for member in holders(cluster.view()))
+
+
 def in_order(cluster: Cluster) -> None:
-    """All nodes are registered, and etcd has all that they know."""
+    """All nodes are registered, and all records are written back and ratified."""
 
     def written_back() -> bool:
         view = cluster.view()
-        records = [v for v in view.buckets.values() if v.mod_revision > view.history.since]
+        records = [v for v in view.buckets.values() if v.record.epoch > view.history.base]
         return bool(view.history.mark) and len(records) == 64 and view.meta is not None
 
     wait_for(written_back, "the nodes have written back what etcd lost")
@@ -143,7 +151,7 @@ def test_what_was_written_to_two_copies_meanwhile_is_there(replaced: str, tmp_pa
     with Cluster(3, replication_factor=2) as cluster, cluster.client() as kv:
         backup = back_up(cluster, tmp_path)
         cluster["n0"].kill()
-        cluster.wait(lambda: not cluster.owned("n0"), "others take over")
+        cluster.wait(lambda: not holds_copies(cluster, "n0"), "others go on without it")
         with Writer(cluster) as writer:
             if replaced == "emptied":
                 empty(cluster.etcd)
@@ -184,13 +192,42 @@ def test_a_node_that_slept_through_the_restore_follows_those_that_took_over(
         store(kv, b"before")
         backup = back_up(cluster, tmp_path)
         cluster["n0"].pause()
-        cluster.wait(lambda: not cluster.owned("n0"), "others take over")
+        cluster.wait(lambda: not holds_copies(cluster, "n0"), "others go on without it")
         with cluster.client() as other:
             other.batch_put([(key, b"after") for key in KEYS])
         restore(cluster.etcd, backup)
         cluster["n0"].resume()
         in_order(cluster)
         assert kv.batch_get(KEYS) == [b"after"] * len(KEYS)
+
+
+@pytest.mark.slow
+def test_the_buckets_of_a_node_that_dies_with_etcd_start_again_empty() -> None:
+    """It may have taken writes alone, under records that nobody else has heard of."""
+    with Cluster(3, replication_factor=2) as cluster, cluster.client() as kv:
+        store(kv, b"before")
+        cluster.wait_settled()
+        records = cluster.view().buckets
+        held = {b for b, v in records.items() if any(m.node == "n0" for m in v.record.in_sync)}
+        cluster.etcd.members[0].kill()
+        cluster["n0"].kill()
+        empty(cluster.etcd)
+        in_order(cluster)
+        buckets = buckets_of([key.encode() for key in KEYS], 64)
+        assert kv.batch_get(KEYS) == [None if b in held else b"before" for b in buckets]
+        store(kv, b"after")
+
+
+@pytest.mark.slow
+def test_a_node_that_may_have_slept_through_a_reset_drops_its_values() -> None:
+    with Cluster(1) as cluster, cluster.client() as kv:
+        kv.batch_put([(key, b"before") for key in KEYS])
+        cluster["n0"].pause()
+        time.sleep(FAST["reset_after_s"])
+        empty(cluster.etcd)
+        cluster["n0"].resume()
+        in_order(cluster)
+        assert kv.batch_get(KEYS) == [None] * len(KEYS)
 
 
 def start_again(cluster: Cluster) -> dict[NodeId, BootId]:
@@ -219,11 +256,15 @@ def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
         after = cluster.view().boots
         assert after["n0"] > before["n0"]
         assert {n: after[n] for n in ("n1", "n2")} == {n: before[n] for n in ("n1", "n2")}
-        assert kv.batch_get(KEYS) == [b"1"] * len(KEYS)
+        assert set(kv.batch_get(KEYS)) <= {b"1", None}, "the buckets of n0 may start again empty"
+        store(kv, b"2")
 
 
 def test_a_cluster_that_was_founded_in_an_emptied_etcd_gives_way_to_the_living() -> None:
-    with Cluster(2, replication_factor=2) as cluster, cluster.client() as kv:
+    with (
+        Cluster(2, replication_factor=2, reset_after_s=FOREVER_S) as cluster,
+        cluster.client() as kv,
+    ):
         store(kv, b"1")
         fingerprint = cluster.view().meta
         for name in ("n0", "n1"):

@@ -12,7 +12,7 @@ from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import disk_in_words, overview
 from p2pkv.monitoring.reports import Report, Said
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
-from p2pkv.placement.records import BucketRecord, Meta, NodeRecord, Versioned, View
+from p2pkv.placement.records import BucketRecord, History, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol.wire import NodeStats, Usage
 from p2pkv.types import Member
 
@@ -56,6 +56,7 @@ OFFERED = {"rates": {"refused_peers": 1, "wrong_keys": 1}}
 OTHER_KEY = Said(None, "no key in common", refuses=True, wants_key=True)
 LACKING = {"copies_missing": 5, "copies_found_missing": 2}
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
+RESTORED = History(mark="m", base=1000, provisional=True)
 EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2 copies"]
 
 
@@ -75,6 +76,10 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(b=SILENT, a={"members": "b@1=suspect"}), ["error b does not answer", *EFFECTS]),
         (seen(b=SILENT, a={"dead": [B]}), ["error b died", *EFFECTS]),
         (seen(a={"dead": [B]}), []),
+        (
+            seen(replace(a_view(), history=RESTORED), b=SILENT, a={"dead": [B]}),
+            ["error b died", EFFECTS[0], "error 2 buckets wait for b", EFFECTS[1]],
+        ),
         (seen(a={"dead": [Member("d", 1)]}), ["warning d died"]),
         (seen(b=SILENT, a={"members": "b@1=alive"}), ["error b is out of reach"]),
         (seen(b={"version": "2"}), ["warning versions differ (1 on a and c; 2 on b)"]),

@@ -323,6 +323,23 @@ def test_after_etcd_lost_its_data_the_nodes_have_time_to_write_it_back() -> None
     assert c.step(whole)
 
 
+def test_a_provisional_record_is_reset_only_when_its_unknown_successors_are_fenced() -> None:
+    c, plan = Cluster(bucket_count=1), Planner(AT_ONCE)
+    c.start("a")
+    c.settle(plan)
+    c.view.history = History(mark="m", base=1000, since=Revision(1000), provisional=True)
+    c.view.revision = Revision(1000)
+    c.put(0, epoch=Epoch(7))
+    c.start("a")
+    for second in (0, 3, 19):
+        c.now = second * SECOND_NS
+        assert not c.step(plan)
+        assert not plan.at_rest
+    c.now = 20 * SECOND_NS
+    assert c.step(plan)
+    assert (c.record(0).epoch, c.record(0).generation) == (1001, 1001)
+
+
 def test_the_last_node_keeps_its_buckets_although_it_drains() -> None:
     c, plan = cluster("a")
     c.set("a", draining=True)

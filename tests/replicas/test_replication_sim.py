@@ -22,17 +22,17 @@ CHUNK = 50
 
 FOUND_BY = {
     "long": {
-        "voidunwanted": 6, "hbonly": 3, "fencedgrants": 6, "anymemory": 29, "planatonce": 34,
-        "dropunnamed": 23, "readstaged": 54, "anyprimary": 39, "earlyrefusal": 65, "evictnew": 70,
+        "voidunwanted": 6, "hbonly": 3, "fencedgrants": 6, "anymemory": 30048, "unratified": 13095,
+        "dropunnamed": 23, "readstaged": 55, "anyprimary": 39, "earlyrefusal": 80, "evictnew": 70,
         "keepsuffix": 45, "abandonok": 55,
     },
     "races": {
-        "noepoch": 0, "servebeforerec": 0, "eagershrink": 0, "earlylearner": 7, "lateconfirm": 130,
+        "noepoch": 0, "servebeforerec": 0, "eagershrink": 0, "earlylearner": 7, "lateconfirm": 938,
         "norevision": 0, "snapregress": 1, "staleafter": 0, "commitonce": 6, "nolease": 0,
         "leasefromack": 0, "nograce": 0, "norecheck": 0, "releasedbyany": 10, "takenback": 255,
-        "eligiblenotasked": 4, "proposednotasked": 1, "promoteany": 1, "noboot": 1,
-        "backupcounts": 5, "sameepoch": 0, "forgetproposed": 19, "bootagain": 1, "lateexpand": 0,
-        "unconfirmed": 0, "commitsent": 0, "onlycommitted": 0, "norange": 1, "tellprepared": 0,
+        "eligiblenotasked": 4, "proposednotasked": 1, "promoteany": 3, "noboot": 1,
+        "backupcounts": 1, "sameepoch": 0, "forgetproposed": 19, "bootagain": 1, "lateexpand": 0,
+        "unconfirmed": 0, "commitsent": 0, "onlycommitted": 0, "norange": 15, "tellprepared": 0,
         "gap": 2, "dropstaged": 6, "noorigins": 1, "nosid": 9, "bound": 4,
     },
     "links": {
@@ -40,13 +40,13 @@ FOUND_BY = {
         "refusalfirst": 196, "noping": 2, "nodetour": 1, "untried": 2,
     },
     "outages": {
-        "boundshrinks": 1, "boundserves": 18, "rashpromise": 1, "anyrecord": 1, "nomajority": 2,
+        "boundshrinks": 1, "boundserves": 18, "rashpromise": 1, "anyrecord": 1, "nomajority": 5,
         "nohalf": 1, "noterm": 6, "promisedstale": 3,
     },
     "disks": {
-        "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 1, "keepdoubted": 9,
+        "anyheir": 94, "skippedepoch": 131, "earlynote": 3, "nodoubt": 17, "keepdoubted": 9,
         "unsettled": 16, "keepold": 0, "keepdeleted": 0, "keeprange": 0, "keepend": 7,
-        "lateload": 0, "quietvoid": 323,
+        "lateload": 0, "quietvoid": 323, "planatonce": 77,
     },
 }  # fmt: skip
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
@@ -92,6 +92,14 @@ def test_a_primary_that_wakes_after_a_restore_takes_no_epoch_of_its_successor(po
 def test_an_eligible_member_counts_until_etcd_says_otherwise(pool: Pool, seed: int) -> None:
     """Its primary had proposed to do without it as etcd lost its data."""
     assert passed(pool, "long", seed, 1)[0].promotions
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [3227, 10053, 10900, 11243, 13095, 13637, 30048, 30508, 30855])
+def test_no_bucket_goes_on_from_an_older_record_after_a_restore(pool: Pool, seed: int) -> None:
+    """The newest record is known only to nodes that are away, or that write it back last."""
+    assert pool.apply(run, [Order(seed, "unratified")]).violation
+    passed(pool, "long", seed, 1)
 
 
 @pytest.mark.slow

@@ -52,8 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if verdict.violation:
             bad.append(verdict)
             if not options.json:
-                limit = " (a record is stranded)" * verdict.stranded
-                print(f"seed {verdict.seed}{limit}: {verdict.violation[:300]}", flush=True)
+                print(f"seed {verdict.seed}: {verdict.violation[:300]}", flush=True)
             if options.until_found:
                 break
     report = _report(verdicts, bad, time.monotonic() - started)
@@ -68,7 +67,6 @@ def _report(verdicts: list[Verdict], bad: list[Verdict], seconds: float) -> dict
     return {
         "schedules": len(verdicts),
         "violations": len(bad),
-        "stranded": sum(verdict.stranded for verdict in bad),
         "means": means,
         "healed_ms_median": healed[len(healed) // 2] // 1_000_000 if healed else 0,
         "healed_ms_max": healed[-1] // 1_000_000 if healed else 0,

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from p2pkv.placement.census import copies
-from p2pkv.placement.records import BucketRecord, Versioned, View
+from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import OpKind
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
@@ -24,9 +24,6 @@ class Audited(Protocol):
 
     @property
     def objects(self) -> SimObjects: ...
-
-    @property
-    def view(self) -> View: ...
 
     @property
     def now(self) -> int: ...
@@ -62,9 +59,6 @@ class Auditor:
         """Those whose process is there, paused or not."""
         self.histories: dict[tuple[int, int], History] = {}
         self.committed = 0
-        self.forgotten: set[int] = set()
-        """Buckets of which nobody alive knew the newest record when etcd had lost it: what was
-        written under that one is lost."""
         self.evicted: set[int] = set()
         """Values that some node has evicted: any copy may lack these, and no others."""
         self._booted: set[Member] = set()
@@ -76,8 +70,9 @@ class Auditor:
         found = self.histories.get(key)
         if found is None:
             found = self.histories[key] = History()
-            if self._disks and generation > 1:
-                found.states[0] = self._history(bucket, generation - 1).states[-1]
+            earlier = [g for b, g in self.histories if b == bucket and g < generation]
+            if self._disks and earlier:
+                found.states[0] = self.histories[bucket, max(earlier)].states[-1]
         return found
 
     # -- committing
@@ -95,8 +90,6 @@ class Auditor:
     def _applied(self, life: Audited, generation: int, event: Traced) -> None:
         bucket, entry, seq = event.bucket, event.entry, event.entry.seq
         record = self.in_force(bucket)
-        if bucket in self.forgotten:
-            return
         history = self._history(bucket, generation)
         if seq <= len(history.operations):
             if history.operations[seq - 1] != entry:
@@ -119,8 +112,6 @@ class Auditor:
 
     def compare(self, life: Audited, bucket: int) -> None:
         """A complete copy has the objects that its place in the history asks for."""
-        if bucket in self.forgotten:
-            return
         replica = life.replicas.by_bucket[bucket]
         states, seq = self._history(bucket, replica.generation).states, replica.log.applied
         if seq >= len(states):
@@ -157,8 +148,7 @@ class Auditor:
         if record.primary not in record.in_sync:
             raise Violation(f"record: the primary is not in sync in {record}")
         self._members_have(bucket, record)
-        if bucket not in self.forgotten:
-            self._members_agree(bucket, record)
+        self._members_agree(bucket, record)
 
     def _members_agree(self, bucket: int, record: BucketRecord) -> None:
         """Those who may be promoted differ only in how much they have prepared."""
@@ -170,18 +160,10 @@ class Auditor:
                     raise Violation(f"suffix: {member} has {entry}, another {prepared[entry.seq]}")
 
     def in_force(self, bucket: int) -> BucketRecord:
-        """The newest record of a bucket, unless it died with all who had heard of it."""
+        """The newest record of a bucket, even if it died with all who had heard of it."""
         place, etcd = BucketId(bucket), self.etcd
-        if not etcd.data:
-            return etcd.in_force[place].record
         newest = etcd.in_force.get(place) or etcd.read(place)
         assert newest is not None, f"bucket {bucket} has no record"
-        if etcd.read(place) != newest:
-            memories = [life.view.buckets.get(place) for life in self.lives.values()]
-            known = [memory for memory in memories if memory is not None]
-            if known and newest not in known:
-                newest = etcd.in_force[place] = max(known, key=lambda v: v.mod_revision)
-                self.forgotten.add(bucket)
         return newest.record
 
     def dropped(self, life: Audited, bucket: int) -> None:
@@ -191,7 +173,7 @@ class Auditor:
     def _members_have(self, bucket: int, record: BucketRecord) -> None:
         """Each member that may be promoted has all that was ever committed."""
         history = self._history(bucket, record.generation)
-        if history.operations and bucket not in self.forgotten:
+        if history.operations:
             for member in (*record.in_sync, *record.eligible):
                 life = self.lives.get(member)
                 if life is not None:
@@ -211,23 +193,18 @@ class Auditor:
             self._check_promises(replica)
             if replica.tenure:
                 owner = self._tenures.setdefault((bucket, replica.tenure), life.me)
-                if owner != life.me and not self._died_unknown(owner, bucket):
+                if owner != life.me:
                     raise Violation(
                         f"two-primaries: {owner} and {life.me}, epoch {replica.tenure} of {bucket}"
                     )
                 if life.may_read(bucket):
                     self.may_read(life, bucket)
 
-    def _died_unknown(self, primary: Member, bucket: int) -> bool:
-        """With all who knew its record, in an emptied etcd: the epochs begin again."""
-        self.in_force(bucket)
-        return primary not in self.lives and bucket in self.forgotten
-
     def _check_promises(self, replica: Replica) -> None:
         """It keeps what others read by, and as primary can write nothing without them."""
         bucket, me = replica.bucket, replica.me
         for life in self.lives.values():
-            if life.me == me or not life.is_promised(bucket) or bucket in self.forgotten:
+            if life.me == me or not life.is_promised(bucket):
                 continue
             record = life.replicas.by_bucket[bucket].record
             assert record is not None

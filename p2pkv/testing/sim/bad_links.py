@@ -45,7 +45,7 @@ class BadLinks(Simulation):
                 raise Violation(f"lost: bucket {bucket}, though a copy lived and reached etcd")
         if self.seed % RECOVER_EVERY == 0:
             self._recover()
-        check_histories(self.records, set())
+        check_histories(self.records)
 
     def _recover(self) -> None:
         self.faults.heal()

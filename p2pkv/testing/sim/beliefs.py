@@ -52,8 +52,6 @@ class Beliefs:
         life, bucket, until = self._life, replica.bucket, replica.serve_until()
         if until <= life.now or (record := self._auditor.in_force(bucket)).epoch != replica.tenure:
             return
-        if bucket in self._auditor.forgotten and record != replica.record:
-            return  # etcd's last answer was still on its way here when the auditor gave it up
         for member in copies(record):
             if (other := self._auditor.lives.get(member, life)) is not life:
                 leases = other.replicas.leases
@@ -80,5 +78,5 @@ class Beliefs:
 
     def _is_stuck(self, replica: Replica, progress: Progress) -> bool:
         overdue = self._life.now > max(progress.at_ns + 2 * measures.SLOW_NS, replica.patient_ns)
-        held_up = replica.proposing or replica.promised
+        held_up = replica.proposing or replica.promised or replica.provisional
         return overdue and progress.acked < progress.tried and not held_up

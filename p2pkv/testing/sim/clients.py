@@ -246,11 +246,9 @@ class Served:
         return answer
 
 
-def check_histories(records: Records, forgotten: set[int], evictions: bool = False) -> None:
+def check_histories(records: Records, evictions: bool = False) -> None:
     """Raises Violation if what clients saw of a key cannot be explained by one register."""
     for place, operations in records.operations().items():
-        if place[0] in forgotten:
-            continue
         known = [
             op for op in operations
             if op.returned is not None or op.kind in (Kind.PUT, Kind.DELETE, Kind.PUT_IF_ABSENT)

@@ -22,6 +22,7 @@ from p2pkv.placement.histories import counts
 from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.links import Links, Verdict
 from p2pkv.placement.planner import Planner
+from p2pkv.placement.provisional import Provisional
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.replicas import promises
 from p2pkv.replicas.local_replicas import Replicas
@@ -432,6 +433,11 @@ def dropunnamed() -> list[Patch]:
             self._void(now, lost=False)
 
     return [(Replica, "_follow", following)]
+
+
+@mutant("a record that was written back is acted upon before its members have accepted it (I17)")
+def unratified() -> list[Patch]:
+    return [(Provisional, "covers", lambda self, record: False)]
 
 
 @mutant("reads return what is prepared and not committed (I4)")

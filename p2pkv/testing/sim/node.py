@@ -14,6 +14,7 @@ from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.histories import brought_back, following, is_ahead
 from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.links import Verdicts
+from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import (
     BucketChange,
     Delta,
@@ -209,7 +210,12 @@ class Life:
             slow_ns=measures.SLOW_NS,
             promote_step_ns=measures.PROMOTE_STEP_NS,
         )
-        settings = Settings(me=me, min_in_sync=around.plan.min_in_sync, timing=timing)
+        settings = Settings(
+            me=me,
+            min_in_sync=around.plan.min_in_sync,
+            timing=timing,
+            provisional=Provisional(measures.RESET_AFTER_NS),
+        )
         pace = Pace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
         self.replicas = Replicas(
             settings, pace, measures.LEASE_NS, self.objects, self._member_of,
@@ -341,6 +347,8 @@ class Life:
         self.objects.evict(self.now)
 
     def _adopt(self, news: News) -> None:
+        may_be_lost = self.now - self.contact_ns > 0.9 * measures.RESET_AFTER_NS
+        self.replicas.follow_history(self.view, self.now, may_be_lost)
         self.replicas.adopt(news, self.now)
         self._rhythm.stir()
         for bucket in news:

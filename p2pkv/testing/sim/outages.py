@@ -106,14 +106,10 @@ class Outages(Simulation):
         self._wait(measures.AWAY_NS + rng.random() * measures.TERM_NS / 2)
         for _ in range(rng.randint(1, 3)):
             strike(rng.choice(["partition", "partition", "one_way", "link", "pause", "crash"]))
-        data = etcd.data
         for _ in range(3):
             self._wait(rng.random() * measures.TERM_NS)
             etcd.cut = self._some()
-            kind = rng.choice(["rumour", "rumour", "rumour", "partition", "restore"])
-            # A second restore erases what only those know who are cut off: a known limit.
-            if kind != "restore" or etcd.data == data:
-                strike(kind)
+            strike(rng.choice(["rumour", "rumour", "rumour", "partition", "restore"]))
         self._wait(measures.SLOW_NS)
 
     def _some(self) -> set[int]:

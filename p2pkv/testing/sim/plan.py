@@ -28,6 +28,8 @@ FENCE_NS = 900 * MILLISECOND_NS
 """A node that long without etcd is fenced."""
 RESET_NS = 600 * MILLISECOND_NS
 """A member without a session for so long may be given up by the planner."""
+RESET_AFTER_NS = SESSION_NS + RESET_NS
+"""A node that long without etcd may have been given up. Provisional records wait as long."""
 AWAY_NS = SESSION_NS // 2
 """A node that long without etcd lacks it."""
 TERM_NS = 4 * BEACON_NS

@@ -23,6 +23,7 @@ class Planning:
         self._limits = PlannerLimits(
             settle_s=0 if plan.short else 0.05,
             return_s=measures.RETURN_NS / 1e9,
+            reset_after_s=measures.RESET_AFTER_NS / 1e9,
             rebuild_delay_s=plan.rebuild_ns / 1e9,
         )
         self._deposed = 0.0 if plan.short else 0.02

@@ -81,21 +81,30 @@ class Races(Simulation):
         self._wait(measures.SLOW_NS)
 
     def _lose_answer(self, primary: Life, backup: Life) -> None:
-        """etcd loses a record that all know but its author, who is the first to write back."""
-        etcd = self.etcd
+        """etcd loses a record that all know but its author, who is the first to write back.
+
+        The record brings a backup in again. If its author drains, it hands over to that backup.
+        """
+        etcd, wires = self.etcd, {(backup.node.number, primary.node.number, REPLIES)}
 
         def cut(bucket: int, old: Versioned | None, new: Versioned) -> None:
             if bucket == AIM and backup.me in new.record.in_sync:
                 etcd.cut.add(primary.node.number)
 
-        etcd.on_record.append(cut)
+        self.network.part(wires)
         self._slander(primary, backup)
+        self._wait(measures.BEACON_NS)
+        etcd.drain(primary.node.name, self.world.rng.random() < 0.5)
+        self._wait(measures.SLOW_NS)
+        etcd.on_record.append(cut)
+        self.network.mend(wires)
         self._wait(measures.SLOW_NS)
         etcd.on_record.remove(cut)
         etcd.cut = {backup.node.number}
         etcd.replace(empty=True)
         self._wait(measures.SLOW_NS / 2)
         etcd.cut.clear()
+        etcd.drain(primary.node.name, False)
         self._wait(measures.SLOW_NS / 2)
 
     def _reboot(self, primary: Life, backup: Life) -> None:

@@ -37,8 +37,6 @@ class Verdict:
     """Reads that only a promise allowed."""
     recovered: int = 0
     """Blocks that counted again on a disk."""
-    stranded: bool = False
-    """Whether the violation came about within a known limit: see ``Simulation.stranded``."""
 
 
 class Simulation:
@@ -83,7 +81,7 @@ class Simulation:
         self.healed_ns = self.world.now - began
         self._probe()
         if not self.plan.disks:
-            check_histories(self.records, self.auditor.forgotten, self.plan.evictions)
+            check_histories(self.records, self.plan.evictions)
 
     def _wait(self, duration_ns: float) -> None:
         self.world.run_until(self.world.now + int(duration_ns))
@@ -178,20 +176,6 @@ class Simulation:
     def lives(self) -> list[Life]:
         return sorted((n.life for n in self.nodes if n.life), key=lambda life: life.me)
 
-    def stranded(self) -> bool:
-        """Whether etcd has gone on without a record that it lost, while all who know that record
-        are kept from writing it back. The guarantees name this as a limit."""
-        etcd = self.etcd
-        for bucket, newest in etcd.in_force.items():
-            kept = [
-                life.node.number in etcd.cut or life.view.history.mark != etcd.view.history.mark
-                for life in self.lives()
-                if life.view.buckets.get(bucket) == newest
-            ]
-            if kept and all(kept) and etcd.read(bucket) not in (None, newest):
-                return True
-        return False
-
     def verdict(self) -> Verdict:
         """Run it all."""
         try:
@@ -210,7 +194,7 @@ class Simulation:
             sum(v.record.epoch for v in self.etcd.view.buckets.values()),
             sum(life.replicas.promotions for life in self.lives()), generations, self.healed_ns,
             len(self.auditor.evicted), sum(node.rests for node in self.nodes),
-            self.records.promised, stranded=bool(violation) and self.stranded(),
+            self.records.promised,
         )  # fmt: skip
 
 

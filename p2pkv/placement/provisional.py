@@ -1,0 +1,104 @@
+"""When a record that was written back to etcd may be acted upon. Pure.
+
+After etcd has lost data, nodes write back the records that they remember (``histories``). The node
+with the newest memory of a bucket may be cut off, paused or dead, so such a record is
+*provisional*: nobody serves it, and nobody is removed from it (invariant I17). It ends in one of
+two ways. Both give it an epoch above the history's ``base``, so no memory replaces it afterwards.
+
+*Ratification.* The primary ratifies the record once every member that it names has accepted its
+epoch. A node accepts no record that is older than its own memory. Every change that lets a bucket
+take writes without one of its members is proposed by a member: a primary that removes a backup or
+hands over, or a backup that takes over. That member does not act on the change before it knows the
+result. A primary without an answer keeps its successor in sync (``histories.with_proposed``). So if
+all members accept the record, none of them has missed a write.
+
+The one change that no member makes is a reset, which needs all of them to be fenced. A node that
+was fenced for long enough, or has missed a whole history, is therefore *stale*: it accepts no
+provisional record.
+
+*Reset.* A record that is not ratified within ``reset_after_s`` starts again empty. That time counts
+only while half of the nodes are registered, so that no majority vouches for a node without etcd
+(``fencing``). Whoever still goes by a lost record is fenced by then. The new generation is the new
+epoch, because the lost record may have had any generation up to its own epoch.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pkv.clock import seconds
+from p2pkv.config import NodeConfig, default
+from p2pkv.placement.census import copies
+from p2pkv.placement.records import BucketRecord, History, View
+from p2pkv.types import Epoch, Member, NodeId
+
+RESET_AFTER_NS = seconds(default(NodeConfig, "reset_after_s"))
+
+
+def provisional_base(history: History) -> int:
+    """Returns the epoch up to which records are provisional in this history, or 0 if none are."""
+    return history.base if history.provisional else 0
+
+
+class Provisional:
+    """Tells which records are provisional, and when they may be reset."""
+
+    def __init__(self, reset_after_ns: int = RESET_AFTER_NS) -> None:
+        self.base = 0
+        """Records up to this epoch are provisional. It is 0 until etcd loses data."""
+        self.stale = False
+        """True if this node may have missed a reset, and so accepts no provisional record."""
+        self._reset_after_ns = reset_after_ns
+        self._history: History | None = None
+        self._members: set[Member] = set()
+        """The members that were registered, or held copies, when the history began."""
+        self._quorum_ns: int | None = None
+        """Since when half of those members have been registered in this history."""
+
+    def follow(self, view: View, now: int, stale: bool = False) -> None:
+        """Take note of the view, before its records are acted upon.
+
+        ``stale`` is True if this node may have missed a reset. It is read when a history begins.
+        """
+        history, before = view.history, self._history
+        if history != before:
+            self._history, self._quorum_ns = history, None
+            self.base = provisional_base(history)
+            if not self.base:
+                self.stale = False
+                return
+            self.stale = before is not None and (
+                stale or (history.line or ("",))[-1] != before.mark
+            )
+            self._members = {m for found in view.buckets.values() for m in copies(found.record)}
+            self._members.update(Member(node, record.boot) for node, record in view.nodes.items())
+        if self.base:
+            self._count_registered(view, now)
+
+    def _count_registered(self, view: View, now: int) -> None:
+        absent = sum(
+            m.node not in view.nodes and view.boots.get(m.node, 0) <= m.boot for m in self._members
+        )
+        if absent > len(view.nodes):
+            self._quorum_ns = None
+        elif self._quorum_ns is None:
+            self._quorum_ns = now
+
+    def covers(self, record: BucketRecord) -> bool:
+        """Returns True if the record is provisional."""
+        return record.epoch <= self.base
+
+    def may_reset(self, now: int) -> bool:
+        """Returns True once every node that goes by a lost record is fenced."""
+        return self._quorum_ns is not None and now - self._quorum_ns >= self._reset_after_ns
+
+    def ratified(self, record: BucketRecord) -> BucketRecord:
+        """Returns the record that confirms a provisional one."""
+        return msgspec.structs.replace(record, epoch=Epoch(self.base + 1))
+
+    def reset(self, home: Member, assigned: tuple[NodeId, ...]) -> BucketRecord:
+        """Returns the record with which a provisional bucket starts again empty on ``home``."""
+        epoch = Epoch(self.base + 1)
+        return BucketRecord(
+            epoch=epoch, generation=epoch, primary=home, in_sync=(home,), assigned=assigned
+        )
