@@ -36,7 +36,7 @@ from p2pkv.disk.blocks import Block, Disk
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import COPIED, SyncSession
+from p2pkv.protocol.replica_messages import COPIED, COSTLY, SyncSession
 from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replication import Copy, Replica
@@ -217,13 +217,13 @@ class Outgoing:
         values: list[memoryview] = []
         room, keys = self._piece_bytes, keys[at : at + self._ahead]
         with holding(self._store, self.bucket, keys, now) as items:
-            for key, item in zip(keys, items, strict=True):
+            for key, item, warm in zip(keys, items, self._store.warm(items), strict=True):
                 if item is not None:
                     if item.size > room:
                         break
                     room -= item.size
                     values.append(self._store.value(item))
-                entries.append(entry_of(key, item, now))
+                entries.append(entry_of(key, item, now, warm))
                 self._dirty.pop(key, None)
             self._ahead = min(4 * len(entries) + 4, self._piece_keys)
             return entries, b"".join(values)
@@ -237,7 +237,7 @@ class Outgoing:
                 if there.ref != item.ref:
                     break
                 part = bytes(self._store.value(item)[start : start + self._piece_bytes])
-                whole = entry_of(key, there, now)
+                whole = entry_of(key, there, now, *self._store.warm([there]))
                 entry = replace(whole, start=start, piece=len(part))
                 yield from self._piece([entry], part, clock, True, False)
                 start += len(part)
@@ -368,12 +368,17 @@ def holding(
         store.release_batch(filter(None, items))
 
 
-def entry_of(key: bytes, item: Object | None, now: int) -> Entry:
-    """An object as it is sent; None or expired: that it is gone."""
+def entry_of(key: bytes, item: Object | None, now: int, warm: bool = False) -> Entry:
+    """An object as it is sent; None or expired: that it is gone.
+
+    A learner may be sent more than its memory holds, and cannot tell what is in use. So a ``warm``
+    object is sent as a costly one, which eviction passes once more.
+    """
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
     ttl = _ttl_ms(item.expires_at, now)
-    return Entry(key, item.size, ttl, item.flags & COPIED, item.checksum, stamp=item.stamp)
+    flags = item.flags & COPIED | (COSTLY if warm else 0)
+    return Entry(key, item.size, ttl, flags, item.checksum, stamp=item.stamp)
 
 
 def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> list[Object | None]:

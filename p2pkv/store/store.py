@@ -281,6 +281,10 @@ class Store:
         """
         return self._call("take_uses", most) or []
 
+    def warm(self, items: Iterable[Object | None]) -> list[bool]:
+        """Returns for each object whether it was read or written lately."""
+        return list(map(bool, self._call("warm", [item.ref if item else 0 for item in items])))
+
     def cold_bytes(self) -> int:
         """Returns how many bytes can be stored without evicting a value that was read."""
         return int(self._call("cold_bytes"))

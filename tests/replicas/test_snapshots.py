@@ -109,6 +109,20 @@ def _little_rest(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the usual way
 
 
+def test_a_learner_that_is_sent_more_than_it_holds_keeps_what_was_used_or_written_lately() -> None:
+    with ExitStack() as stack:
+        peers = Peers(stack, target_bytes=640 * KIB)
+        for key in KEYS:
+            peers.put(key, bytes(14 * KIB))
+        used, young = KEYS[:30:3], KEYS[-15:]
+        peers.source.store.find_batch([BUCKET] * len(used), used, peers.cluster.now, use=True)
+        peers.drive()
+        kept = peers.target.store.find_batch([BUCKET] * len(KEYS), KEYS, peers.cluster.now)
+        lost = {key for key, item in zip(KEYS, kept, strict=True) if item is None}
+        assert lost
+        assert not lost & {*used, *young}
+
+
 def test_everything_arrives_as_it_was(peers: Peers) -> None:
     peers.put(KEYS[0], b"1", checksum=123)
     peers.put(KEYS[1], b"")

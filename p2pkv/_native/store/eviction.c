@@ -45,8 +45,10 @@ static bool take_mark(Store *store, uint32_t id, uint64_t now) {
 }
 
 static bool goes_round(Store *store, uint32_t id, uint64_t now) {
-    if (ring_of(store, id) != HOT_RING && take_mark(store, id, now))
+    if (ring_of(store, id) != HOT_RING && take_mark(store, id, now)) {
+        store->records[id].quarter = store->quarter % 32; /* it starts its turn like a new value */
         return true;
+    }
     bool costly = store->records[id].flags & P2PKV_COSTLY;
     store->records[id].flags &= ~P2PKV_COSTLY;
     return costly;
@@ -131,6 +133,12 @@ static bool is_young(const Store *store, uint32_t id) {
     if (ring_of(store, id) < MAIN_RING && has_its_share(store, ring_of(store, id)))
         return false;
     return (store->quarter - store->records[id].quarter) % 32 < 2;
+}
+
+bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    return id && (atomic_load_explicit(&p2pkv_marks(store->index)[id], memory_order_relaxed) ||
+                  is_young(store, id));
 }
 
 /* Evicts until there is such a hole, or more eviction would only make more small ones. */

@@ -157,6 +157,10 @@ METHOD(take_uses) {
     p2pkv_take_uses(store, number(c), &c->out);
 }
 
+METHOD(warm) {
+    EACH give(c, p2pkv_is_warm(store, number(c)));
+}
+
 METHOD(cold_bytes) {
     give(c, p2pkv_cold_bytes(store));
 }

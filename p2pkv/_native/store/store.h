@@ -270,6 +270,8 @@ void p2pkv_take_uses(struct p2pkv_store *store, uint64_t most, struct p2pkv_pack
 /* Marks a value that was used at its primary. Returns OK, MISS, or DEFERRED if it is only in a block
  * that the disk will soon give up. */
 enum p2pkv_status p2pkv_keep(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
+/* Returns whether the value was read in this turn of the ring, or has only just begun the turn. */
+bool p2pkv_is_warm(const struct p2pkv_store *store, p2pkv_ref ref);
 /* Returns the bytes that are free, or hold unread values that are next in turn for eviction. */
 uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store);
 
