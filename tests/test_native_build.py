@@ -91,3 +91,10 @@ def test_our_declarations_are_those_of_pythons_stable_abi():
     lines += [f'_Static_assert(({theirs}) == ({ours}), "{theirs}");' for theirs, ours in equal]
     command = [*_build.compiler(), "-fsyntax-only", f"-I{include}", "-xc", "-"]
     subprocess.run(command, input="\n".join(lines), text=True, check=True)
+
+
+def test_every_declared_function_is_in_the_library():
+    """vLLM looks at all attributes of the loaded modules, and would end at a missing one."""
+    from p2pkv._native.library import lib
+
+    assert "p2pkv_disk_find" in vars(lib)

@@ -82,7 +82,7 @@ struct p2pkv_block {
 P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *block, uint64_t now);
 
 /* Returns whether the block at this position goes so soon that a use should write it anew. */
-bool p2pkv_disk_is_old(struct p2pkv_disk *disk, uint64_t position);
+P2PKV_EXPORT bool p2pkv_disk_is_old(struct p2pkv_disk *disk, uint64_t position);
 
 enum p2pkv_disk_answer {
     P2PKV_DISK_BEGUN,
