@@ -30,6 +30,11 @@ def test_what_was_written_once_is_read_when_a_node_dies_without_etcd() -> None:
         for kv in clients:
             fill(cluster, kv, keys)
         clients[0].put(plain := cluster.key_of("n0"), b"may have changed")
+        # A backup serves only what it knows to be committed, and hears that after the client does.
+        cluster.wait(
+            lambda: clients[0].stats()["n1@1"].figures["objects"] == len(keys) + 1,
+            "the backup has not heard of the last commit",
+        )
         cluster.etcd.stop()
         cluster["n0"].kill()
         with pytest.raises(Unreachable, match="n0@1: no connection"):
