@@ -16,7 +16,8 @@ Rules of retrying, for each request that got no answer:
 * An answer that makes no sense is an error for its keys, and no reason to ask again; for a write
   the outcome is Indeterminate.
 * An owner that is cut off from this client (``Context.cut_off``) is not waited for, if it fails
-  one more ping. A read that a copy may answer still waits for a copy that has just gone missing.
+  one more ping. A read that a copy may answer still waits for a copy that has just gone missing,
+  and asks the copies again whenever the ring has changed.
 * Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
   progress needs no wait.
 """
@@ -201,9 +202,10 @@ def _rounds(
             except P2PKVError as e:
                 run.end(e)
                 return
-            table = run.follow_ring(table)
+            former, table = table, run.follow_ring(table)
             run.reconsider(table)
-            yield from run.leave_cut_off(table)
+            if table is former or not (op.any_copy and table.backups):
+                yield from run.leave_cut_off(table)
         if ctx.expired():
             run.give_up(table)
             return

@@ -381,6 +381,20 @@ def test_a_read_does_not_fail_at_once_if_the_copy_of_a_cut_off_owner_goes_missin
     assert not script.answer(DROPPED).done
 
 
+@pytest.mark.parametrize("backup", [B, C], ids=["same backup", "other backup"])
+def test_a_read_goes_on_while_the_bucket_of_a_cut_off_owner_changes_hands(
+    desk: Desk, backup: Any
+) -> None:
+    for _ in range(2):
+        put_without_a(desk, 5)
+    script = desk.start(desk.ops.get(K0, 3)).answer(values(NOT_PRIMARY)).pause()
+    script.routes(ring(A, backup, revision=2))
+    if not script.requests:  # it was the turn of the owner, which is not asked
+        script.answer()
+    assert asked(script) == [(backup, [K0])]
+    assert script.answer(values(b"v")).result == b"v"
+
+
 def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seldom(
     desk: Desk,
 ) -> None:
