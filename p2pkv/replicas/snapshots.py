@@ -372,7 +372,8 @@ def entry_of(key: bytes, item: Object | None, now: int, warm: bool = False) -> E
     """An object as it is sent; None or expired: that it is gone.
 
     A learner may be sent more than its memory holds, and cannot tell what is in use. So a ``warm``
-    object is sent as a costly one, which eviction passes once more.
+    object is sent as a costly one, which eviction passes once more. The learner places any other
+    among its old values, so that it pushes out no young one.
     """
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
@@ -454,7 +455,7 @@ class Incoming:
         for item, (_, value) in zip(made, new, strict=True):
             if item is not None:
                 self._store.write(item.offset, value)
-        self._store.commit_batch(filter(None, made), now)
+        self._store.commit_batch(filter(None, made), now, copied=True)
         self.dropped += made.count(None)
 
     def _take_part(self, entry: Entry, value: memoryview, now: int) -> bool:
@@ -475,7 +476,7 @@ class Incoming:
             if self.check and self._store.corrupt_among([item]):
                 self.give_up_large()
                 return False
-            self._store.commit_batch([item], now)
+            self._store.commit_batch([item], now, copied=True)
             ttl = entry.ttl_ms * MILLISECOND_NS  # as it is now, at the end of the transfer
             if ttl or item.ttl_ms:  # a disk would write it a second time
                 self._store.expire_batch([self.bucket], [entry.key], ttl, now)

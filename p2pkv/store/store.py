@@ -382,10 +382,15 @@ class Store:
         """Their bytes are there and wait for other copies; or, committed, they get a checksum."""
         self._call("seal", [(item.ref, item.checksum) for item in items])
 
-    def commit_batch(self, items: Iterable[Object], now: int) -> list[Status]:
-        """Make them visible, in order. CONFLICT: one is not, or no longer, allocated."""
+    def commit_batch(
+        self, items: Iterable[Object], now: int, *, copied: bool = False
+    ) -> list[Status]:
+        """Make them visible, in order. CONFLICT: one is not, or no longer, allocated.
+
+        ``copied``: they come with their bucket from another node, and keep their age.
+        """
         rows = [(item.ref, item.stamp, item.checksum) for item in items]
-        statuses: list[Status] = self._call("commit", now, rows)
+        statuses: list[Status] = self._call("commit", now, int(copied), rows)
         return statuses
 
     def abort_batch(self, items: Iterable[Object]) -> int:

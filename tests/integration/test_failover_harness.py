@@ -72,18 +72,12 @@ def test_what_one_copy_survives_is_found_to_be_survived() -> None:
 
 
 @pytest.mark.slow
-def test_full_stores_evict_their_filler_and_no_key_that_is_judged() -> None:
-    report = hurt("", replicas=2, full=True)
-    assert report.passed, report.reasons
-    assert report.evicted > 0
-
-
-@pytest.mark.slow
 def test_with_two_copies_a_kill_loses_nothing() -> None:
-    report = hurt("kill=2", replicas=2)
+    report = hurt("kill=2", replicas=2, full=True)
     assert report.passed, report.reasons
     assert report.faults == {"kill": 2}
     assert report.replicas == 2
+    assert report.evicted > 0
     assert report.first_ack_after_kill_s["count"] > 0
 
 

@@ -102,8 +102,6 @@ def test_a_node_that_is_cut_off_gives_way_and_nothing_is_lost() -> None:
     options = "--hosts=5 --rounds=3 --longest=6 --seconds=1 --rate=200 --rate-min=1 --json"
     # A block whose commit its backup has not heard of waits for the failover, however slow that is.
     options += " --timeout=10"
-    # What a full store keeps depends on how soon reads come, and so on the machine's speed.
-    options += " --no-full"
     done = subprocess.run(
         [sys.executable, SCRIPT, *options.split()], stdout=subprocess.PIPE, check=False
     )

@@ -123,6 +123,21 @@ def test_a_learner_that_is_sent_more_than_it_holds_keeps_what_was_used_or_writte
         assert not lost & {*used, *young}
 
 
+def test_old_values_that_a_learner_is_sent_push_out_none_of_its_own_young_ones() -> None:
+    with ExitStack() as stack:
+        peers = Peers(stack, target_bytes=640 * KIB)
+        for key in KEYS:
+            peers.put(key, bytes(14 * KIB))
+        store, now = peers.target.store, peers.cluster.now
+        store.open_bucket(OTHER)
+        young = store.allocate_batch([OTHER] * 3, FILLERS[:3], [KIB] * 3, now)
+        assert store.commit_batch(young, now) == [Status.OK] * 3
+        peers.drive()
+        assert None in store.find_batch([BUCKET] * len(KEYS), KEYS, now)
+        kept = store.find_batch([OTHER] * 3, FILLERS[:3], now)
+        assert store.warm(kept) == [True] * 3
+
+
 def test_everything_arrives_as_it_was(peers: Peers) -> None:
     peers.put(KEYS[0], b"1", checksum=123)
     peers.put(KEYS[1], b"")

@@ -99,6 +99,8 @@ const char *p2pkv_audit(const Store *store) {
     CHECK(memcmp(&sums.figures, &store->figures, sizeof sums.figures) == 0);
     CHECK(digest == sums.digest && objects == sums.figures.objects);
     CHECK(queued(store, store->rings, RINGS, COMMITTED) == sums.ringed);
+    CHECK(!store->last_old || (store->records[store->last_old].state == COMMITTED &&
+                               ring_of(store, store->last_old) == MAIN_RING));
     CHECK(queued(store, store->bins, BINS, FREE) == sums.figures.free_extents);
     CHECK(store->numbers.backed == 1 + store->numbers.spare + store->places.count);
     CHECK(store->cells.backed == 1 + store->cells.spare + sums.cells);

@@ -23,12 +23,23 @@ enum {
     COSTS = 1024      /* which is that of about so many values */
 };
 
+enum {
+    YOUNG_QUARTERS = 2, /* A value is young while the memory is filled by so many quarters. */
+    OLD_STEPS = 1024    /* One commit passes so many old values in search of the first young one. */
+};
+
 /* -- the rings */
 
 bool weigh_cost(Store *store, const struct p2pkv_put *put) {
     double cost = put->cost_us / (double)p2pkv_extent_bytes(put->size);
     store->usual_cost += (cost - store->usual_cost) / (store->usual_cost > 0 ? COSTS : 1);
     return cost > COSTLY * store->usual_cost;
+}
+
+void ring_remove(Store *store, enum ring ring, uint32_t id) {
+    if (id == store->last_old)
+        store->last_old = store->records[id].links[QUEUE][BEFORE];
+    list_remove(store, &store->rings[ring], QUEUE, id);
 }
 
 static bool take_mark(Store *store, uint32_t id, uint64_t now) {
@@ -62,7 +73,7 @@ static uint32_t walk(Store *store, enum ring which, uint64_t steps, uint64_t now
         /* Marks count for one turn only, since readers can set them as fast as this clears them. */
         if (!store->records[id].holds && (step >= ring->count || !goes_round(store, id, now)))
             return id;
-        list_remove(store, ring, QUEUE, id);
+        ring_remove(store, which, id);
         list_insert(store, ring, QUEUE, id, 0);
     }
     return 0;
@@ -132,13 +143,39 @@ static uint32_t room_without_eviction(Store *store, uint64_t length, uint64_t no
 static bool is_young(const Store *store, uint32_t id) {
     if (ring_of(store, id) < MAIN_RING && has_its_share(store, ring_of(store, id)))
         return false;
-    return (store->quarter - store->records[id].quarter) % 32 < 2;
+    return (store->quarter - store->records[id].quarter) % 32 < YOUNG_QUARTERS;
 }
 
 bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
     return id && (atomic_load_explicit(&p2pkv_marks(store->index)[id], memory_order_relaxed) ||
                   is_young(store, id));
+}
+
+/* Moves a value of the main ring behind its old ones, and so before all that are young. */
+static void place_as_old(Store *store, uint32_t id) {
+    struct list *ring = &store->rings[MAIN_RING];
+    ring_remove(store, MAIN_RING, id);
+    uint32_t next = store->last_old ? store->records[store->last_old].links[QUEUE][AFTER]
+                                    : ring->first;
+    for (int step = 0; next && !is_young(store, next) && step < OLD_STEPS; step++)
+        next = store->records[next].links[QUEUE][AFTER];
+    list_insert(store, ring, QUEUE, id, next);
+    store->records[id].quarter = (store->quarter - YOUNG_QUARTERS) % 32;
+    store->last_old = id;
+}
+
+enum p2pkv_status p2pkv_commit_copy(Store *store, p2pkv_ref ref, uint64_t stamp, uint64_t now) {
+    uint64_t quarter = store->quarter, quarter_bytes = store->quarter_bytes;
+    enum p2pkv_status status = p2pkv_commit(store, ref, stamp, 0, now);
+    store->quarter = quarter, store->quarter_bytes = quarter_bytes;
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    if (status != P2PKV_OK || !id)
+        return status;
+    store->records[id].quarter = quarter % 32;
+    if (ring_of(store, id) == MAIN_RING && !(store->records[id].flags & P2PKV_COSTLY))
+        place_as_old(store, id);
+    return status;
 }
 
 /* Evicts until there is such a hole, or more eviction would only make more small ones. */

@@ -63,7 +63,7 @@ static void ring_enter(Store *store, uint32_t id, uint32_t parent) {
 static void ring_leave(Store *store, uint32_t id) {
     enum ring ring = ring_of(store, id);
     if (ring != RINGS) {
-        list_remove(store, &store->rings[ring], QUEUE, id);
+        ring_remove(store, ring, id);
         store->figures.evictable_bytes -= length_of(store, id);
     }
 }

@@ -156,6 +156,7 @@ struct p2pkv_store {
     uint64_t bitmap[BINS / 64]; /* of the bins that are not empty */
     uint64_t version;
     uint64_t quarter, quarter_bytes; /* how often a quarter of the memory was put, and what since */
+    uint32_t last_old; /* of the main ring, as far as is known; 0 stands for its start */
     uint64_t too_long;               /* hard pins leave no window so long; 0: not known */
     double usual_cost;               /* of a byte, among the last puts that told theirs */
     struct p2pkv_items losses;
@@ -411,6 +412,8 @@ uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
 
 /* Whether its cost earns the value P2PKV_COSTLY. */
 bool weigh_cost(Store *store, const struct p2pkv_put *put);
+/* Takes an object out of its ring. */
+void ring_remove(Store *store, enum ring ring, uint32_t id);
 /* A hole of `length` bytes; or 0, and nothing was evicted. */
 uint32_t make_room(Store *store, uint64_t length, uint64_t now);
 /* Tries the same for values that may never come: only what is old and not pinned goes. */

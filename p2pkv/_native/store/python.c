@@ -256,14 +256,15 @@ METHOD(seal) {
 }
 
 METHOD(commit) {
-    uint64_t now = number(c);
+    uint64_t now = number(c), copied = number(c);
     p2pkv_ref parent = 0;
     EACH {
         p2pkv_ref ref = row_ref(c);
         uint64_t stamp = number(c), checksum = number(c);
         if (checksum && id_of(store, ref, ALLOCATED, SEALED))
             p2pkv_seal(store, ref, checksum);
-        give(c, p2pkv_commit(store, ref, stamp, parent, now));
+        give(c, copied ? p2pkv_commit_copy(store, ref, stamp, now)
+                       : p2pkv_commit(store, ref, stamp, parent, now));
         parent = ref;
     }
 }

@@ -198,6 +198,11 @@ void p2pkv_seal(struct p2pkv_store *store, p2pkv_ref ref, uint64_t checksum);
 enum p2pkv_status p2pkv_commit(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp,
                                p2pkv_ref parent, uint64_t now);
 
+/* Commits a value that comes with its bucket from another node. That is no new write, so it makes
+ * no other value older. Unless it is P2PKV_COSTLY, it is evicted before all that are young. */
+enum p2pkv_status p2pkv_commit_copy(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp,
+                                    uint64_t now);
+
 /* Whether it may still be committed. */
 bool p2pkv_is_allocated(const struct p2pkv_store *store, p2pkv_ref ref);
 /* False: it was committed or is gone, and is left alone. */
