@@ -27,6 +27,8 @@ class MemoryDevice:
         self.killed = False
         self.full = False
         """While this is set, the drive has no room for blocks."""
+        self.full_at_sync = False
+        """While this is set, the drive takes blocks, but finds at the sync that it has no room."""
         self._rng = rng
         self._size = segments, segment_bytes
         self._broken = False
@@ -119,6 +121,9 @@ class MemoryDevice:
         return _error(fault) or (length if self.killed else done)
 
     def _sync(self, file: int) -> int:
+        if self.full_at_sync and file in SEGMENTS and file in self._earlier and not self.killed:
+            self._lose(file, kept=0)
+            return -errno.ENOSPC
         error = 0 if self.killed else _error(self._step(file))
         if error:  # Linux gives up such pages, and the next sync succeeds
             self._lose(file, kept=0.5)

@@ -7,7 +7,7 @@ from typing import get_args
 
 import pytest
 
-from p2pkv.disk.blocks import Block
+from p2pkv.disk.blocks import Answer, Block
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 
 BUCKETS, SECOND, WALL = 3, 10**9, 18 * 10**17
@@ -109,6 +109,40 @@ def test_a_fault_at_each_write_and_sync(fault, power_cut):
         live(step)
 
 
+@pytest.mark.parametrize("blocks", [1, 12], ids=["in a segment", "at its footer"])
+def test_no_room_at_a_sync_costs_no_block(blocks):
+    device = MemoryDevice(Random(0), segment_bytes=12 << 10)
+    disk, values = device.open(1, 0, WALL), {}
+
+    def put(count):
+        for stamp in range(len(values) + 1, len(values) + 1 + count):
+            value = values[b"%d" % stamp] = bytes([stamp]) * 1000
+            assert disk.write(Block(b"%d" % stamp, 0, stamp, len(value)), value, 0) is Answer.BEGUN
+
+    def content():
+        found = list(disk.blocks(None, 0))
+        targets = [bytearray(block.size) for block in found]
+        assert None not in disk.read(found, targets)
+        return {block.key: target for block, target in zip(found, targets, strict=True)}
+
+    put(12)
+    disk.work(SECOND)
+    device.full_at_sync = True
+    put(blocks)
+    for second in range(2, 30):
+        disk.work(second * SECOND)
+    assert (disk.figures().error, disk.figures().full) == (0, True)
+    assert content() == values
+    device.full_at_sync = False
+    disk.work(30 * SECOND)
+    assert not disk.figures().full
+    device.power_cut(kept=0)
+    disk.close()
+    disk = device.open(1, 0, WALL + 31 * SECOND)
+    assert content() == values
+    disk.close()
+
+
 @pytest.mark.parametrize("seed", range(2))
 def test_many_crashes_in_a_row(seed):
     life = Life(seed)
@@ -116,6 +150,7 @@ def test_many_crashes_in_a_row(seed):
         fault = life.rng.choice(["kill"] * 10 + list(get_args(Fault)))
         life.device.fail(life.rng.randrange(60), fault)
         life.device.full = life.rng.random() < 0.1
+        life.device.full_at_sync = life.rng.random() < 0.1
         life.limits = {"index_bytes_max": life.rng.choice([0, 0, 6 * 48])}
         life.run(life.rng.randrange(30), life.rng.choice([None, None, 0, 0.5]))
     assert life.found > 400

@@ -92,6 +92,7 @@ static void make_locks(Disk *disk) {
     for (size_t i = 0; i < sizeof signals / sizeof *signals; i++)
         pthread_cond_init(signals[i], &monotonic);
     disk->lock = disk->sync_lock = disk->marks_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
+    disk->segment_sync_lock = (pthread_mutex_t)PTHREAD_MUTEX_INITIALIZER;
 }
 
 static void start(Disk *disk, void *(*run)(void *), const char *name, uint64_t count) {

@@ -57,6 +57,14 @@ bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
     return transfer(disk, true, file, bytes, n, at);
 }
 
+/* Returns true, and notes it, if the error says that the drive has no room. */
+static bool note_no_room(Disk *disk, int error) {
+    if (error != ENOSPC && error != EDQUOT)
+        return false;
+    disk->starved_since = disk->starved ? disk->starved_since : disk->now;
+    return disk->starved = true;
+}
+
 /* Writes into a segment, and returns true if that is done. A drive without room leaves the disk on:
  * no live bit names these bytes yet, so they can be written again. */
 bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at) {
@@ -66,11 +74,8 @@ bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint6
     int error =
         disk_transfer(disk, true, file_of(disk, serial), bytes, n, start_of(disk, serial) + at);
     lock(disk);
-    if (error == ENOSPC || error == EDQUOT) {
-        disk->starved_since = disk->starved ? disk->starved_since : disk->now;
-        disk->starved = true;
+    if (note_no_room(disk, error))
         return false;
-    }
     disk->figures.written_bytes += error ? 0 : n;
     return disk_check(disk, error);
 }
@@ -164,14 +169,38 @@ void *disk_need(Disk *disk, void *memory) {
 
 /* -- syncing */
 
-static bool sync_file(Disk *disk, int file) {
+/* Returns 0 or an errno. */
+static int try_sync(Disk *disk, int file) {
     if (!is_on(disk))
-        return false;
+        return disk->figures.error;
     disk->figures.syncs++;
     unlock(disk);
     int error = (int)-disk->options.device->sync(file);
     lock(disk);
-    return disk_check(disk, error);
+    return error;
+}
+
+static bool sync_file(Disk *disk, int file) {
+    return disk_check(disk, try_sync(disk, file));
+}
+
+/* Returns true if all that was written into the segment is on the drive.
+ *
+ * Some file systems find only now that they have no room, and give up the pages. That leaves the
+ * disk on: only the segment being written has such pages, and its buffer still has their bytes.
+ * Reads take them from there, and an opening checks each block of a segment without a footer.
+ * One thread syncs at a time, since the kernel reports the loss only once. */
+bool disk_sync_segment(Disk *disk, uint64_t serial) {
+    unlock(disk);
+    pthread_mutex_lock(&disk->segment_sync_lock);
+    lock(disk);
+    int error = try_sync(disk, file_of(disk, serial));
+    pthread_mutex_unlock(&disk->segment_sync_lock);
+    if (!note_no_room(disk, error))
+        return disk_check(disk, error) && !disk->must_rewrite;
+    disk->must_rewrite = disk->writing < disk->next;
+    pthread_cond_signal(&disk->to_write);
+    return false;
 }
 
 /* One at a time, since the kernel tells a lost write to only one who syncs. Unless `needed` is

@@ -17,9 +17,8 @@ bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer) {
     memcpy(footer, buffer->footer.bytes, buffer->footer.length);
     *(uint64_t *)footer = sum_of(disk, footer, buffer->footer.length, first_position(serial));
     lock(disk);
-    if (!disk_put_blocks(disk, serial, footer, n, at))
+    if (!disk_put_blocks(disk, serial, footer, n, at) || !disk_sync_segment(disk, serial))
         return false;
-    disk_sync(disk, file_of(disk, serial));
     segment_of(disk, serial)->footer_bytes = buffer->footer.length;
     disk_save_footer_bytes(disk, serial);
     return true;

@@ -120,7 +120,7 @@ struct p2pkv_disk {
     pthread_t threads[READERS_MAX + 4];
 
     /* In this order. `lock` covers all below, and is never held while a device is waited for. */
-    pthread_mutex_t sync_lock, lock, marks_lock;
+    pthread_mutex_t segment_sync_lock, sync_lock, lock, marks_lock;
     pthread_cond_t to_read, to_write, to_keep, to_sync, to_watch, progress, settled;
     _Atomic uint64_t syncs_asked, syncs_done;
 
@@ -139,6 +139,7 @@ struct p2pkv_disk {
     uint64_t entries; /* in all segments, live or not */
     bool starved;     /* The last write of blocks found no room, */
     uint64_t starved_since; /* and none has since this time. */
+    bool must_rewrite; /* A sync found no room, so the drive may lack bytes of `writing`. */
     uint64_t drive_segments; /* So many segments filled the drive; 0 if it was never full for long. */
     struct p2pkv_disk_losses losses;
 
@@ -227,6 +228,7 @@ int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t
 bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
 bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
 bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at); /* * */
+bool disk_sync_segment(Disk *disk, uint64_t serial); /* * */
 void disk_punch(Disk *disk, uint64_t serial); /* * */
 bool disk_sync(Disk *disk, int file); /* * */
 void disk_sync_marks(Disk *disk, uint64_t needed); /* * */

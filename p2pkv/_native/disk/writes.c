@@ -179,6 +179,23 @@ static void take_place(Disk *disk, uint64_t serial) {
     disk_save_live(disk, first_position(serial)); /* A row without its first word is damaged. */
 }
 
+static bool put_buffer(Disk *disk, uint64_t serial, uint32_t at, uint32_t end) {
+    for (uint32_t n; (n = min(end - at, WRITE_BYTES)); at += n)
+        if (!disk_put_blocks(disk, serial, buffer_of(disk, serial)->bytes + at, n, at))
+            return false;
+    return true;
+}
+
+/* Repeats the segment's writes after a sync has found no room. The bytes are the same, so a torn
+ * write harms no block. */
+static bool rewrite(Disk *disk, uint64_t serial) {
+    disk->must_rewrite = false;
+    if (put_buffer(disk, serial, 0, buffer_of(disk, serial)->written))
+        return disk_sync_segment(disk, serial);
+    disk->must_rewrite = true;
+    return false;
+}
+
 /* Up to a page's end: no page is written twice, so a torn write harms no earlier block. */
 static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buffer) {
     uint64_t serial = segment->serial;
@@ -189,9 +206,8 @@ static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buf
     for (uint32_t i = segment->written; i < count; i++)
         if (!disk_await_fill(disk, first_position(serial) + i))
             return false;
-    for (uint32_t at = buffer->written, n; (n = min(end - at, WRITE_BYTES)); at += n)
-        if (!disk_put_blocks(disk, serial, buffer->bytes + at, n, at))
-            return false;
+    if (!put_buffer(disk, serial, buffer->written, end))
+        return false;
     buffer->written = end;
     disk_publish(disk, serial, count);
     disk->flushed_to = first_position(serial) + count;
@@ -214,7 +230,7 @@ static bool finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
 }
 
 static bool has_work(const Disk *disk) {
-    return is_on(disk) && disk->flushed_to < next_position(disk);
+    return is_on(disk) && (disk->must_rewrite || disk->flushed_to < next_position(disk));
 }
 
 static bool has_closed_segment(const Disk *disk) {
@@ -230,8 +246,9 @@ bool disk_write_some(Disk *disk) {
     bool stepped = true;
     if (disk->header.newest < disk->writing)
         take_place(disk, disk->writing);
-    else if (segment->written == segment->count ? finish(disk, segment, buffer)
-                                                : write_blocks(disk, segment, buffer))
+    else if (disk->must_rewrite                   ? rewrite(disk, segment->serial)
+             : segment->written == segment->count ? finish(disk, segment, buffer)
+                                                  : write_blocks(disk, segment, buffer))
         disk->starved = false;
     else
         stepped = disk->starved && disk_free_drive(disk);
@@ -243,7 +260,7 @@ bool disk_write_some(Disk *disk) {
 void disk_sync_blocks(Disk *disk) {
     if (disk->unsynced) {
         disk->unsynced = false;
-        disk_sync(disk, file_of(disk, disk->writing));
+        disk_sync_segment(disk, disk->writing);
         disk_sync(disk, disk->options.marks);
     }
 }
