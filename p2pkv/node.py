@@ -368,7 +368,7 @@ class Node:
         endpoint, is_newest = self._listeners.gossip_endpoint, self._cluster_view.is_newest
         self._fencing = Fencing(config, member)
         swim = Swim(config.swim, member, endpoint, self._random, clock.monotonic(), is_newest)
-        self.liveness = FailureDetector(swim, gossip, self._digest)
+        self.liveness = FailureDetector(swim, gossip, self._digest, gossip.is_refused_by)
         self.liveness.subscribe(self._on_member)
         self._heartbeats = Heartbeats(
             self._contact_ns, self._fencing, self.liveness, gossip, config.heartbeat_s, is_newest

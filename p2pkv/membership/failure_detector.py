@@ -15,7 +15,7 @@ from typing import Protocol
 
 from p2pkv import clock
 from p2pkv.membership import messages
-from p2pkv.membership.members import Alive, Entry, Event
+from p2pkv.membership.members import Alive, Dead, Entry, Event
 from p2pkv.membership.messages import Digest, Status
 from p2pkv.membership.swim import Action, Send, Swim
 from p2pkv.types import Member
@@ -40,10 +40,18 @@ class Sender(Protocol):
 class FailureDetector:
     """``run`` must run; ``take`` and ``broke`` are told what the network brings.
 
-    ``digest`` is asked before each tick for what the node says of itself.
+    ``digest`` is asked before each tick for what the node says of itself. ``refuses`` tells the
+    log which members are silent only because they have another key.
     """
 
-    def __init__(self, swim: Swim, sender: Sender, digest: Callable[[], Digest]) -> None:
+    def __init__(
+        self,
+        swim: Swim,
+        sender: Sender,
+        digest: Callable[[], Digest],
+        refuses: Callable[[Member], bool] = lambda _: False,
+    ) -> None:
+        self._refuses = refuses
         self._swim = swim
         self._sender = sender
         self._digest = digest
@@ -119,7 +127,10 @@ class FailureDetector:
             self._set_timer()
 
     def _tell(self, event: Event) -> None:
-        log.info("%s is %s", event.member, type(event).__name__.lower())
+        if isinstance(event, Dead) and self._refuses(event.member):
+            log.info("%s is given up, because it has another key", event.member)
+        else:
+            log.info("%s is %s", event.member, type(event).__name__.lower())
         if isinstance(event, Alive):
             entry = next(e for e in self._swim.entries() if e.member == event.member)
             self._sender.add(entry.member, entry.address)

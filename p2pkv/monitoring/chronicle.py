@@ -6,7 +6,7 @@ News comes in the middle of a failover, so it is only noted; ``tick`` does the w
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.membership import members
 from p2pkv.monitoring.observation import unsettled
 from p2pkv.monitoring.reports import Event
-from p2pkv.monitoring.words import counted, duration, listed
+from p2pkv.monitoring.words import OTHER_KEY, counted, duration, listed
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import BucketRecord, Versioned, View
 from p2pkv.types import BucketId, Member
@@ -32,6 +32,7 @@ News = Mapping[BucketId, Versioned | None]
 _CONDITIONS = {
     "etcd_lost": ("warning", "has lost etcd", "etcd_back", "reaches etcd again"),
     "fenced": ("warning", "is fenced", "unfenced", "serves again"),
+    "key_refused": ("warning", "is refused for its key", "key_accepted", "is admitted again"),
     "draining": ("info", "gives its buckets away", "undrained", "takes buckets again"),
 }
 
@@ -48,9 +49,15 @@ class _Outage:
 
 
 class Chronicle:
-    """``view`` is the node's own, which changes in place."""
+    """``view`` is the node's own, which changes in place.
 
-    def __init__(self, me: Member, view: View) -> None:
+    ``refuses`` tells whether a member refuses this node's keys. Gossip takes that for a death.
+    """
+
+    def __init__(
+        self, me: Member, view: View, refuses: Callable[[Member], bool] = lambda _: False
+    ) -> None:
+        self._refuses = refuses
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self.own_events: deque[Event] = deque(maxlen=OWN_EVENTS_MAX)
         self.counts: Counter[str] = Counter()
@@ -100,7 +107,7 @@ class Chronicle:
 
     @property
     def dead(self) -> list[Member]:
-        return [member for member, outage in self._outages.items() if outage.dead]
+        return [m for m, outage in self._outages.items() if outage.dead and not self._refuses(m)]
 
     @property
     def is_moving(self) -> bool:
@@ -152,7 +159,12 @@ class Chronicle:
 
     def _tell_outage(self, who: Member, outage: _Outage) -> None:
         """One event, which is told anew as more becomes known."""
-        message = f"{who.node} {'died' if outage.dead else 'does not answer'}"
+        if self._refuses(who):
+            level, name, message = "warning", "node_has_other_key", f"{who.node} {OTHER_KEY}"
+        elif outage.dead:
+            level, name, message = "warning", "node_died", f"{who.node} died"
+        else:
+            level, name, message = "info", "node_silent", f"{who.node} does not answer"
         if outage.taken_over and not outage.unserved:
             buckets = counted(outage.taken_over, "bucket was", "buckets were")
             message += f"; its {buckets} served again after "
@@ -160,7 +172,6 @@ class Chronicle:
         if outage.told is None or outage.told.message != message:
             if outage.told and outage.told in self.events:
                 self.events.remove(outage.told)
-            level, name = ("warning", "node_died") if outage.dead else ("info", "node_silent")
             began = outage.told.time if outage.told else self._time
             told = self._tell(level, name, who, message)
             outage.told = self.events[-1] = replace(told, time=began)

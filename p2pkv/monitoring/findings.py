@@ -14,7 +14,7 @@ import msgspec
 
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import Said
-from p2pkv.monitoring.words import counted, duration, listed, size
+from p2pkv.monitoring.words import OTHER_KEY, counted, duration, listed, size
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
 from p2pkv.placement.provisional import provisional_base
@@ -70,7 +70,7 @@ def _silent(seen: Observation) -> Findings:
                 "copy the cluster's current key file to its `key_file`, which needs no restart; "
                 "`p2pkv keys show` tells files apart"
             )
-            yield Finding(ERROR, "keys", f"{node} runs, but has another key", remedy)
+            yield Finding(ERROR, "keys", f"{node} {OTHER_KEY}", remedy)
         elif said.refuses:
             yield Finding(ERROR, "nodes", f"{node} refuses to answer", said.reason)
         elif said.unconnected and not seen.is_down(who):

@@ -22,6 +22,7 @@ from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
 from p2pkv.monitoring.reports import HOT_COPY, Report, Trace
+from p2pkv.placement.planner import registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.responses import Response
@@ -48,7 +49,7 @@ class Monitor:
         self._parts = parts
         self._url = url
         self._me, self._view = parts.cluster_view.me, parts.cluster_view.view
-        self._chronicle = Chronicle(self._me, self._view)
+        self._chronicle = Chronicle(self._me, self._view, parts.listeners.gossip.is_refused_by)
         self._engines = Engines()
         self._poller = Poller(driver, POLL_TIMEOUT_S)
         self._start_time = time.time()
@@ -77,6 +78,7 @@ class Monitor:
             etcd_lost=self._is_without_etcd(now),
             fenced=not self._parts.may_serve(now),
             draining=self._is_draining(),
+            key_refused=self._is_shut_out(),
         )
         if any(event.bucket is None for event in events):
             self._changed_ns = now + clock.seconds(TICK_S)  # by then the others have it, too
@@ -94,6 +96,9 @@ class Monitor:
         record = self._view.nodes.get(self._me.node)
         return record is not None and record.draining
 
+    def _is_shut_out(self) -> bool:
+        return self._parts.listeners.gossip.is_shut_out(registered(self._view) - {self._me})
+
     def _stalled(self, now: int) -> int:
         """A bucket that is being handed over pauses by plan."""
         records = ((bucket, found.record) for bucket, found in self._view.buckets.items())
@@ -105,6 +110,8 @@ class Monitor:
         now = clock.monotonic()
         if self._is_draining():
             return "draining"
+        if self._is_shut_out():
+            return "key refused"
         if not self._parts.may_serve(now):
             return "fenced"
         placed = len(self._view.buckets) >= self._parts.cluster_view.bucket_count

@@ -11,7 +11,7 @@ from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
 from p2pkv.monitoring.reports import Event, Said
 from p2pkv.monitoring.sizing import sizing
-from p2pkv.monitoring.words import counted, duration, size
+from p2pkv.monitoring.words import OTHER_KEY, counted, duration, size
 from p2pkv.types import NodeId
 
 EVENTS_MAX = 30
@@ -138,7 +138,7 @@ def _events(seen: Observation) -> list[Event]:
 
 
 def _corrected(seen: Observation, event: Event) -> Event:
-    """Gossip cannot tell a node with another key from a dead one. The observer can."""
+    """Nodes of release 0.2.0 take one with another key for dead. The observer knows better."""
     if event.event == "node_died" and event.node in seen.with_another_key:
-        return replace(event, message=event.message.replace(" died", " was cut off by its key", 1))
+        return replace(event, message=event.message.replace(" died", f" {OTHER_KEY}", 1))
     return event

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 LISTED_MAX = 6
+OTHER_KEY = "runs, but has another key"
 
 
 def size(number: float) -> str:

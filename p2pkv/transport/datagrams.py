@@ -9,7 +9,8 @@ While two keys are accepted there is a connection with each, so none is missed w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import zmq
@@ -55,8 +56,13 @@ class _Connection:
     """One to a peer, which is made again by itself, unless the peer has refused its key."""
 
     def __init__(
-        self, socket: zmq.Socket[bytes], monitor: zmq.Socket[bytes], on_broken: Callable[[], object]
+        self,
+        socket: zmq.Socket[bytes],
+        monitor: zmq.Socket[bytes],
+        on_broken: Callable[[], object],
+        on_event: Callable[[_Connection], object],
     ) -> None:
+        self._on_event = on_event
         self.socket = socket
         self.up = self.refused = False
         self._on_broken = on_broken
@@ -73,6 +79,7 @@ class _Connection:
                 return False
             self.up = not int.from_bytes(event[:2], "little") & _BROKEN
             self.refused = not self.up and (self.refused or bool(refusal_in(event)))
+            self._on_event(self)
             if not (self.up or self.refused or self._told):
                 self._on_broken()
             self._told = not self.up
@@ -88,6 +95,18 @@ class _Connection:
 class _Peer(NamedTuple):
     endpoint: str
     connections: dict[Key | None, _Connection]
+    accepted: set[Key | None]
+    """The keys that it has accepted at some time."""
+    refused: set[Key | None]
+    """The keys that it has refused at the last attempt. This outlasts their connections."""
+
+    def note(self, key: Key | None, connection: _Connection) -> None:
+        if connection.up:
+            self.accepted.add(key)
+        if connection.refused:
+            self.refused.add(key)
+        else:
+            self.refused.discard(key)
 
     @property
     def up(self) -> bool:
@@ -142,7 +161,23 @@ class Gossip:
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
         use_key(socket, key)
-        return _Connection(socket, monitor, lambda: self._broke(member))
+        note = partial(self._peers[member].note, key)
+        return _Connection(socket, monitor, lambda: self._broke(member), note)
+
+    def is_refused_by(self, member: Member) -> bool:
+        """Returns True if the peer runs, and accepts none of this node's keys."""
+        peer = self._peers.get(member)
+        return peer is not None and peer.refused.issuperset(self._inbox.guard.keys)
+
+    def is_shut_out(self, others: Collection[Member]) -> bool:
+        """Returns True if this node is on the smaller side of a cluster that its keys have split.
+
+        Between equal sides it is the one with the old key, which the other side once accepted.
+        """
+        refusing = [self._peers[member] for member in others if self.is_refused_by(member)]
+        lead = 2 * len(refusing) - len(others) - 1
+        keys = self._inbox.guard.keys
+        return lead > 0 or (lead == 0 and any(p.accepted.intersection(keys) for p in refusing))
 
     def _broke(self, member: Member) -> None:
         if not self._peers[member].up:
@@ -170,12 +205,12 @@ class Gossip:
         if peer is not None:
             self._peers.pop(member).close(0)
         if endpoint.startswith("tcp://"):
-            self._peers[member] = _Peer(endpoint, {})
+            self._peers[member] = _Peer(endpoint, {}, set(), set())
             self._complete(member)
 
     def _complete(self, member: Member) -> None:
         """Have a connection with each key, from the newest to the first that works."""
-        endpoint, connections = self._peers[member]
+        endpoint, connections, *_ = self._peers[member]
         try:
             for key in self._inbox.guard.keys:
                 if key not in connections:
@@ -192,10 +227,10 @@ class Gossip:
     def follow_keys(self) -> None:
         """Now and then: give up keys that are retired, and offer again those that were refused."""
         self._inbox.drop_retired()
-        for member, (_, connections) in list(self._peers.items()):
-            for key, connection in list(connections.items()):
+        for member, peer in list(self._peers.items()):
+            for key, connection in list(peer.connections.items()):
                 if connection.refused or key not in self._inbox.guard.keys:
-                    connections.pop(key).close(0)
+                    peer.connections.pop(key).close(0)
             self._complete(member)
 
     def send(self, member: Member, kind: bytes, body: bytes) -> None:

@@ -272,6 +272,7 @@ def test_a_node_that_missed_a_change_of_key_is_not_called_dead(etcd, tmp_path, m
         assert cluster["n1"].terminate() == 0
         cluster["n1"].start(key_file=key_file(tmp_path / "forgotten", OLD))
         cluster.wait_settled()
+        old_page = urls(cluster)["n1"]
         key_file(tmp_path / "key", NEW)
         where = [f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"]
 
@@ -282,11 +283,17 @@ def test_a_node_that_missed_a_change_of_key_is_not_called_dead(etcd, tmp_path, m
         def by_page():
             return json.loads(get(page, "/status", Authorization=f"Bearer {NEW.token}")[1])
 
-        cluster.wait(lambda: "n1 died" in cluster["n0"].log(1 << 20), "gossip gives n1 up")
+        cluster.wait(lambda: cluster["n0"].said("is given up"), "gossip gives n1 up")
+        cluster.wait(lambda: get(old_page, "/ready")[1] == "key refused\n", "n1 is not ready")
+        cluster.wait(lambda: cluster["n0"].said("event=node_has_other_key"), "n0 knows why")
+        assert not cluster["n0"].said("event=key_refused")
         for status in by_command, by_page:
-            cluster.wait(lambda ask=status: "cut off by its key" in str(ask()), "the event")
+            cluster.wait(lambda ask=status: "another key" in str(ask()["events"]), "the event")
             said = status()
             assert said["health"] == "error"
             assert said["findings"][0]["message"] == "n1 runs, but has another key"
             assert said["nodes"][1]["state"] == "another key"
             assert "n1 died" not in str(said)
+        assert not cluster["n0"].said("n1 died")
+        key_file(tmp_path / "forgotten", NEW)
+        cluster.wait(lambda: get(old_page, "/ready")[0] == 200, "n1 is ready again")
