@@ -64,7 +64,7 @@ from p2pkv.replication import Settings, Timing
 from p2pkv.replication_log import LogOptions
 from p2pkv.server import keying, replica_requests
 from p2pkv.server.disk_witness import DiskWitness
-from p2pkv.server.draining import Draining
+from p2pkv.server.draining import Draining, LeftBehind
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
@@ -158,8 +158,7 @@ class Node:
         waited for. It is False, too, if the others could not take every value.
         """
         limit = self.config.drain_timeout_s if timeout_s is None else timeout_s
-        before = self._copier.left_behind_total
-        return await self._draining.drain(limit) and self._copier.left_behind_total == before
+        return await self._draining.drain(limit)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -468,7 +467,10 @@ class Node:
         config, replicas, driver = self.config, self._replicas, self._driver
         self._learning = Learning(self._store, replicas, check=config.checksums in ARRIVING)
         copied, random = self._journal.copied, self._random
-        self._copier = Copier(config, self._store, replicas, driver, random, copied, self._has_disk)
+        left = self._left_behind = LeftBehind(self._cluster_view, self._store, self._has_disk)
+        self._copier = Copier(
+            config, self._store, replicas, driver, random, copied, self._has_disk, left.note
+        )
         patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
             replicas, patience, self._listeners.data.remote_client_ns, clock.monotonic()
@@ -503,7 +505,9 @@ class Node:
             self.config, authority.disks, self._store, tier, view
         )
         self._write_back = WriteBack(authority, view, self._renewed, self._random)
-        self._draining = Draining(authority, view, self._sessions, self.liveness, self._random)
+        self._draining = Draining(
+            authority, view, self._sessions, self.liveness, self._left_behind, self._random
+        )
         self._reach = ReachReports(
             authority, view, self._driver, self._listeners, self._handlers.requests
         )
@@ -540,6 +544,7 @@ class Node:
             store=self._store,
             journal=self._journal,
             copier=self._copier,
+            left_behind=self._left_behind,
             learning=self._learning,
             anti_entropy=self._anti_entropy,
             used_values=self._used_values,
@@ -647,6 +652,7 @@ class Node:
                 if delta.nodes or delta.links:
                     self._link_prober.adopt(view)
                 if delta.nodes or delta.gap:
+                    self._left_behind.follow_record()
                     self._register_contacts(delta.gap)
                 else:
                     self._fencing.unchanged(self._cluster_view.view.revision)
@@ -693,6 +699,7 @@ class Node:
         count = self._cluster_view.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
         self._monitor.hear(ours)
+        self._left_behind.follow_buckets(ours)
         now = clock.monotonic()
         may_be_lost = self._fencing.may_be_lost(now, self._contact_ns())
         self._replicas.follow_history(self._cluster_view.view, now, may_be_lost)

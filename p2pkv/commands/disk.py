@@ -24,8 +24,9 @@ Folders = Annotated[list[str], typer.Argument(metavar="FOLDER...", help="The nod
 def check(paths: Folders, *, as_json: Json = False) -> None:
     """Read every block, and drop those that fail their checksums. Code 1 for any damage.
 
-    With --json, as for compact: {"blocks", "value_bytes", "corrupt", "taken_bytes", "damaged",
-    "opening"}.
+    Blocks of buckets that the node no longer held cannot be read, and are counted apart.
+    With --json, as for compact: {"blocks", "value_bytes", "dormant_blocks", "corrupt",
+    "taken_bytes", "damaged", "opening"}.
     """
     from p2pkv.disk import upkeep
 
@@ -66,16 +67,21 @@ def _run(job: Callable[[Disk, int], None], paths: Sequence[str], as_json: bool) 
         opening, losses = f"The disk tier {folders.in_words(disk)}.", disk.losses()
         job(disk, clock.monotonic())
         told = disk.figures()
+        blocks, value_bytes = disk.held(folders.held_buckets(paths, disk.shape.buckets))
     if told.error:
         raise Failure(f"{disk.name}: {os.strerror(told.error)}")
     taken = folders.taken_bytes(paths)
     damaged = bool(told.corrupt or losses.damaged_marks or losses.no_header or losses.failed)
+    dormant = told.blocks - blocks
     if as_json:
-        counts = {name: getattr(told, name) for name in ("blocks", "value_bytes", "corrupt")}
-        print_json(counts | {"taken_bytes": taken, "damaged": damaged, "opening": opening})
+        counts = {"blocks": blocks, "value_bytes": value_bytes, "dormant_blocks": dormant}
+        state = {"corrupt": told.corrupt, "taken_bytes": taken, "damaged": damaged}
+        print_json(counts | state | {"opening": opening})
     else:
         print(opening)
-        print(f"{told.blocks} sound blocks of {size(told.value_bytes)} take {size(taken)}.")
+        print(f"{blocks} sound blocks of {size(value_bytes)} take {size(taken)}.")
+        if dormant:
+            print(f"{dormant} more cannot be read, because the node no longer held their buckets.")
         print(f"{told.corrupt} were corrupt.")
     if damaged:
         raise typer.Exit(FAILED)

@@ -14,8 +14,9 @@ from p2pkv.commands.output import FAILED, MISS, Failure, print_json, say
 from p2pkv.commands.parameters import LIMIT, Json, Limit, number, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded, Indeterminate, Unreachable
+from p2pkv.monitoring.words import counted
 from p2pkv.placement.records import View
-from p2pkv.types import NodeId
+from p2pkv.types import Member, NodeId
 
 POLL_S = 0.2
 
@@ -34,8 +35,10 @@ def drain(
 ) -> None:
     """Let a node give all its buckets and copies to the others; it goes on running.
 
-    Nothing is lost and no request fails. Code 1 if it still holds something at the end.
-    With --json: {"node", "draining", "primary", "copies"}.
+    No request fails. Code 1 if it still holds something at the end, if the others could not take
+    all its values, or if it cannot be asked whether they could.
+    With --json: {"node", "draining", "primary", "copies", "left_behind"}; the last is null unless
+    the node has finished and told it.
     """
     from p2pkv.commands import survey
 
@@ -59,16 +62,49 @@ def drain(
         if not primary + copies or time.monotonic() > deadline:
             break
         time.sleep(POLL_S)
+    waited = follow and not undo
+    left = None
+    if waited and not primary + copies:
+        left = _left_behind(config, view, NodeId(node))
     if as_json:
-        print_json({"node": node, "draining": not undo, "primary": primary, "copies": copies})
+        holds = {"primary": primary, "copies": copies}
+        print_json({"node": node, "draining": not undo, **holds, "left_behind": left})
     elif undo:
         print(f"{node} takes buckets again")
     elif primary + copies:
         print(f"{node} is primary of {primary} buckets and holds {copies} copies")
+    elif left:
+        print(
+            f"{node} holds no bucket, but {counted(left, 'value was', 'values were')} not handed "
+            "over: the others had no room or no disk for them"
+        )
+    elif waited and left is None:
+        print(f"{node} holds no bucket, but it is unknown whether its values were handed over")
     else:
         print(f"{node} holds nothing; it can be stopped")
-    if follow and not undo and primary + copies:
+    if waited and left != 0:
         raise typer.Exit(FAILED)
+
+
+def _left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
+    """Asks the drained node how many values it could not hand over; None if it does not tell.
+
+    A node that dies holds nothing either, so only the life that ``view`` names is believed.
+    """
+    from p2pkv.commands import survey
+
+    record, deadline = view.nodes[node], time.monotonic() + config.timeout_s
+    while True:
+        (said,) = survey.ask_nodes(config, record.control[:1]).values()
+        if said.stats is None or said.stats.member != Member(node, record.boot):
+            say(f"{node} cannot be asked: {said.reason or 'it has started again meanwhile'}")
+            return None
+        if not said.figure("buckets_owned"):  # else it has yet to hear of the last handover
+            return int(said.figure("drain_values_left_behind"))
+        if time.monotonic() > deadline:
+            say(f"{node} has not heard from etcd that others have taken its buckets")
+            return None
+        time.sleep(POLL_S)
 
 
 def held(view: View, node: str) -> tuple[int, int]:

@@ -77,7 +77,6 @@ class LocalCluster:
         self.config = config
         self.cluster = config.cluster
         self.count = nodes
-        self._is_temporary = own_etcd and bool(config.disk_path)
         self.endpoints = () if own_etcd else config.etcd.endpoints
         self.nodes: list[NodeProcess] = []
         self._etcd: EtcdCluster | None = None
@@ -116,8 +115,23 @@ class LocalCluster:
             ports["http_address"] = f"{self.config.http_address.rpartition(':')[0]}:{http_port}"
         name = f"n{index + 1}"
         folders = tuple(os.path.join(path, name) for path in self.config.disk_path)
-        wipe = self.config.disk_wipe or self._is_temporary  # no blocks outlive its etcd
-        return replace(self.config, node_id=name, disk_path=folders, disk_wipe=wipe, **ports)
+        return replace(self.config, node_id=name, disk_path=folders, **ports)
+
+    def check_disks(self) -> None:
+        """Raises Failure if a new etcd would make the tiers in the nodes' folders useless."""
+        if self.endpoints or self.config.disk_wipe or not self.config.disk_path:
+            return
+        from p2pkv.disk.folders import has_tier
+
+        paths = (path for index in range(self.count) for path in self._config_of(index).disk_path)
+        if used := [path for path in paths if has_tier(Path(path).expanduser())]:
+            raise Failure(
+                f"{told(self.config, 'disk_path')}: holds the disk tier of an earlier cluster, "
+                "which a cluster in a new etcd cannot use. Name that cluster's etcd with --etcd, "
+                "or give up the blocks with P2PKV_DISK_WIPE=true or "
+                f"`p2pkv disk forget {' '.join(used)}`",
+                USAGE,
+            )
 
     def unused_settings(self, clients: ClientConfig) -> Iterator[str]:
         """A sentence for each thing that is set, and that these nodes do not take."""
@@ -130,6 +144,8 @@ class LocalCluster:
                 f"{told(self.config, 'etcd.endpoints')} is not taken without --etcd; "
                 "clients that have this setting will look there, and miss this cluster"
             )
+        if not self.endpoints and self.config.disk_path:
+            yield "without --etcd, the blocks on disk are lost to this cluster when it stops"
         if clients.seeds and not self.config.control_port:
             yield f"{told(clients, 'seeds')} leads clients there, and they will miss this cluster"
 

@@ -131,7 +131,7 @@ async def _drain(node: Node, stop: asyncio.Event) -> End:
     if draining.result():
         return End.DRAINED
     figures = node.stats().figures
-    held, left = int(figures["buckets_owned"]), int(figures["values_left_behind_total"])
+    held, left = int(figures["buckets_owned"]), int(figures["drain_values_left_behind"])
     if left and not held:
         log.warning("%d values were not handed over: others had no room or no disk for them", left)
         return End.LEFT_VALUES

@@ -107,6 +107,7 @@ def up(
     _check_fit(config, count)
     _refuse_second(config.cluster)
     local = LocalCluster(config, count, own_etcd=etcd is None)
+    local.check_disks()
     for sentence in local.unused_settings(load(ClientConfig, {}, file)):
         say(sentence)
     if detach:

@@ -13,7 +13,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
@@ -37,7 +37,7 @@ FIRST_FORMAT: Final = 1
 FORMAT: Final = 2
 """Only a disk that was reshaped has this format, so earlier releases open all others."""
 IDENTITY, MARKS, SEGMENTS = "p2pkv.json", "p2pkv.marks", "p2pkv.segments"
-RECEIPT: Final = "p2pkv.receipt"
+RECEIPT, HELD = "p2pkv.receipt", "p2pkv.held"
 NEW_IDENTITY, NEW_MARKS = f"{IDENTITY}.new", f"{MARKS}.new"
 DIGESTS_BYTES: Final = 16
 SEGMENTS_MIN: Final = 4
@@ -135,8 +135,8 @@ def open_disk(
                     f"belongs to node {its.node_id!r}, not to {node_id!r}; set that node_id, "
                     f"choose another folder, or run `p2pkv disk forget {folder}`",
                 )
-        whole = _as_whole({f: its for f, its in found.items() if its or _has_tier(f)})
-        is_new = not any(map(_has_tier, folders))
+        whole = _as_whole({f: its for f, its in found.items() if its or has_tier(f)})
+        is_new = not any(map(has_tier, folders))
         why = "" if is_new else _why_unfit(whole, identity, limit_bytes)
         if why and not wipe:
             raise _refusal(
@@ -194,6 +194,32 @@ def keep_receipt(path: str | Path, receipt: int) -> None:
         fd = _open_file(Path(path, RECEIPT).expanduser(), held)
         os.pwrite(fd, receipt.to_bytes(8, "little"), 0)
         os.fdatasync(fd)
+
+
+def keep_held(paths: Sequence[str | Path], held: Set[int], buckets: int) -> None:
+    """Notes which buckets the node holds, for ``held_buckets``. No block depends on it. Waits."""
+    content = bytes(bucket in held for bucket in range(buckets))
+    for path in paths:
+        with suppress(OSError), ExitStack() as opened:
+            os.pwrite(_open_file(Path(path, HELD).expanduser(), opened), content, 0)
+
+
+def held_buckets(paths: Sequence[str | Path], buckets: int) -> Sequence[int]:
+    """Returns the buckets that the node held last, or all if it has not noted them."""
+    for path in paths:
+        with suppress(OSError):
+            if len(content := Path(path, HELD).expanduser().read_bytes()) == buckets:
+                return [bucket for bucket in range(buckets) if content[bucket]]
+    return range(buckets)
+
+
+def is_removed(path: str | Path) -> bool:
+    """Returns True if the segments of an open disk are no longer in this folder. Waits."""
+    try:
+        Path(path, SEGMENTS).expanduser().stat()
+    except OSError as e:
+        return e.errno == errno.ENOENT
+    return False
 
 
 def open_as_it_is(paths: Sequence[str | Path]) -> Disk:
@@ -278,7 +304,7 @@ def _as_whole(found: dict[Path, Identity | None]) -> tuple[Identity, list[Path]]
     return (one, [folders[part] for part in parts]) if folders.keys() == set(parts) else None
 
 
-def _has_tier(folder: Path) -> bool:
+def has_tier(folder: Path) -> bool:
     """Returns False for a folder in which no disk was ever opened."""
     return (folder / MARKS).exists() or taken_bytes([folder]) > 0
 
@@ -378,7 +404,7 @@ def _remove(folder: Path) -> None:
     identity = None
     with suppress(ConfigError):
         identity = _identity_of(folder)
-    for name in (MARKS, SEGMENTS, IDENTITY, RECEIPT, NEW_IDENTITY, NEW_MARKS):
+    for name in (MARKS, SEGMENTS, IDENTITY, RECEIPT, HELD, NEW_IDENTITY, NEW_MARKS):
         (folder / name).unlink(missing_ok=True)
     _sync(folder)
     if identity and identity.device == 0:

@@ -63,6 +63,7 @@ _HELP = {
     "disk_uring": "Whether the disk tier reads through io_uring",
     "disk_outdated_total": "Dormant blocks that were dropped, as their bucket went on elsewhere",
     "values_left_behind_total": "Values of copied buckets that the other node could not take",
+    "drain_values_left_behind": "Values that the present drain could not hand over",
     "disk_recovered_total": "Values on disk that were found valid after a restart",
     "load_ratio": "The busy part of network or threads, whichever is larger, in the last seconds",
     "load_mean_ratio": "Its mean over some rounds of balance_every_s",

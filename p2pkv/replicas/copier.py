@@ -30,7 +30,8 @@ ENTRY_BYTES_MAX = 80
 class Copier:
     """Makes the copies that this node's replicas ask for, each in a task of its own.
 
-    ``copied`` is called with each bucket whose learner has got all objects.
+    ``copied`` is called with each bucket whose learner has got all objects, and ``left_behind``
+    before it, with the bucket and the number of values that the learner could not take.
     """
 
     def __init__(
@@ -42,7 +43,9 @@ class Copier:
         random: Random,
         copied: Callable[[int], object],
         has_disk: Callable[[Member], bool] = lambda _: False,
+        left_behind: Callable[[int, int], object] = lambda _bucket, _values: None,
     ) -> None:
+        self._left_behind = left_behind
         self._has_disk = has_disk
         self._copied = copied
         self._config = config
@@ -134,5 +137,6 @@ class Copier:
             self.copied_total += 1
             self.copied_bytes_total += outgoing.sent_bytes
             self.left_behind_total += outgoing.dropped
+            self._left_behind(copy.bucket, outgoing.dropped)
         finally:
             copying.close()

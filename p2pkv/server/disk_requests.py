@@ -32,7 +32,8 @@ from p2pkv.store.store import Store
 from p2pkv.store.tier import Tier
 
 PATIENCE_MS: Final = 3000
-"""A disk that hangs makes misses, before clients give up."""
+"""A request waits so long for its loads. It is a miss if the disk was silent meanwhile. If the disk
+was only busy, the client is told to ask again, which it does until its own deadline."""
 BACKLOG_POLL_S: Final = 0.002
 BACKLOG_NS: Final = 2000 * MILLISECOND_NS
 """A piece of a bucket waits so long for the disk, which is well within its sender's timeout."""
@@ -141,12 +142,14 @@ class DiskRequests:
                 given_up.update(lacking)
                 answer.follow(run(handler, monotonic()))
 
-        def overdue() -> None:
-            self.late += len(sizes)
+        def overdue(finished: int) -> None:
+            busy = not within_ms and self._tier.loads.finished > finished
+            self.late += 0 if busy else len(sizes)
             self._tier.loads.withdraw(go_on)
-            go_on([] if kind in wire.MUTATING else body.keys)
+            go_on([] if busy or kind in wire.MUTATING else body.keys)
 
-        timer = asyncio.get_running_loop().call_later((within_ms or PATIENCE_MS) / 1000, overdue)
+        wait_s = (within_ms or PATIENCE_MS) / 1000
+        timer = asyncio.get_running_loop().call_later(wait_s, overdue, self._tier.loads.finished)
         self._ask(sizes, go_on, now)
         return answer
 

@@ -43,6 +43,8 @@ class DiskWitness:
         self._store = store
         self._tier = tier
         self._cluster_view = view
+        self._removed: set[str] = set()
+        """The folders of which the log has said that their files are gone."""
 
     async def run(self, pause: Pause) -> None:
         """Until cancelled."""
@@ -56,11 +58,23 @@ class DiskWitness:
             standing_by.join()
 
     async def take_receipt(self) -> None:
-        """Raises P2PKVError."""
+        """Also notes the buckets that are held, for ``p2pkv disk check``. Raises P2PKVError."""
         receipt = await self._board.new_receipt(self._config.node_id)
         await asyncio.get_running_loop().run_in_executor(
-            self._tier.threads, folders.keep_receipt, self._config.disk_path[0], receipt
+            self._tier.threads, self._keep, receipt, frozenset(self._store.buckets)
         )
+
+    def _keep(self, receipt: int, held: frozenset[int]) -> None:
+        folders.keep_receipt(self._config.disk_path[0], receipt)
+        folders.keep_held(self._config.disk_path, held, self._store.bucket_count)
+        for path in set(self._config.disk_path) - self._removed:
+            if folders.is_removed(path):
+                self._removed.add(path)
+                log.warning(
+                    "the files of the disk tier in %s were removed. This node serves on from "
+                    "them, but its blocks are lost, and their room is free, only when it ends",
+                    path,
+                )
 
     async def _take_receipts(self, pause: Pause) -> None:
         covered, queued, taken_ns = None, 0, 0

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.members import PRESENT, Event, Left
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.planner import holders
 from p2pkv.placement.records import NodeRecord
 from p2pkv.protocol import wire
@@ -25,6 +25,7 @@ from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
+from p2pkv.store.store import Store
 from p2pkv.types import Member, NodeId
 
 log = logging.getLogger("p2pkv.node")
@@ -33,6 +34,65 @@ QUIET_NS = 200 * MILLISECOND_NS
 """A node that has given everything away goes when no client has asked it for so long."""
 FORGOTTEN_MAX_NS = 2 * SECOND_NS
 """Then it goes all the same."""
+
+
+class LeftBehind:
+    """Counts the values that the present drain could not hand over.
+
+    A drain lasts from its first request until it is undone, so whoever asks again, or stops the
+    node afterwards, learns of the same loss.
+    """
+
+    def __init__(
+        self, cluster_view: ClusterView, store: Store, has_disk: Callable[[Member], bool]
+    ) -> None:
+        self._cluster_view = cluster_view
+        self._store = store
+        self._has_disk = has_disk
+        self._recorded = False
+        """Whether this node's record in etcd said last that it drains."""
+        self._by_bucket: dict[int, int] | None = None
+        """Is None unless the node drains."""
+        self._only_on_disk: dict[int, int] = {}
+        """Has the number of such values for each bucket that is yet to get another primary."""
+
+    @property
+    def values(self) -> int:
+        return sum((self._by_bucket or {}).values())
+
+    def begin(self) -> None:
+        """Starts to count, unless the node drains already."""
+        if self._by_bucket is not None:
+            return
+        self._by_bucket, self._only_on_disk = {}, {}
+        me, tier = self._cluster_view.me, self._store.tier
+        for bucket, found in self._cluster_view.view.buckets.items():
+            if tier and found.record.primary == me and (summary := self._store.summary(bucket)):
+                self._only_on_disk[bucket] = tier.disk.count(bucket) - summary.objects
+
+    def follow_record(self) -> None:
+        """Follows this node's record, into which an administrator may write too."""
+        record = self._cluster_view.view.nodes.get(self._cluster_view.me.node)
+        if record is not None and record.draining != self._recorded:
+            self._recorded = record.draining
+            if record.draining:
+                self.begin()
+            else:
+                self._by_bucket = None
+
+    def follow_buckets(self, news: News) -> None:
+        """A backup takes over without a copy being made. If it has no disk, it lacks the blocks."""
+        for bucket in news.keys() & self._only_on_disk.keys():
+            found = news[bucket]
+            if found and found.record.primary != self._cluster_view.me:
+                blocks = self._only_on_disk.pop(bucket)
+                if not self._has_disk(found.record.primary):
+                    self.note(bucket, blocks)
+
+    def note(self, bucket: int, values: int) -> None:
+        """Notes that a new holder of the bucket lacks so many values."""
+        if self._by_bucket is not None:
+            self._by_bucket[bucket] = max(self._by_bucket.get(bucket, 0), values)
 
 
 class Draining:
@@ -44,8 +104,10 @@ class Draining:
         cluster_view: ClusterView,
         sessions: Sessions,
         detector: FailureDetector,
+        left_behind: LeftBehind,
         chance: random.Random,
     ) -> None:
+        self._left_behind = left_behind
         self._authority = authority
         self._cluster_view = cluster_view
         self._sessions = sessions
@@ -70,6 +132,8 @@ class Draining:
         return Kind.PONG, wire.Empty(), ()
 
     def _ask(self, draining: bool) -> None:
+        if draining:
+            self._left_behind.begin()
         self._wanted = draining
         self._asked.set()
 
@@ -96,6 +160,10 @@ class Draining:
             self._running = False
 
     async def drain(self, limit_s: float) -> bool:
+        """Returns True if all buckets were given away in time, and with all their values."""
+        return await self._give_away(limit_s) and not self._left_behind.values
+
+    async def _give_away(self, limit_s: float) -> bool:
         """Whether all buckets were given away in time. False also if nobody can take them."""
         self._ask(True)
         waits = False

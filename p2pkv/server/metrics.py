@@ -27,6 +27,7 @@ from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.state_machine import Journal
+from p2pkv.server.draining import LeftBehind
 from p2pkv.server.events import READS, Tally
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
@@ -58,6 +59,7 @@ class Metrics:
     store: Store
     journal: Journal
     copier: Copier
+    left_behind: LeftBehind
     learning: Learning
     anti_entropy: AntiEntropy
     used_values: UsedValues
@@ -153,6 +155,7 @@ class Metrics:
             "buckets_copied_bytes_total": self.copier.copied_bytes_total,
             "buckets_copy_failures_total": self.copier.failed_total,
             "values_left_behind_total": self.copier.left_behind_total,
+            "drain_values_left_behind": self.left_behind.values,
             "buckets_balanced_total": self.planner.balanced_total,
             "buckets_promoted_total": replicas.promotions,
         }

@@ -50,6 +50,8 @@ class Loads:
     def __init__(self, call: Callable[..., Any], disk: Disk, memory_bytes: int) -> None:
         self.joined = 0
         """Blocks that were on their way already when they were asked for."""
+        self.finished = 0
+        """Loads that have ended."""
         self.watchers: set[Callable[[Iterable[Place]], object]] = set()
         """Are told the places of each load that ends."""
         self.fd, self._done = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -138,6 +140,7 @@ class Loads:
         """Commit what has been read, and tell who waits for it."""
         for address in self._read_done():
             load = self._loads.pop(address)
+            self.finished += 1
             self._loading_bytes -= sum(load.sizes.values())
             for place in load.sizes:
                 del self._load_of[place]

@@ -27,6 +27,7 @@ from p2pkv.disk import folders
 from p2pkv.disk.blocks import Answer, Block
 from p2pkv.disk.pages import Pages
 from p2pkv.errors import ConfigError
+from p2pkv.host.processes import python_command
 
 VALUES = {b"%d" % n: bytes([n]) * (n * 997) for n in range(40)}
 
@@ -395,3 +396,32 @@ def test_later_pages_read_no_key_again_and_know_of_changes(paths):
 def test_the_nodes_of_up_have_a_folder_each():
     config = NodeConfig(node_id="n1", disk_path=("/a", "/b"), disk_limit=1 << 30)
     assert LocalCluster(config, 2, own_etcd=True)._config_of(1).disk_path == ("/a/n2", "/b/n2")
+
+
+def test_up_with_a_new_etcd_wipes_no_tier_unasked(paths):
+    tier = [paths[0] / "n2"]
+    fill(tier, node_id="n2")
+    variables = {"P2PKV_DISK_PATH": str(paths[0]), "P2PKV_DISK_LIMIT": "4MiB"}
+    arguments = ["up", "--nodes=2", "--memory=16MiB", "--cluster=unasked"]
+    done = subprocess.run(
+        [*python_command("p2pkv.cli"), *arguments],
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 2
+    assert all(way in done.stderr for way in ("--etcd", "P2PKV_DISK_WIPE", "disk forget"))
+    with opened(tier, node_id="n2") as disk:
+        assert content(disk) == VALUES
+
+
+@pytest.mark.parametrize("wipe", [False, True])
+def test_the_nodes_of_up_wipe_only_with_the_flag(paths, wipe):
+    if wipe:
+        fill([paths[0] / "n1"], node_id="n1")
+    config = NodeConfig(node_id="n", disk_path=(str(paths[0]),), disk_limit=4 << 20, disk_wipe=wipe)
+    local = LocalCluster(config, 1, own_etcd=True)
+    local.check_disks()
+    assert local._config_of(0).disk_wipe == wipe

@@ -1,18 +1,30 @@
 """Nodes with more on their disks than fits into their memory: read, killed, moved."""
 
+import asyncio
+import json
 import random
 import resource
+import select
 import shutil
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import dataside
 import pytest
 from support import client_of, figure
+from typer.testing import CliRunner
+from untimed import FOREVER_S
 
+from p2pkv import clock
 from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.cli import app
 from p2pkv.config import NodeConfig, build
 from p2pkv.disk.folders import RECEIPT
+from p2pkv.host.processes import python_command
 from p2pkv.node import Node
 from p2pkv.operations.calls import Operations
+from p2pkv.server import disk_requests
+from p2pkv.store import loads
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.testing.etcd import restore
 
@@ -82,6 +94,18 @@ def outlast_buffers(kv):
         return all(now[node] > before[node] + 12 * MIB for node in before)
 
     wait_for(written, "the buffers are written")
+
+
+def command(*arguments):
+    """Returns its exit code and what it has printed."""
+    done = CliRunner().invoke(app, [*map(str, arguments), "--json"])
+    return done.exit_code, json.loads(done.stdout)
+
+
+def drain(cluster, etcd, name, *options):
+    where = f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"
+    code, said = command("drain", name, *where, *options)
+    return code, said["left_behind"]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -218,9 +242,14 @@ def test_a_drain_needs_no_budget_and_only_readable_blocks_count(etcd, tmp_path):
         cluster.add_node("n1", **disk, disk_writes_per_day=1e-6)
         wait_for(lambda: figure(kv, "disk_blocks") == len(values), "each block counts once")
         assert figure(kv, "disk_dormant_blocks")
+        assert drain(cluster, etcd, "n0") == (0, 0)
         cluster["n0"].terminate()
         assert cluster["n0"].drained
         assert wrong(kv, values) == []
+        cluster["n1"].terminate()
+        old, new = (command("disk", "check", tmp_path / name)[1] for name in ("n0", "n1"))
+        assert (old["blocks"], old["dormant_blocks"]) == (0, len(values))
+        assert (new["blocks"], new["dormant_blocks"]) == (len(values), 0)
 
 
 def test_a_drain_that_leaves_blocks_behind_is_no_success(etcd, tmp_path):
@@ -230,6 +259,75 @@ def test_a_drain_that_leaves_blocks_behind_is_no_success(etcd, tmp_path):
         fill(kv, b"k", 600)
         assert cluster["n0"].terminate() == 1
         assert not cluster["n0"].drained
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_the_drain_command_tells_of_values_left_behind(etcd, tmp_path, copies):
+    config = SMALL | {"replication_factor": copies}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        cluster.add_node("diskless", wait=False)
+        start(cluster, tmp_path, "n0")
+        values = fill(kv, b"k", 600)
+        code, left = drain(cluster, etcd, "n0")
+        assert code == 1
+        assert 0 < left <= len(wrong(kv, values))
+        assert drain(cluster, etcd, "n0") == (1, left)
+
+        kv.delete_range(b"k/")
+        assert drain(cluster, etcd, "n0", "--undo") == (0, None)
+        wait_for(lambda: not figure(kv, "drain_values_left_behind"), "the drain is undone")
+        cluster.wait_settled()
+        assert drain(cluster, etcd, "n0") == (0, 0)
+
+
+def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path):
+    config = SMALL | {"move_bytes_per_s": KIB}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0", "n1")
+        fill(kv, b"k")
+        with ThreadPoolExecutor(1) as threads:
+            draining = threads.submit(drain, cluster, etcd, "n0", "--timeout=2", "--limit=60")
+            wait_for(lambda: cluster.view().nodes["n0"].draining, "the drain is under way")
+            cluster["n0"].kill()
+            where = f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"
+            subprocess.run([*python_command("p2pkv.cli"), "forget", "-y", "n0", *where], check=True)
+            assert draining.result() == (1, None)
+
+
+def test_a_folder_that_is_removed_under_its_node_is_told_of(etcd, tmp_path):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster:
+        start(cluster, tmp_path, "n0")
+        (tmp_path / "n0").rename(tmp_path / "elsewhere")
+        assert cluster["n0"].terminate() == 0
+        assert cluster["n0"].log(1 << 20).count("were removed") == 1
+
+
+async def test_a_get_waits_for_a_busy_disk_and_misses_on_a_silent_one(etcd, tmp_path, monkeypatch):
+    values = {b"%d" % n: bytes([n]) * 32 * KIB for n in range(6)}
+    disk = {"disk_path": [str(tmp_path)], "disk_limit": 16 * MIB}
+    where = {"cluster": tmp_path.name, "etcd": {"endpoints": etcd.endpoints}, "node_id": "n0"}
+    config = build(NodeConfig, SMALL | disk | where)
+    async with Node(config) as node:
+        await node.client(timeout=FOREVER_S).batch_put(list(values.items()))
+    monkeypatch.setattr(disk_requests, "PATIENCE_MS", 200)
+    monkeypatch.setattr(loads, "LOADS_MAX", 1)
+    async with Node(config) as node:
+        kv, queue = node.client(timeout=FOREVER_S), node._store.tier.loads
+        assert await kv.batch_exists(list(values)) == [True] * len(values)
+        asyncio.get_running_loop().remove_reader(queue.fd)
+        assert await kv.get(b"0") is None
+
+        def finish_one():
+            """The loop waits for the read, so no timer takes a slow machine for a silent disk."""
+            if not gets.done():
+                asyncio.get_running_loop().call_later(0.08, finish_one)
+                if not queue.idle:
+                    select.select([queue.fd], [], [], FOREVER_S)
+                    queue.finish(clock.monotonic())
+
+        gets = asyncio.gather(*map(kv.get, values))
+        finish_one()
+        assert await gets == list(values.values())
 
 
 async def test_a_backup_that_stops_as_it_takes_over_keeps_the_blocks(etcd, tmp_path):

@@ -23,7 +23,7 @@ from p2pkv.membership.messages import Digest
 from p2pkv.membership.swim import Swim
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
-from p2pkv.server.draining import Draining
+from p2pkv.server.draining import Draining, LeftBehind
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.types import BootId, BucketId, Epoch, Member, Revision
@@ -55,12 +55,14 @@ class Leaving:
         self.outages = 0
         self.draining: bool | None = None
         swim = Swim(SwimConfig().resolved(), A, "", random.Random(1), clock.monotonic())
-        sessions = Sessions(
-            make_store(arena), ttl_ns=S, alloc_ns=S, read_ns=S, sessions_max=4, answers_max=8
-        )
+        store = make_store(arena)
+        sessions = Sessions(store, ttl_ns=S, alloc_ns=S, read_ns=S, sessions_max=4, answers_max=8)
         liveness = FailureDetector(swim, Any, Digest)
         authority: Any = self
-        self.part = Draining(authority, self.cluster_view, sessions, liveness, random.Random(1))
+        left = LeftBehind(self.cluster_view, store, lambda _: False)
+        self.part = Draining(
+            authority, self.cluster_view, sessions, liveness, left, random.Random(1)
+        )
         self.liveness = liveness
 
     async def update_node(self, draining: bool) -> None:
