@@ -21,10 +21,10 @@ CHUNK = 50
 """Long schedules in one test: a few seconds, far from its time limit under any load."""
 
 FOUND_BY = {
-    "long": {
-        "voidunwanted": 6, "hbonly": 3, "fencedgrants": 6, "anymemory": 30048, "unratified": 13095,
-        "dropunnamed": 23, "readstaged": 55, "anyprimary": 39, "earlyrefusal": 80, "evictnew": 70,
-        "keepsuffix": 45, "abandonok": 55,
+    "long": {"hbonly": 3, "anyprimary": 39, "evictnew": 70},
+    "lossless": {
+        "voidunwanted": 6, "fencedgrants": 6, "anymemory": 30048, "unratified": 13095,
+        "dropunnamed": 23, "readstaged": 55, "earlyrefusal": 80, "keepsuffix": 45, "abandonok": 55,
     },
     "races": {
         "noepoch": 0, "servebeforerec": 0, "eagershrink": 0, "earlylearner": 7, "lateconfirm": 938,
@@ -78,28 +78,29 @@ def test_no_schedule_violates_an_invariant(pool: Pool, first: int) -> None:
     verdicts = passed(pool, "long", first, CHUNK)
     assert sum(v.acknowledged for v in verdicts) > 50 * CHUNK
     assert sum(v.promotions for v in verdicts) > CHUNK / 2
-    assert any(v.evicted for v in verdicts)
+    assert CHUNK / 2 < sum(v.evicted > 0 for v in verdicts) < CHUNK
     assert any(v.rests for v in verdicts)
 
 
 @pytest.mark.slow
 def test_a_primary_that_wakes_after_a_restore_takes_no_epoch_of_its_successor(pool: Pool) -> None:
-    assert passed(pool, "long", 10445, 1)[0].promotions
+    assert passed(pool, "lossless", 10445, 1)[0].promotions
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [10610, 10964])
 def test_an_eligible_member_counts_until_etcd_says_otherwise(pool: Pool, seed: int) -> None:
     """Its primary had proposed to do without it as etcd lost its data."""
-    assert passed(pool, "long", seed, 1)[0].promotions
+    assert passed(pool, "lossless", seed, 1)[0].promotions
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [3227, 10053, 10900, 11243, 13095, 13637, 30048, 30508, 30855])
 def test_no_bucket_goes_on_from_an_older_record_after_a_restore(pool: Pool, seed: int) -> None:
     """The newest record is known only to nodes that are away, or that write it back last."""
-    assert pool.apply(run, [Order(seed, "unratified")]).violation
-    passed(pool, "long", seed, 1)
+    kind = "long" if seed == 11243 else "lossless"
+    assert pool.apply(run, [Order(seed, "unratified", kind)]).violation
+    passed(pool, kind, seed, 1)
 
 
 @pytest.mark.slow

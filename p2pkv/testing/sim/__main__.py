@@ -16,7 +16,7 @@ from p2pkv.testing.sim.simulation import Verdict
 
 WITH = {
     "links": "failing links", "disks": "disks", "races": "aimed faults",
-    "outages": "faults while etcd is away",
+    "outages": "faults while etcd is away", "lossless": "no eviction of the clients' values",
 }  # fmt: skip
 MEANS = "acknowledged committed records generations evicted rests promised recovered"
 

@@ -79,6 +79,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     full: bool = False
     """Whether filler takes all free memory, so that puts have to evict it."""
     evictions: bool = False
+    """Whether nodes also evict the clients' values. A miss then proves no loss by itself."""
     echoes: bool = False
     """Whether old messages come again when a bucket changes hands or is copied."""
     ambushes: bool = False
@@ -106,7 +107,7 @@ def draw(rng: Random, seed: int) -> Plan:
         older=rng.choice([0, 2, 5]),
         lull=range(lull_ns, lull_ns + rng.choice([0, 0, 0, 0, FAULTS_NS // 2, HEALING_NS])),
         full=True,
-        evictions=rng.random() < 0.2,
+        evictions=rng.random() < 0.8,
         echoes=rng.random() < 0.3,
         ambushes=rng.random() < 0.3,
     )

@@ -18,10 +18,13 @@ from p2pkv.testing.sim.disks import Disks
 from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.outages import Outages
 from p2pkv.testing.sim.races import Races
-from p2pkv.testing.sim.simulation import Simulation, Verdict
+from p2pkv.testing.sim.simulation import Lossless, Simulation, Verdict
 from p2pkv.types import Member
 
-KINDS = {"long": Simulation, "links": BadLinks, "disks": Disks, "races": Races, "outages": Outages}
+KINDS = {
+    "long": Simulation, "lossless": Lossless, "links": BadLinks, "disks": Disks, "races": Races,
+    "outages": Outages,
+}  # fmt: skip
 
 
 class Order(NamedTuple):

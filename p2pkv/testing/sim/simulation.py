@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from random import Random
 from traceback import extract_tb
+
+from msgspec.structs import replace
 
 from p2pkv.replication import Role
 from p2pkv.testing.sim import plan as measures
@@ -196,6 +199,14 @@ class Simulation:
             len(self.auditor.evicted), sum(node.rests for node in self.nodes),
             self.records.promised,
         )  # fmt: skip
+
+
+class Lossless(Simulation):
+    """Nodes evict none of the clients' values, so that every miss is checked too."""
+
+    @staticmethod
+    def draw(rng: Random, seed: int) -> measures.Plan:
+        return replace(measures.draw(rng, seed), evictions=False)
 
 
 def _described(life: Life, bucket: BucketId) -> str:
