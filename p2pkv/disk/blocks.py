@@ -330,6 +330,11 @@ class Disk:
             )
         return figures
 
+    @property
+    def evicting(self) -> bool:
+        """Whether new blocks take the place of others."""
+        return bool(lib.p2pkv_disk_is_evicting(self._disk))
+
     def losses(self) -> Losses:
         told = lib.p2pkv_disk_losses(self._disk)
         return Losses(*(getattr(told, name) for name in Losses.__struct_fields__))

@@ -736,7 +736,10 @@ class SnapshotAck(Body, frozen=True):
 
 
 class Offer(Body, frozen=True):
-    """Asks a node with DISK whether it has these writes. Answered by STATUSES: OK or MISS."""
+    """Asks a node with DISK whether it has these writes. Answered by STATUSES: OK or MISS.
+
+    A learner whose disk is full adds OUT_OF_MEMORY behind those, which version 0.2 ignores.
+    """
 
     bucket: Bucket
     stamps: Annotated[dict[Key, Stamp], Limit(max_length=BATCH_KEYS_MAX)]

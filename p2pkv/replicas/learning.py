@@ -60,9 +60,10 @@ class Learning:
                 tier.confirm(body.bucket, key, stamp)
         found = self._store.presence([body.bucket] * len(body.stamps), list(body.stamps), now)
         rows = zip(found, body.stamps.values(), strict=True)
-        return wire.Statuses(
-            bytes(Status.OK if p and p.stamp == s else Status.MISS for p, s in rows)
-        )
+        statuses = [Status.OK if p and p.stamp == s else Status.MISS for p, s in rows]
+        if tier and body.session and tier.disk.evicting:
+            statuses.append(Status.OUT_OF_MEMORY)
+        return wire.Statuses(bytes(statuses))
 
     def _begin(
         self, body: wire.Snapshot, sender: Member | None, session: SyncSession, now: int

@@ -18,6 +18,10 @@ starts over, and takes no piece of an older one any more; within one, pieces com
 
 A learner with a disk gets the primary's disk blocks too. They are offered first, so that one which
 has restarted is sent only what it has missed (``store/recovery.py``).
+
+The exception is a new backup whose disk is full, as in the rebuild after a node's death. Its disk
+evicts in the order of writing, so second copies of old blocks would push out the younger blocks of
+the buckets that it serves. It gets what is in memory, and any other block when that is read again.
 """
 
 from __future__ import annotations
@@ -256,6 +260,7 @@ class Outgoing:
         blocks: list[Block] = yield Wait(partial(list, disk.blocks([self.bucket], clock())))
         blocks = [b for b in blocks if b.key not in self._told and b.key not in self._dirty]
         self._told.update(block.key for block in blocks)
+        returning = False
         for at in range(0, len(blocks), self._piece_keys):
             page = blocks[at : at + self._piece_keys]
             stamps = {block.key: block.stamp for block in page if not block.expires_at}
@@ -263,8 +268,19 @@ class Outgoing:
             request = Request(self.target, Kind.OFFER, offer)
             [answer] = yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
             kept = kept_of(offer, answer)
-            lacking = [block.key for block in page if block.key not in kept]
-            yield from self._send_stored(clock, disk, lacking, throttled=True)
+            returning |= bool(kept)
+            if returning or not (_is_disk_full(offer, answer) and self._adds_backup()):
+                lacking = [block.key for block in page if block.key not in kept]
+                yield from self._send_stored(clock, disk, lacking, throttled=True)
+
+    def _adds_backup(self) -> bool:
+        """Returns whether the learner will neither serve the bucket nor replace another copy."""
+        record = self._replica.record
+        return (
+            record is not None
+            and record.assigned[0] != self.target.node
+            and all(member.node in record.assigned for member in record.in_sync)
+        )
 
     def _send_stored(self, clock: Clock, disk: Disk, keys: list[bytes], throttled: bool) -> Steps:
         """Past our memory. What changes while it is read is sent again."""
@@ -350,6 +366,13 @@ def kept_of(offer: wire.Offer, answer: object) -> set[bytes]:
         return set()
     rows = zip(offer.stamps, answer.body.statuses, strict=False)
     return {key for key, status in rows if not status}
+
+
+def _is_disk_full(offer: wire.Offer, answer: object) -> bool:
+    """Returns whether the learner says that it would have to evict blocks for those offered."""
+    if not isinstance(answer, Reply) or answer.kind != Kind.STATUSES:
+        return False
+    return Status.OUT_OF_MEMORY in answer.body.statuses[len(offer.stamps) :]
 
 
 def _ttl_ms(expires_at: int, now: int) -> int:

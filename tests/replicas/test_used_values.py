@@ -13,9 +13,11 @@ from nodeside import KIB, MIB, A, B
 from replicating import keys_in
 from test_anti_entropy import Compared, lose
 
+from p2pkv import ring
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.lending import Lender
 from p2pkv.server.used_values import IN_USE_NS, UsedValues
 
 VALUE = b"v" * 3000
@@ -49,10 +51,13 @@ class Told(Compared):
             self.replicate()
         self.settle()
 
-    def read(self, *keys: bytes) -> None:
-        """Reads them in a second in which they were not read yet."""
+    def next_second(self) -> None:
         for _ in range(50):
             self.tick(SECOND_NS // 50)
+
+    def read(self, *keys: bytes) -> None:
+        """Reads them in a second in which they were not read yet."""
+        self.next_second()
         assert self[A].get(*keys) == [VALUE] * len(keys)
 
     def sweep(self, times: int = 1) -> None:
@@ -81,6 +86,24 @@ def test_a_backup_keeps_what_is_read_while_its_memory_turns_over(cluster: Told) 
         cluster.write_values(others[at : at + 5])
     assert cluster[B].keys() >= set(USED)
     assert others[0] not in cluster[B].content()
+    assert cluster.sides[A].resent_total == 0
+
+
+def test_a_backup_keeps_what_is_read_only_from_hot_copies(cluster: Told) -> None:
+    """A holder serves a copy only while it renews the loan, and the primary sees nothing else."""
+    buckets = cluster[A].store.bucket_count  # A lender finds a key's bucket by this count.
+    keys = [key for key in keys_in(0, 99, "hot") if not ring.bucket_of(key, buckets)][:6]
+    cluster.write_values(keys, write_once=True)
+    hot, lender = keys[:3], Lender(cluster[A].replicas)
+    lender.mark(hot, cluster.now)
+    others = keys_in(0, 5 * FITTING, "once")
+    for at in range(0, len(others), 5):
+        cluster.next_second()
+        loans = lender.lend(hot, cluster.now + SECOND_NS, cluster.now)
+        assert sum(loan.lease_ns > 0 for loan in loans) == len(hot)
+        cluster.sweep()
+        cluster.write_values(others[at : at + 5])
+    assert cluster[B].keys().intersection(keys) == set(hot)
     assert cluster.sides[A].resent_total == 0
 
 

@@ -84,6 +84,9 @@ P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *b
 /* Returns whether the block at this position goes so soon that a use should write it anew. */
 P2PKV_EXPORT bool p2pkv_disk_is_old(struct p2pkv_disk *disk, uint64_t position);
 
+/* Returns whether new blocks take the place of others. */
+P2PKV_EXPORT bool p2pkv_disk_is_evicting(struct p2pkv_disk *disk);
+
 enum p2pkv_disk_answer {
     P2PKV_DISK_BEGUN,
     P2PKV_DISK_PRESENT, /* with this stamp, end and flags; if it is old, only for want of budget */

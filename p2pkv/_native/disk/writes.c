@@ -137,6 +137,18 @@ bool p2pkv_disk_is_old(Disk *disk, uint64_t position) {
     return old;
 }
 
+bool p2pkv_disk_is_evicting(Disk *disk) {
+    lock(disk);
+    bool evicting = false;
+    /* A disk that has evicted before may be below its limit, because its drive or index is full. */
+    if (is_on(disk) && disk->oldest < disk->next &&
+        (disk->figures.evicted || disk->next - disk->oldest >= disk->shape.segments))
+        for (uint32_t i = 0; !evicting && i < segment_of(disk, disk->oldest)->count; i++)
+            evicting = disk_live_entry(disk, first_position(disk->oldest) + i);
+    unlock(disk);
+    return evicting;
+}
+
 void p2pkv_disk_fill(Disk *disk, const struct p2pkv_block *block, const void *value) {
     uint64_t serial = serial_of(block->position);
     lock(disk);
