@@ -668,6 +668,7 @@ class Node:
             now = clock.monotonic()
             self._frontend.keep_alive(now)
             self._journal.reap(now)
+            self._sessions.note_transfers(self._listeners.transfers())
             self._sessions.reap(now)
             self._handlers.sharing.quarantine.reap(now)
             self._listeners.data.drop_stalled(now)

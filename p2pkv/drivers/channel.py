@@ -26,7 +26,7 @@ from p2pkv.drivers.ucx_transfers import Slots
 from p2pkv.drivers.upkeep import UPKEEP_S
 from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
 from p2pkv.operations.abandoned_writes import Abandoned
-from p2pkv.operations.hedging import GAP_MAX_NS, Flow
+from p2pkv.operations.hedging import GAP_MAX_NS
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
@@ -184,28 +184,20 @@ class Channel:
             self.give_up([call for call in calls if call.request.to in expired])
         left = [call for call in calls if not call.ended]
         if left and timeouts.exchange.hedge is not None:
-            self._hedge(calls, left, timeouts.exchange.hedge)
+            self._hedge(left, timeouts.exchange.hedge)
 
-    def _hedge(self, calls: Sequence[Call], left: list[Call], hedge: Hedge) -> None:
+    def _hedge(self, left: list[Call], hedge: Hedge) -> None:
         peers = {call.request.to for call in left}
         self._follow_overdue(peers)
-        late, hedging = self._overdue, self._hedging
-        if hedging.lags:
-            late = late | hedging.lagging(self._flows(calls)).intersection(hedging.lags)
         waiting = all(call.message.kind == wire.Kind.GET and not call.awaits for call in left)
-        if waiting and peers <= late and hedge([call.request for call in left]):
+        if waiting and peers <= self._overdue and hedge([call.request for call in left]):
             self.give_up(left, OVERDUE)
 
     def compare(self, calls: Sequence[Call], hedge: Hedge | None) -> None:
         """At the end of an exchange."""
         if hedge is not None and len(calls) > 1:
-            self._hedging.compare(self._flows(calls), monotonic())
-
-    def _flows(self, calls: Sequence[Call]) -> dict[Peer, Flow]:
-        for call in calls:
-            if not call.ended and (peer := self.peers.get(call.request.to)) and peer.connection:
-                peer.connection.measure(call)
-        return {call.request.to: call.flow for call in calls if call.flow}
+            flows = {call.request.to: call.flow for call in calls if call.flow}
+            self._hedging.compare(flows, monotonic())
 
     def _follow_overdue(self, more: Iterable[Peer] = ()) -> None:
         """Tell hedging for how long nodes are silent, also once nobody waits for them."""

@@ -176,8 +176,7 @@ class DataConnection(Stream):
         if call.request.kind == Kind.GET and not self.transfers.size:
             call.start = self._received, monotonic()
 
-    def measure(self, call: Call) -> None:
-        """Bring its ``flow`` up to date."""
+    def _end_flow(self, call: Call) -> None:
         if call.start is not None:
             call.flow = Flow(self._received - call.start[0], monotonic() - call.start[1])
 
@@ -246,7 +245,7 @@ class DataConnection(Stream):
 
     def _finish(self, call: Call, answer: Answer) -> None:
         call.stop_steps()
-        self.measure(call)
+        self._end_flow(call)
         if isinstance(answer, Reply) and _has_no_session(answer) and not self.closed:
             self.ready = False
             self.refused.append((call, answer))

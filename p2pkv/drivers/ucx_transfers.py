@@ -24,12 +24,14 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Request
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.remote_memory import (
+    ROUND_MIN_BYTES,
     RemotePlace,
     RemotePut,
     RemoteValues,
     Round,
     Slot,
     Staging,
+    next_room,
     runs,
 )
 from p2pkv.transport.shared_memory import SharedPut
@@ -112,6 +114,8 @@ class UcxTransfers(Transfers):
         self._slots = slots
         self._optional = config.path != "ucx"
         self._failures = self._rests_until = 0
+        self._room = ROUND_MIN_BYTES
+        """The size of the next batch's rounds."""
         self._peer = slots.engine.connect(body.address, node)
         try:
             self._remote = self._peer.attach(body.region)
@@ -137,14 +141,16 @@ class UcxTransfers(Transfers):
         reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, get))
         if reply.kind != Kind.VALUES or not reply.body.offsets:
             return reply
-        values = RemoteValues(self._place, call.request, reply, SLOT_BYTES)
+        values = RemoteValues(self._place, call.request, reply, self._room)
         slot = yield from self._slots.borrow(self._peer.name)
         try:
             for moves in values.rounds:
+                began = monotonic()
                 if self._place.pull:
                     lost = yield from self._move(False, slot, moves)
                 else:
                     lost = yield from self._have_pushed(slot, values.pushes(moves, slot))
+                self._room = next_room(self._room, moves, monotonic() - began, SLOT_BYTES)
                 if lost is None and monotonic() > held_until:
                     lost = Lost("the values were not held for so long")
                 if self._failed(lost) or call.ended:
@@ -166,14 +172,16 @@ class UcxTransfers(Transfers):
         return Lost("the node could not write the values to here") if slot.in_use else None
 
     def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
-        put = RemotePut(self._place, call.request, made, SLOT_BYTES)
+        put = RemotePut(self._place, call.request, made, self._room)
         slot = yield from self._slots.borrow(self._peer.name)
         lost = None
         for moves in put.rounds:
             if call.ended or carrier.closed:
                 break
             put.load(moves, slot)
+            began = monotonic()
             lost = yield from self._move(True, slot, moves)
+            self._room = next_room(self._room, moves, monotonic() - began, SLOT_BYTES)
             if self._failed(lost):
                 break
         self._slots.give_back(slot)

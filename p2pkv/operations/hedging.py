@@ -5,8 +5,8 @@ the time of an answer, does not depend on how much was asked for. Its keys are t
 copies, a *hedge*, and it *rests*: for a while gets go to those from the start.
 
 A node that sends slowly is never silent. It *lags* behind the others of a batch, and rests when it
-does so again. Direct calls read one node after the other and cannot tell, so now and then a batch
-is *watched*: left to its operation.
+does so again; the answer that it is sending is waited for. Direct calls read one node after the
+other and cannot tell, so now and then a batch is *watched*: left to its operation.
 """
 
 from __future__ import annotations

@@ -28,8 +28,6 @@ BATCHES_MAX = 4
 """Under way at the same time; and as many values in pieces."""
 BATCH_TIMEOUT_NS = 5 * clock.SECOND_NS
 """For an answer, from when a batch has arrived, or has last got on."""
-LONG_BYTES = 1 << 20
-"""From here on batches may be on their way for long."""
 APART_NS = 60 * clock.SECOND_NS
 """So long values go along to a peer that refused a batch, even if it is on this host."""
 RETRY_NS = 50 * clock.MILLISECOND_NS
@@ -38,11 +36,11 @@ REOPEN_NS = clock.SECOND_NS
 
 
 class Flow(NamedTuple):
-    """Batches so far, the payload of those without an answer, and bytes that reached the peer."""
+    """Counts batches, and the bytes of their connection: those queued, and those that arrived."""
 
     sent: int = 0
     answered: int = 0
-    payload_bytes: int = 0
+    queued: int = 0
     arrived: int = 0
 
 
@@ -93,7 +91,7 @@ class Sender:
         self._opening: asyncio.Task[None] | None = None
         self._drained: asyncio.Event | None = None
         """A feed waits for what is under way, which it would overtake."""
-        self._posted: list[tuple[Call, int]] = []
+        self._posted: list[Call] = []
         self._answered = 0
         self._staging: set[int] = set()
         """Buckets of which a value goes in pieces."""
@@ -136,7 +134,7 @@ class Sender:
         request = Request(self._to, Kind.REPLICATE, batch.body, batch.payload)
         posted = self._driver.post(request, partial(self._end, batch))
         if not posted.ended:
-            self._posted.append((posted, sum(map(len, batch.payload))))
+            self._posted.append(posted)
 
     async def _send_staged(self, batch: Batch) -> None:
         """A value that no message holds, in pieces, and then its operation."""
@@ -160,7 +158,7 @@ class Sender:
     def _end(self, batch: Batch, answer: Answer | None) -> None:
         now = clock.monotonic()
         self._logs.release(batch)
-        self._posted = [sent for sent in self._posted if not sent[0].ended]
+        self._posted = [call for call in self._posted if not call.ended]
         self._answered += 1
         if self._drained and not self._posted:
             self._drained.set()
@@ -204,7 +202,7 @@ class Sender:
             self._opening = None
         if self._feed:
             self._feed.drop()
-        for posted, _ in self._posted:
+        for posted in self._posted:
             self._driver.give_up(posted)
 
     # -- time
@@ -220,7 +218,8 @@ class Sender:
         self._flow = flow
         if flow.answered == flow.sent or flow.answered != before.answered:
             self._moved_ns = now
-        elif flow.payload_bytes >= LONG_BYTES and flow.arrived > before.arrived:
+        elif before.arrived < flow.arrived < flow.queued:
+            # Only a backlog counts: the kernel of a node that stands still takes small batches too.
             self._moved_ns = now
             self._replicas.note_arrival(self._to, now)
         elif now - self._moved_ns > BATCH_TIMEOUT_NS:
@@ -235,8 +234,7 @@ class Sender:
             self._pieces_arrived = arrived
 
     def _own_flow(self) -> Flow:
-        size, arrived = sum(size for _, size in self._posted), 0
+        queued = arrived = 0
         with suppress(OSError):  # the connection's own events tell
-            queued, arrived = self._driver.sent_to(self._to) if size else (0, 0)
-            size *= arrived < queued  # else the bytes that move are those of other requests
-        return Flow(self._answered + len(self._posted), self._answered, size, arrived)
+            queued, arrived = self._driver.sent_to(self._to) if self._posted else (0, 0)
+        return Flow(self._answered + len(self._posted), self._answered, queued, arrived)

@@ -61,9 +61,11 @@ _introduce: Final = builtin("p2pkv_py_server_introduce")
 _flush: Final = builtin("p2pkv_py_server_flush")
 _feed_state: Final = builtin("p2pkv_py_server_feed_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
+_transfers: Final = builtin("p2pkv_py_server_transfers")
 _tallies: Final = builtin("p2pkv_py_server_tallies")
 _busy_ns: Final = builtin("p2pkv_py_server_busy_ns")
 _EVENTS: Final = Decoder(list[events.Event])
+_TRANSFERS: Final = Decoder(list[tuple[bytes, int]])
 _TALLIES: Final = Decoder(list[Tally])
 
 
@@ -187,6 +189,10 @@ class DataServer:
     def drop_stalled(self, now: int) -> None:
         """End the connections that stand still in the middle of something."""
         _sweep(self._server, now)
+
+    def transfers(self) -> list[tuple[bytes, int]]:
+        """Returns the sessions that are in the middle of a message, and when bytes last moved."""
+        return _TRANSFERS.decode(_transfers(self._server)) if self._server else []
 
     def survey(self) -> Survey:
         return Survey(*_sweep(self._server, 0)) if self._server else Survey()
@@ -347,6 +353,8 @@ class _Peer:
         while self._lent:
             self.sent()
         self._handlers.sharing.unshare_all(self._shared, proven)
+        if proven:
+            self._handlers.sessions.disconnected(self.session, self._shared)
 
 
 class _BadRequest(NamedTuple):

@@ -89,10 +89,15 @@ class Listeners:
     def start(self, frontend: Frontend, handlers: Handlers) -> None:
         """Serve what comes in from now on."""
         self.server.knows = frontend.knows
+        self.server.on_close = handlers.sessions.disconnected
         self.server.start(frontend.on_message)
         self.data.start(handlers)
         self.gossip.start()
         self.talks.start()
+
+    def transfers(self) -> list[tuple[bytes, int]]:
+        """Returns the sessions that are in the middle of a message, and when bytes last moved."""
+        return self.server.transfers() + self.data.transfers()
 
     def close(self) -> None:
         """What was said last on ``gossip`` and ``talks`` has a moment to leave."""

@@ -38,6 +38,8 @@ HELD_MAX = 65536
 GAPS_MAX = 1024
 """Separate pieces of one allocation that may be written before those between them."""
 TOKEN_BYTES = 16
+LONG_MESSAGE_PARTS = 8
+"""A message is long once it has been under way for one part in so many of the shortest deadline."""
 
 
 CANCELLED: Response = (Kind.ERROR, Error(Fault.FORGOTTEN, "this write was cancelled"), ())
@@ -86,10 +88,12 @@ class _Table:
 class Allocation:
     """An extent that is being filled by its session."""
 
-    __slots__ = ("deadline", "item", "min_replicas", "pieces")
+    __slots__ = ("connection", "deadline", "item", "min_replicas", "pieces")
 
     def __init__(self, item: Object, deadline: int, min_replicas: int = 0) -> None:
         self.item = item
+        self.connection: object = None
+        """The ``Session.connection`` by which it was last used, and with which it ends."""
         self.min_replicas = min_replicas
         self.pieces: list[tuple[int, int]] = []
         """What is written, as (start, end), in order; what touches is one piece."""
@@ -117,10 +121,12 @@ class Token:
     Not renewed by use where the client reckons with its time (``hold``).
     """
 
-    __slots__ = ("deadline", "items")
+    __slots__ = ("connection", "deadline", "items")
 
     def __init__(self, items: Sequence[Object], deadline: int) -> None:
         self.items = items
+        self.connection: object = None
+        """As of an ``Allocation``. A ``hold`` has none, since it outlasts its connection."""
         self.deadline = deadline
 
     @property
@@ -160,6 +166,12 @@ class Session:
     @property
     def owner(self) -> bytes:
         return self.id[:OWNER_BYTES]
+
+    @property
+    def connection(self) -> object:
+        """Identifies the connection of the present request; the session stands for its control
+        connection."""
+        return self if self.shared is None else self.shared
 
     @property
     def secret(self) -> bytes:
@@ -331,9 +343,9 @@ class Sessions:
         ids: list[int] = []
         for item in items:
             self._next_id += 1
-            session.allocations[self._next_id] = Allocation(
-                item, now + self._alloc_ns, min_replicas
-            )
+            allocation = Allocation(item, now + self._alloc_ns, min_replicas)
+            allocation.connection = session.connection
+            session.allocations[self._next_id] = allocation
             ids.append(self._next_id)
         return ids
 
@@ -341,14 +353,17 @@ class Sessions:
         allocation = session.allocations.get(id)
         if allocation is None or self._store.state_of(allocation.item) is not State.ALLOCATED:
             return None
-        allocation.deadline = now + self._alloc_ns
+        allocation.deadline, allocation.connection = now + self._alloc_ns, session.connection
         return allocation
 
     # -- tokens
 
     def open(self, session: Session, items: Sequence[Object], now: int) -> list[int]:
         """Tokens under which the session reads the objects, whatever happens to their keys."""
-        return [self.hold(session, (item,), now) for item in items]
+        ids = [self.hold(session, (item,), now) for item in items]
+        for id in ids:
+            session.tokens[id].connection = session.connection
+        return ids
 
     def hold(self, session: Session, items: Sequence[Object], now: int) -> int:
         """One token for objects held already. Raises ProtocolError if the session has too many."""
@@ -369,6 +384,8 @@ class Sessions:
         token = session.tokens.get(id)
         if token is not None:
             token.deadline = now + self._read_ns
+            if token.connection is not None:
+                token.connection = session.connection
         return token
 
     def release(self, session: Session, ids: Sequence[int]) -> list[Status]:
@@ -379,6 +396,35 @@ class Sessions:
         return [Status.CONFLICT if t is None else Status.OK for t in tokens]
 
     # -- deadlines
+
+    def disconnected(self, id: bytes, shared: Shared | None = None) -> None:
+        """Takes back the values that were going in pieces over a connection that has been closed:
+        the data connection of ``shared``, or else the control connection. A client that lives
+        begins them again anyway."""
+        session = self._by_id.get(id)
+        if session is None:
+            return
+        closed = session if shared is None else shared
+        ended = [i for i, a in session.allocations.items() if a.connection is closed]
+        self._store.abort_batch([session.allocations.pop(i).item for i in ended])
+        self.release(session, [i for i, t in session.tokens.items() if t.connection is closed])
+
+    def note_transfers(self, transfers: Iterable[tuple[bytes, int]]) -> None:
+        """Renews the deadlines of sessions whose bytes have moved in the middle of a long message.
+
+        Short messages renew only what they name. Else a busy client would keep the allocations of
+        its abandoned calls for ever.
+        """
+        long_ns = min(self._ttl, self._alloc_ns, self._read_ns) // LONG_MESSAGE_PARTS
+        for id, moved_ns in transfers:
+            session = self.get(id)
+            if session is None or moved_ns - session.last_seen < long_ns:
+                continue
+            session.keep_alive(moved_ns)
+            for allocation in session.allocations.values():
+                allocation.deadline = moved_ns + self._alloc_ns
+            for token in session.tokens.values():
+                token.deadline = moved_ns + self._read_ns
 
     def reap(self, now: int) -> None:
         """End silent sessions, and take back what passed its deadline in the others."""

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from p2pkv import _native
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.buffers import OFF_GIL_MIN, address_of
@@ -31,6 +32,11 @@ from p2pkv.transport.shared_memory import LocatedValues, SharedPut, is_value
 
 PIECES_MAX = 4096
 """Pieces of one round."""
+ROUND_NS = 25 * MILLISECOND_NS
+"""A round should take no longer than this. UCX tells nothing before a round has ended, so a long
+one looks like silence."""
+ROUND_MIN_BYTES = 256 << 10
+"""Rounds have this size until the rate is known, and on the slowest links."""
 
 
 class Staging:
@@ -108,6 +114,15 @@ def rounds(spans: Sequence[tuple[int, int]], room: int) -> list[Round]:
             start += part
             used += part
     return [*result, now] if now else result
+
+
+def next_room(room: int, moves: Round, took_ns: int, most: int) -> int:
+    """Returns the size of later rounds, by the time of one. A small round says little of the rate,
+    and leaves ``room`` as it is."""
+    size = sum(move.length for move in moves)
+    if size < ROUND_MIN_BYTES:
+        return room
+    return max(ROUND_MIN_BYTES, min(most, size * ROUND_NS // max(took_ns, 1)))
 
 
 def runs(moves: Round) -> list[tuple[int, int, int]]:

@@ -538,6 +538,8 @@ class ServerSocket:
         """Bytes of messages that have not come whole."""
         self.knows: Callable[[bytes], bool] = lambda _: False
         """Whether a peer of this name has proved itself, and may send much at once."""
+        self.on_close: Callable[[bytes], object] = lambda _: None
+        """Is told the name of a peer whose connection has ended, unless its key was retired."""
         self._on_message: Callable[[bytes, list[wire.Buffer]], object] | None = None
 
     def __len__(self) -> int:
@@ -599,6 +601,12 @@ class ServerSocket:
         self._peers.discard(peer)
         if self._named.get(peer.name) is peer:
             del self._named[peer.name]
+            if self._acceptor is not None and peer.key in self.guard.keys:
+                self.on_close(peer.name)
+
+    def transfers(self) -> list[tuple[bytes, int]]:
+        """Returns the peers that are in the middle of a message, and when bytes last moved."""
+        return [(name, peer.progress_ns) for name, peer in self._named.items() if peer.busy]
 
     def deliver(self, name: bytes, frames: list[wire.Buffer]) -> None:
         assert self._on_message is not None

@@ -14,11 +14,13 @@ from support import KINDS, client_of, figure
 from p2pkv import InvalidArgument
 from p2pkv.adapters.cache import Cache, CacheConfig, Reason
 from p2pkv.clock import SECOND_NS, monotonic
-from p2pkv.drivers.channel import NOTES_EVERY
+from p2pkv.drivers.calls import LATE
+from p2pkv.drivers.channel import NOTES_EVERY, Channel
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations import node_health
 from p2pkv.operations.routing import Router
+from p2pkv.protocol.requests import OVERDUE, Lost
 from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.observer import lacking
 
@@ -108,6 +110,13 @@ def test_gets_go_around_a_node_that_sends_slowly(
     monkeypatch.setattr(DataConnection, "silence_ns", lambda *_: 0)
     monkeypatch.setattr("p2pkv.operations.hedging.WATCH_BATCHES", 1)
     monkeypatch.setattr("flipping.CHUNK_BYTES", 4096)
+    hedged, give_up = list[object](), Channel.give_up
+
+    def note_hedge(channel: Channel, calls: Any, why: Lost = LATE) -> None:
+        hedged.extend(calls if why is OVERDUE else ())
+        give_up(channel, calls, why)
+
+    monkeypatch.setattr(Channel, "give_up", note_hedge)
     monkeypatch.setattr(FlippingProxy, "_damaged", lambda _, data, __: time.sleep(0.002) or data)
     with FlippingProxy() as proxy, Cluster(1, etcd=etcd, replication_factor=2) as cluster:
         cluster.add_node(wait=False, advertise=PROXY, insecure=True)
@@ -127,6 +136,7 @@ def test_gets_go_around_a_node_that_sends_slowly(
                 return gets(kv)[1] == before
 
             cluster.wait(spares_n1, "n0 alone serves them")
+            assert not hedged, "an answer was given up while its bytes arrived"
 
 
 @pytest.mark.parametrize("delete", ["delete", "delete_range"])

@@ -327,6 +327,27 @@ async def test_a_node_whose_transfers_stand_still_leaves_a_slot_to_the_others(
         assert await asyncio.gather(*gets) == list(values.values())
 
 
+async def test_a_read_that_outlasts_an_attempt_crosses_a_slow_link_once(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def slowly(engine: UcxEngine, peer: Any, pieces: Any) -> int:
+        sizes.append(sum(piece[3] for piece in pieces))
+        await asyncio.sleep(sizes[-1] / (2 * MiB))
+        return await really(engine, peer, pieces)
+
+    really, sizes, value = UcxEngine.read, list[int](), bytes(4 * MiB)
+    with cluster.client(path="tcp") as writer:
+        writer.put("slow", value)
+    config = cluster.client_config(path="ucx", ucx_reads="read", timeout_s=20.0)
+    async with AsyncClient.from_config(config) as kv:
+        assert await kv.exists("slow")
+        monkeypatch.setattr(UcxEngine, "read", lambda *args: asyncio.ensure_future(slowly(*args)))
+        monkeypatch.setattr("p2pkv.operations.routing.PATIENCE_FIRST_NS", 1_000_000_000)
+        assert await kv.get("slow") == value
+        assert len(value) <= sum(sizes) < len(value) + KiB
+        await kv.delete("slow")
+
+
 def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> list[str]:
     """Puts and gets until told; what came back wrong."""
     wrong = []

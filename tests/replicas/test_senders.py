@@ -27,6 +27,9 @@ from p2pkv.replicas.senders import BATCH_TIMEOUT_NS, BATCHES_MAX, Sender
 from p2pkv.store.arena import Arena
 from p2pkv.transport.stream import PREFACE, SIZES, message
 
+LONG = 512 * KIB
+"""From this size on the backup reads a payload only as far as a test says."""
+
 
 class Came(NamedTuple):
     """A REPLICATE, whose payload is still to be read if it is long."""
@@ -67,9 +70,9 @@ class Backup(DataPeer):
                 way.send(Kind.PONG, head.request, wire.Empty())
                 continue
             self.came.put(Came(way, by_feed, head))
-            for part in iter(self.reads.get, 0) if size >= MIB else [size]:
+            for part in iter(self.reads.get, 0) if size >= LONG else [size]:
                 way.read(part)
-            if size >= MIB:
+            if size >= LONG:
                 return
 
 
@@ -192,10 +195,13 @@ async def test_what_a_feed_fails_to_deliver_goes_by_the_event_loop(fault: str) -
 
 
 @pytest.mark.parametrize("feed", [False, True])
-async def test_a_batch_on_a_slow_way_is_given_up_when_it_stands_still(feed: bool) -> None:
+@pytest.mark.parametrize("size", [LONG, MIB])
+async def test_a_batch_on_a_slow_way_is_given_up_when_it_stands_still(
+    feed: bool, size: int
+) -> None:
     async with running(feed) as primary:
         replicas, now = primary.node.host.replicas, monotonic()
-        await primary.put(b"k", MIB)
+        await primary.put(b"k", size)
         [prepare] = (await primary.batch()).head.body.prepares
         follower = replicas.by_bucket[prepare.bucket].followers[B]
 
@@ -205,7 +211,7 @@ async def test_a_batch_on_a_slow_way_is_given_up_when_it_stands_still(feed: bool
 
         for _ in range(5):
             now += BATCH_TIMEOUT_NS // 2
-            primary.backup.reads.put(128 * KIB)
+            primary.backup.reads.put(size // 8)
             await until(gets_on, "more has arrived")
         assert replicas.logs.counters().batches_lost == 0
         while gets_on():

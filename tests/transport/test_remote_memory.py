@@ -24,6 +24,7 @@ from p2pkv.transport.remote_memory import (
     RemotePut,
     RemoteValues,
     Staging,
+    next_room,
     rounds,
     runs,
 )
@@ -220,3 +221,12 @@ def test_a_put_from_a_device_goes_through_host_memory() -> None:
     slot = Staging(1, MiB).slots[0]
     put.load(put.rounds[0], slot)
     assert slot.view(0, len(value)) == value
+
+
+@pytest.mark.parametrize(
+    ("size", "took_ms", "room"),
+    [(MiB, 1, 4 * MiB), (4 * MiB, 100, MiB), (MiB, 5000, 256 * KiB), (8 * KiB, 5000, 2 * MiB)],
+)
+def test_rounds_follow_the_rate_of_the_link(size: int, took_ms: int, room: int) -> None:
+    [moves] = rounds([(0, size)], size)
+    assert next_room(2 * MiB, moves, took_ms * 1_000_000, 4 * MiB) == room

@@ -115,7 +115,7 @@ static bool flight_begin(Connection *c, struct p2pkv_flight *flight) {
     size_t count = 0;
     for (const struct p2pkv_sent *v = batch->values; v < batch->values + batch->count; v++) {
         payload[count] = (struct iovec){p2pkv_arena(c->service->store) + v->offset, v->bytes};
-        count += v->bytes > 0, flight->payload_bytes += v->bytes;
+        count += v->bytes > 0;
     }
     flight->number = ++c->feed->sent;
     struct iovec body = {batch->body.bytes, batch->body.length};
@@ -127,7 +127,7 @@ static bool flight_begin(Connection *c, struct p2pkv_flight *flight) {
 static void flight_end(Connection *c, struct p2pkv_flight *flight) {
     while (flight->batch.count)
         p2pkv_release(c->service->store, flight->batch.values[--flight->batch.count].ref);
-    flight->number = flight->payload_bytes = 0;
+    flight->number = 0;
 }
 
 bool p2pkv_feed_send(Connection *c, uint64_t now) {

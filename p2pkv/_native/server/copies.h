@@ -29,7 +29,7 @@ struct p2pkv_partner {
 struct p2pkv_feed {
     uint64_t sent, answered; /* batches */
     struct p2pkv_flight {
-        uint64_t number, payload_bytes; /* number 0: none */
+        uint64_t number; /* number 0: none */
         struct p2pkv_batch batch;
     } flights[P2PKV_FEED_BATCHES];
 };

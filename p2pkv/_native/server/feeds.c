@@ -43,9 +43,8 @@ struct p2pkv_feed_state p2pkv_server_feed_state(Server *server, uint64_t id) {
     if (peer == NULL)
         return state;
     const struct p2pkv_feed *feed = peer->connection.feed;
-    state = (struct p2pkv_feed_state){feed->sent, feed->answered, .arrived = peer_arrived(peer)};
-    for (size_t i = 0; i < P2PKV_FEED_BATCHES; i++)
-        state.payload_bytes += feed->flights[i].payload_bytes;
+    uint64_t queued = peer->sent_bytes + peer->connection.out.bytes;
+    state = (struct p2pkv_feed_state){feed->sent, feed->answered, queued, peer_arrived(peer)};
     peer_leave(server, peer, GOES_ON);
     return state;
 }

@@ -352,7 +352,7 @@ METHOD(server_flush) {
 
 METHOD(server_feed_state) {
     struct p2pkv_feed_state state = p2pkv_server_feed_state(server, number(args[1]));
-    return Py_BuildValue("KKKK", state.sent, state.answered, state.payload_bytes, state.arrived);
+    return Py_BuildValue("KKKK", state.sent, state.answered, state.queued, state.arrived);
 }
 
 METHOD(server_sweep) {
@@ -360,6 +360,12 @@ METHOD(server_sweep) {
     struct p2pkv_survey survey;
     MAY_AWAIT_DISK(survey = p2pkv_server_sweep(server, now));
     return Py_BuildValue("KKK", survey.busy, survey.reading, survey.remote_client);
+}
+
+METHOD(server_transfers) {
+    struct p2pkv_packer out = {0};
+    MAY_AWAIT_DISK(p2pkv_server_transfers(server, &out));
+    return packed(&out);
 }
 
 METHOD(server_tallies) {

@@ -55,7 +55,7 @@ void p2pkv_server_introduce(struct p2pkv_server *server, uint64_t id, struct p2p
 void p2pkv_server_flush(struct p2pkv_server *server);
 
 struct p2pkv_feed_state { /* senders.Flow */
-    uint64_t sent, answered, payload_bytes, arrived;
+    uint64_t sent, answered, queued, arrived;
 };
 struct p2pkv_feed_state p2pkv_server_feed_state(struct p2pkv_server *server, uint64_t id);
 
@@ -66,6 +66,10 @@ struct p2pkv_survey {
 
 /* Drops the connections that stand still at `now`; 0: only looks. */
 struct p2pkv_survey p2pkv_server_sweep(struct p2pkv_server *server, uint64_t now);
+
+/* Adds an array with the session of each connection that is in the middle of a message, and when
+ * its bytes last moved. */
+void p2pkv_server_transfers(struct p2pkv_server *server, struct p2pkv_packer *out);
 
 /* How long a thread has worked, on average. Waiting for a core or a lock counts; polling not. */
 uint64_t p2pkv_server_busy_ns(const struct p2pkv_server *server);

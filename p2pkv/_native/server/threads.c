@@ -267,6 +267,25 @@ struct p2pkv_survey p2pkv_server_sweep(Server *server, uint64_t now) {
     return survey;
 }
 
+void p2pkv_server_transfers(Server *server, struct p2pkv_packer *out) {
+    struct p2pkv_items all = {0};
+    for (size_t at = 0; at < server->slots_used; at++) {
+        uint64_t id = server->slots[at].id;
+        struct peer *peer = id ? peer_enter(server, id) : NULL;
+        if (peer == NULL)
+            continue;
+        const struct p2pkv_connection *c = &peer->connection;
+        if (p2pkv_is_busy(c) && c->state != P2PKV_AT_PREFACE && !c->feed) {
+            p2pkv_add_array(&all.packed, 2);
+            p2pkv_add_bytes(&all.packed, c->session, sizeof c->session);
+            p2pkv_add_uint(&all.packed, peer->progress);
+            all.count++;
+        }
+        peer_leave(server, peer, GOES_ON);
+    }
+    p2pkv_add_items(out, &all);
+}
+
 /* -- life */
 
 static int open_poller(Server *server, struct poller *poller) {
