@@ -53,6 +53,7 @@ from p2pkv.operations.batches import (
 )
 from p2pkv.operations.corrupt_values import recheck
 from p2pkv.operations.near_cache import NearCache
+from p2pkv.operations.obstacles import name_obstacles
 from p2pkv.operations.outcomes import all_of, name_of, only
 from p2pkv.operations.prefixes import Locator, Prefix
 from p2pkv.operations.registered_memory import RegisteredMemory
@@ -406,6 +407,7 @@ class Operations:
         buckets = yield from self._buckets(ctx, keys)
         op = PutFromSource(keys, buckets, sizes, source, options, self._writing)
         yield from _run_put(ctx, op)
+        yield from name_obstacles(ctx, op)
         return all_of(op.results)
 
     def _put(
@@ -429,6 +431,7 @@ class Operations:
             op.results[i] = yield from _caught(
                 large_values.put_large(ctx, keys[i], buckets[i], values[i], options, self._writing)
             )
+        yield from name_obstacles(ctx, op)
         op.settle_superseded(superseded)
         return op.results
 

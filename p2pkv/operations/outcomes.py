@@ -26,9 +26,8 @@ _FINAL: dict[int, tuple[type[P2PKVError], str]] = {
     Status.MISS: (errors.Miss, "is not there"),
     Status.OUT_OF_MEMORY: (
         errors.OutOfMemory,
-        "found no room that eviction could make: hard pins fill its node's memory or index, or "
-        "zero_copy views, clients' reservations and unfinished writes, which cannot be moved, "
-        "leave no gap that is large enough; release some, or raise memory_limit_bytes",
+        "found no room that eviction could make, and its node has not said why: release hard pins "
+        "or zero_copy views, or raise memory_limit_bytes",
     ),
     Status.QUOTA: (errors.QuotaExceeded, "is over its node's hard_pin_quota"),
     Status.TOO_LARGE: (errors.TooLarge, "has a value larger than its node's memory"),

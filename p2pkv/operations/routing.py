@@ -270,6 +270,11 @@ class Router:
         """Whether it is known to be on this host."""
         return member == self._me or bool(self.published and self.published.memory_of(member))
 
+    def is_able(self, member: Member, ability: str) -> bool:
+        """Returns whether a node has announced an ability that all nodes of this version have."""
+        welcome = self.welcomes.of.get(member)
+        return member == self._me or bool(welcome and welcome.limits.get(ability))
+
     def absence(self, peer: Peer, now: int) -> Absence | None:
         """What is known of a peer that did not answer when it was last asked."""
         return self.absences.of(self.endpoint(peer) or "", now)

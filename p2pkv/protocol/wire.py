@@ -139,6 +139,7 @@ class Kind(IntEnum):
     USAGE = 45
     REMOVALS = 46
     HOLDERS = 47
+    OBSTACLE = 48
     VALUES = 50
     STATUSES = 51
     MATCHED = 52
@@ -154,6 +155,7 @@ class Kind(IntEnum):
     DOCUMENT = 62
     REMOVED = 63
     SHARES = 64
+    EXPLAINED = 65
     SNAPSHOT = 70
     SNAPSHOT_ACK = 71
     REPLICATE = 72
@@ -254,6 +256,8 @@ HOT = "hot"
 """The node takes LEND."""
 USES = "uses"
 """The node takes USED."""
+OBSTACLES = "obstacles"
+"""The node takes OBSTACLE."""
 HOST = "host"
 """A number that all processes of the node's host have in common, in whichever container."""
 CLOCK_OFFSET = "clock_offset_ns"
@@ -676,6 +680,18 @@ class Document(Body, frozen=True):
     content: bytes
 
 
+class NoRoom(Body, frozen=True):
+    """Asks a node with OBSTACLES why such a value finds no room. Answered by EXPLAINED."""
+
+    key: Key
+    size: Size
+
+
+class Explained(Body, frozen=True):
+    cause: Annotated[str, Limit(max_length=1024)]
+    """It names the obstacle, the limit and the way out, for the user's error message."""
+
+
 class Removals(Body, frozen=True):
     """Asks which keys have left a node. Sent to an endpoint: see ``Unreached``."""
 
@@ -959,6 +975,8 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.LOANS: Loans,
     Kind.USED: Used,
     Kind.KEPT: Kept,
+    Kind.OBSTACLE: NoRoom,
+    Kind.EXPLAINED: Explained,
 }
 
 MUTATING = frozenset(

@@ -51,7 +51,7 @@ class Frontend:
         self._cluster_view = cluster_view
         self._server = server
         abilities = {wire.HINTS: 1, wire.USES: 1, wire.DISK: int(bool(config.disk_path))}
-        abilities[wire.HOT] = int(config.hot_copies)
+        abilities |= {wire.HOT: int(config.hot_copies), wire.OBSTACLES: 1}
         self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
         self._lending = Lending()
         self._own = self._own_session(welcome.member)

@@ -27,6 +27,7 @@ from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.core import Core
 from p2pkv.server.disk_requests import DiskRequests
 from p2pkv.server.events import Sealed
+from p2pkv.server.obstacles import Obstacles
 from p2pkv.server.peer_requests import Receiving
 from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.ranges import Ranges
@@ -90,6 +91,7 @@ class Handlers:
         ranges = Ranges(self.admission, journal)
         for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
+        self.answer_also(Obstacles(store, self.sharing).handlers)
         self.answer_also(extra)
         tier = store.tier
         self.disk = DiskRequests(store, tier, self.admission, ranges, self._kinds) if tier else None

@@ -31,6 +31,8 @@ class Sharing:
         view_quota_bytes: int,
     ) -> None:
         self.quarantine = quarantine
+        self.views = 0
+        """How many views all clients have."""
         self._admission = admission
         self._store = store
         self._sessions = sessions
@@ -48,7 +50,9 @@ class Sharing:
         ids = {id for id in ids if id in shared}
         self.quarantine.remote.difference_update(ids)
         if ids:
-            self._store.release_batch([shared.pop(id) for id in ids])
+            items = [shared.pop(id) for id in ids]
+            self.views -= sum(map(_is_view, items))
+            self._store.release_batch(items)
 
     def unshare_late(self, shared: Shared, ids: Iterable[int], proven: bool) -> None:
         """As ``unshare``, where writes from another host may still arrive."""
@@ -95,6 +99,7 @@ class Sharing:
             self._store.release_batch(filter(None, found))
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):
                 shared[id] = item
+                self.views += _is_view(item)
                 tokens[i], sizes[i], offsets[i] = id, item.size, item.offset
             return statuses
 

@@ -5,7 +5,7 @@ They are copies of one moment, with their fields in the order of ``_native/store
 
 from __future__ import annotations
 
-from enum import IntEnum
+from enum import Flag, IntEnum
 from typing import Final
 
 import msgspec
@@ -31,6 +31,22 @@ def flags_of(options: PutOptions) -> int:
 def extent_bytes(size: int) -> int:
     """Bytes of the arena that a value of ``size`` bytes takes, header included."""
     return (size + HEADER_BYTES + GRANULE - 1) & -GRANULE
+
+
+class Obstacle(Flag):
+    """What keeps a put from finding room. Only the last three come together."""
+
+    FULL_INDEX = 1
+    """The metadata limit is reached, and too few keys can be evicted."""
+    SMALL_MEMORY = 2
+    """The value is larger than the memory that the host has given."""
+    PINNED_BYTES = 4
+    """Hard pins leave fewer bytes than the value has."""
+    SCATTERED_PINS = 8
+    """Hard pins leave enough bytes, but joining these would move too many."""
+    HELD_VALUE = 16
+    UNFINISHED_WRITE = 32
+    RESERVATION = 64
 
 
 class Reason(IntEnum):

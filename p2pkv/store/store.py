@@ -31,6 +31,7 @@ from p2pkv.store.objects import (
     History,
     Loss,
     Object,
+    Obstacle,
     Presence,
     ReaderCounts,
     Reason,
@@ -284,6 +285,10 @@ class Store:
     def warm(self, items: Iterable[Object | None]) -> list[bool]:
         """Returns for each object whether it was read or written lately."""
         return list(map(bool, self._call("warm", [item.ref if item else 0 for item in items])))
+
+    def obstacles(self, size: int, key_bytes: int, now: int) -> Obstacle:
+        """Returns what would have to go for such a value to fit; nothing if eviction will do."""
+        return Obstacle(self._call("obstacles", size, key_bytes, now))
 
     def cold_bytes(self) -> int:
         """Returns how many bytes can be stored without evicting a value that was read."""

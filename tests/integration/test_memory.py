@@ -10,6 +10,7 @@ import pytest
 from support import KINDS, client_of, figure
 
 from p2pkv import BatchError, OutOfMemory, QuotaExceeded, TooLarge
+from p2pkv.config import Limits
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
 
@@ -180,12 +181,13 @@ def test_where_nothing_can_be_evicted_a_put_is_out_of_memory(etcd: EtcdCluster) 
     ):
         for i in range(7):
             kv.put(f"hard{i}", bytes(MiB), hard_pin=True)
-        with pytest.raises(OutOfMemory):
+        with pytest.raises(OutOfMemory, match=r"n0: 7 hard pins take .* memory_limit_bytes"):
             kv.put("more", bytes(2 * MiB))
         with pytest.raises(BatchError) as error:
             kv.batch_put({"fits": b"1", "more": bytes(2 * MiB)})
         assert error.value.results[0] == 1
         assert isinstance(error.value.results[1], OutOfMemory)
+        assert "7 hard pins" in str(error.value.results[1])
         kv.delete("hard0")
         kv.delete("hard1")
         assert kv.put("more", bytes(MiB)) == 1
@@ -228,3 +230,30 @@ def test_readers_of_what_is_evicted_get_it_whole_or_not_at_all(cluster: Cluster)
         reader.join(30)
         kv.delete_range("")
     assert not wrong
+
+
+@pytest.mark.parametrize("size", [12 * MiB, 20 * MiB], ids=["whole", "in pieces"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_views_in_the_way_of_a_put_are_named(cluster: Cluster, kind: str, size: int) -> None:
+    limits = Limits(message_bytes_max=16 * MiB)
+    with cluster.client() as viewer, client_of(kind, cluster, limits=limits, path="tcp") as kv:
+        viewer.delete_range("")
+        for i in range(60):
+            kv.put(f"block{i}", bytes(MiB))
+        views = viewer.batch_get([f"block{i}" for i in range(0, 60, 6)], zero_copy=True)
+        with pytest.raises(OutOfMemory, match=f"{size} bytes .* 10 zero_copy views") as error:
+            kv.put("large", bytes(size))
+        assert "pin" not in str(error.value)
+        del views[5:]
+        cluster.wait(lambda: kv.put("large", bytes(size)), "released views make room")
+        views.clear()
+        kv.delete_range("")
+
+
+def test_a_full_index_is_named_with_its_own_limit(etcd: EtcdCluster) -> None:
+    with Cluster(1, etcd=etcd, metadata_limit_bytes=MiB) as cluster, cluster.client() as kv:
+        with pytest.raises(BatchError) as error:
+            kv.batch_put({f"{i:0200}": b"" for i in range(4000)}, hard_pin=True)
+        said = str(error.value.results[-1])
+        assert "raise metadata_limit_bytes" in said
+        assert "memory_limit_bytes" not in said

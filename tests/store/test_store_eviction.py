@@ -7,7 +7,7 @@ from storeside import KIB, MIB, PAGE, S, named
 
 from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.wire import Status
-from p2pkv.store.objects import METADATA_BYTES, Reason
+from p2pkv.store.objects import METADATA_BYTES, Obstacle, Reason
 from p2pkv.store.store import TIDY_STEPS
 
 OK, FULL = Status.OK, Status.OUT_OF_MEMORY
@@ -177,6 +177,31 @@ class TestMoving:
         kv.delete(*KEYS)
         assert kv.put(b"large", size=TWO_PAGES) == [Status.STALLED]
         assert kv.stats.counters.moved_bytes == 0
+
+    @pytest.mark.parametrize(
+        ("obstacle", "wall"),
+        [
+            (Obstacle.HELD_VALUE, lambda kv, key: kv.put(key, hold=True)),
+            (Obstacle.UNFINISHED_WRITE, lambda kv, key: kv.allocate(key)),
+            (Obstacle.PINNED_BYTES, lambda kv, key: kv.put(key, flags=HARD_PIN)),
+            (Obstacle(0), lambda kv, key: kv.put(key)),
+        ],
+    )
+    def test_what_is_in_the_way_is_named(self, make, obstacle, wall):
+        kv = make(hard_pin_quota=1)
+        for key in KEYS:
+            wall(kv, key)
+        assert kv.store.obstacles(TWO_PAGES, 5, kv.now) == obstacle
+        assert kv.store.obstacles(1 << 61, 5, kv.now) == Obstacle.SMALL_MEMORY
+
+    def test_only_obstacles_that_have_to_go_are_named(self, kv):
+        kv.put(b"held", hold=True)
+        kv.store.reserve(4 * KIB, 0, S)
+        free = kv.stats.free_bytes
+        assert kv.store.obstacles(free - 64, 5, kv.now) == Obstacle(0)
+        assert kv.store.obstacles(free, 5, kv.now) == Obstacle.RESERVATION
+        both = Obstacle.RESERVATION | Obstacle.HELD_VALUE
+        assert kv.store.obstacles(free + 4 * KIB, 5, kv.now) == both
 
     def test_for_a_large_value_the_oldest_go_wherever_they_lie(self, kv):
         kv.fill(KEYS)

@@ -15,14 +15,16 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     const struct record *record = &store->records[id];
     if (record->state == FREE)
         return NOTHING;
-    if (record->state == RESERVED || record->state == RETIRED)
-        return BUSY;
+    if (record->state == RESERVED)
+        return RESERVATION;
+    if (record->state == RETIRED)
+        return HOLD;
     if (record->state == SEALED)
         return UNDER_WAY;
     if (record->state == ALLOCATED)
-        return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? UNDER_WAY : BUSY;
+        return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? UNDER_WAY : STUCK;
     if (record->holds)
-        return BUSY;
+        return HOLD;
     return record->flags & P2PKV_SOFT_PIN && !(record->flags & HARD) ? SOFT : PLAIN;
 }
 
@@ -31,6 +33,10 @@ static uint64_t pinned_length(const Store *store, uint32_t id) {
     const struct record *record = &store->records[id];
     bool is_value = record->state >= ALLOCATED && record->state <= COMMITTED;
     return is_value && record->flags & HARD ? length_of(store, id) : 0;
+}
+
+static uint64_t unpinned_length(const Store *store, uint32_t id) {
+    return length_of(store, id) - pinned_length(store, id);
 }
 
 /* -- moving; each gives the hole that the value leaves */
@@ -141,11 +147,11 @@ static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, en
             continue;
         }
         pinned += pinned_length(store, id);
-        found += length_of(store, id) - pinned_length(store, id);
+        found += unpinned_length(store, id);
         /* The window's start follows until it has few enough pins, and does not begin with one. */
         while (pinned > pinned_max || (pinned && pinned_length(store, first))) {
             pinned -= pinned_length(store, first);
-            found -= length_of(store, first) - pinned_length(store, first);
+            found -= unpinned_length(store, first);
             first = beside(store, first, AFTER);
         }
         if (found >= length)
@@ -157,6 +163,24 @@ static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, en
 uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst) {
     uint32_t first = window_from(store, hole_large(store), length, worst);
     return first ? first : window_from(store, store->places.first, length, worst);
+}
+
+uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length) {
+    static const uint32_t BITS[BUSY + 1] = {
+        [UNDER_WAY] = P2PKV_OBSTACLE_UNFINISHED_WRITE,
+        [HOLD] = P2PKV_OBSTACLE_HELD_VALUE,
+        [STUCK] = P2PKV_OBSTACLE_UNFINISHED_WRITE,
+        [RESERVATION] = P2PKV_OBSTACLE_RESERVATION,
+    };
+    uint32_t last = first, bits = 0;
+    for (uint64_t found = 0; (found += unpinned_length(store, last)) < length;)
+        last = beside(store, last, AFTER);
+    /* The window may begin with extents that it does not need, so it is read from its end. */
+    for (uint64_t found = 0; found < length; last = beside(store, last, BEFORE)) {
+        bits |= BITS[obstacle_of(store, last)];
+        found += unpinned_length(store, last);
+    }
+    return bits;
 }
 
 uint32_t window_clear(Store *store, uint32_t first, uint64_t length) {

@@ -279,3 +279,23 @@ bool make_room_for_key(Store *store, size_t length, uint64_t now) {
     }
     return false;
 }
+
+/* -- why there is no room */
+
+uint32_t p2pkv_obstacles(Store *store, uint64_t size, size_t key_length, uint64_t now) {
+    if (!key_may_fit(store, key_length, now))
+        return P2PKV_OBSTACLE_FULL_INDEX;
+    uint64_t length = p2pkv_extent_bytes(min(size, store->options.arena_bytes));
+    if (length > memory_of(store))
+        return P2PKV_OBSTACLE_SMALL_MEMORY;
+    if (store->growing)
+        return 0;
+    if (length > store->usable - store->figures.hard_pinned_bytes)
+        return P2PKV_OBSTACLE_PINNED_BYTES;
+    for (enum obstacle worst = SOFT; worst <= BUSY; worst++) {
+        uint32_t first = window_for(store, length, worst);
+        if (first)
+            return window_obstacles(store, first, length);
+    }
+    return P2PKV_OBSTACLE_SCATTERED_PINS;
+}

@@ -385,8 +385,9 @@ void writer_stop(Store *store);
 
 /* -- compaction.c */
 
-/* What it takes to get an extent out of the way. */
-enum obstacle { NOTHING, PLAIN, SOFT, UNDER_WAY, BUSY };
+/* What it takes to get an extent out of the way. Only its user can end a hold, an allocation that
+ * is stuck, or a reservation; BUSY stands for the worst of these. */
+enum obstacle { NOTHING, PLAIN, SOFT, UNDER_WAY, HOLD, STUCK, RESERVATION, BUSY = RESERVATION };
 
 enum {
     CHEAP = 2,           /* So many bytes are always moved for each one that comes free. */
@@ -402,6 +403,8 @@ static inline uint64_t move_budget(uint64_t length, uint64_t times) {
 /* Returns the first of some neighbours, none worse than `worst`, that are `length` bytes together
  * without the hard pins among them. It takes no more pins than may be moved for such a hole. */
 uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst);
+/* Returns the P2PKV_OBSTACLE bits of the extents in such a window that cannot be moved. */
+uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length);
 /* Makes one hole of such a window, up to SOFT: what finds no other place is evicted, or pushed
  * aside if it is a hard pin. */
 uint32_t window_clear(Store *store, uint32_t first, uint64_t length);

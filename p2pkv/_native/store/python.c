@@ -161,6 +161,11 @@ METHOD(warm) {
     EACH give(c, p2pkv_is_warm(store, number(c)));
 }
 
+METHOD(obstacles) {
+    uint64_t size = number(c), key_length = number(c);
+    give(c, p2pkv_obstacles(store, size, key_length, number(c)));
+}
+
 METHOD(cold_bytes) {
     give(c, p2pkv_cold_bytes(store));
 }

@@ -280,6 +280,22 @@ bool p2pkv_is_warm(const struct p2pkv_store *store, p2pkv_ref ref);
 /* Returns the bytes that are free, or hold unread values that are next in turn for eviction. */
 uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store);
 
+/* -- why a put finds no room */
+
+/* These are the bits of objects.Obstacle, which explains them. */
+enum {
+    P2PKV_OBSTACLE_FULL_INDEX = 1,
+    P2PKV_OBSTACLE_SMALL_MEMORY = 2,
+    P2PKV_OBSTACLE_PINNED_BYTES = 4,
+    P2PKV_OBSTACLE_SCATTERED_PINS = 8,
+    P2PKV_OBSTACLE_HELD_VALUE = 16,
+    P2PKV_OBSTACLE_UNFINISHED_WRITE = 32,
+    P2PKV_OBSTACLE_RESERVATION = 64
+};
+
+/* Returns what would have to go for such a value to fit, or 0 if eviction can make room. */
+uint32_t p2pkv_obstacles(struct p2pkv_store *store, uint64_t size, size_t key_length, uint64_t now);
+
 /* -- keys in order */
 
 /* The keys of a bucket that start with `prefix`, up to `last` unless that is empty. */

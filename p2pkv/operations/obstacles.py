@@ -1,0 +1,53 @@
+"""Asks a node what was in the way of a put that it has refused for lack of room. Pure.
+
+A status has no place for the cause, and older clients refuse new statuses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pkv.clock import SECOND_NS
+from p2pkv.errors import OutOfMemory
+from p2pkv.operations.batches import PutBatch
+from p2pkv.operations.outcomes import name_of
+from p2pkv.operations.routing import Context
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
+from p2pkv.types import Member
+
+SILENCE_NS = SECOND_NS
+"""The error stays without its cause if the node is silent for this long."""
+
+
+def name_obstacles(ctx: Context, op: PutBatch) -> Operation[None]:
+    """Gives each OutOfMemory among the results its cause, with one request to each node.
+
+    What is in the way of a node's smallest refused value is in the way of the larger ones too.
+    """
+    table, results = ctx.router.table, op.results
+    if OutOfMemory not in map(type, results):
+        return
+    if table is None or table.bucket_count != ctx.bucket_count or ctx.expired():
+        return
+    refused = [i for i, result in enumerate(results) if type(result) is OutOfMemory]
+    groups: dict[Member, Sequence[int]] = {
+        table.members[owner]: items
+        for owner, items in table.split(op.buckets, refused).items()
+        if owner >= 0 and ctx.router.is_able(table.members[owner], wire.OBSTACLES)
+    }
+    if not groups:
+        return
+    requests = []
+    for owner, items in groups.items():
+        smallest = min(items, key=op.sizes.__getitem__)
+        body = wire.NoRoom(op.keys[smallest], op.sizes[smallest])
+        requests.append(Request(owner, wire.Kind.OBSTACLE, body))
+    answers: list[Answer] = yield Exchange(requests, ctx.deadline, None, SILENCE_NS)
+    for (owner, items), answer in zip(groups.items(), answers, strict=True):
+        if isinstance(answer, Reply) and isinstance(answer.body, wire.Explained):
+            for i in items:
+                results[i] = OutOfMemory(
+                    f"{name_of(op.keys[i])} found no room for {op.sizes[i]} bytes on node "
+                    f"{owner.node}: {answer.body.cause}"
+                )

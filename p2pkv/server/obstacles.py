@@ -1,0 +1,70 @@
+"""Tells a client, in words, why a value has found no room."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import GRANULE
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.wire import Kind
+from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.sessions import Session
+from p2pkv.server.shared_extents import Sharing
+from p2pkv.store.objects import Obstacle, StoreStats
+from p2pkv.store.store import Store
+
+
+class Obstacles:
+    """Answers OBSTACLE by the present state of the store."""
+
+    def __init__(self, store: Store, sharing: Sharing) -> None:
+        self._store = store
+        self._sharing = sharing
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.OBSTACLE: self._explain}
+
+    def _explain(self, session: Session, body: wire.NoRoom, frames: Frames, now: int) -> Response:
+        found = self._store.obstacles(body.size, len(body.key), now)
+        return Kind.EXPLAINED, wire.Explained(self._in_words(found, self._store.stats())), ()
+
+    def _in_words(self, found: Obstacle, stats: StoreStats) -> str:
+        if not found:
+            return "what was in the way has gone since; put it again"
+        if Obstacle.FULL_INDEX in found:
+            return (
+                f"its index is full with {stats.metadata_bytes} bytes, and the keys are of values "
+                f"that cannot be evicted ({stats.hard_pinned} have hard pins); release some, or "
+                "raise metadata_limit_bytes"
+            )
+        memory, more = f"its {stats.size_bytes} bytes of memory", "raise memory_limit_bytes"
+        if stats.size_bytes < self._store.arena.size & -GRANULE:
+            more = "make room in the host's shared memory, which gives less than memory_limit_bytes"
+        if Obstacle.SMALL_MEMORY in found:
+            return f"the value is larger than {memory}; {more}"
+        pins = f"{stats.hard_pinned} hard pins take {stats.hard_pinned_bytes} bytes of {memory}"
+        if Obstacle.PINNED_BYTES in found:
+            return f"{pins}; unpin or delete some, or {more}"
+        if Obstacle.SCATTERED_PINS in found:
+            return f"{pins}, too many to move aside for one put; unpin or delete some, or {more}"
+        causes, ways_out = zip(*(self._immovable(one, stats) for one in found), strict=True)
+        return (
+            f"no gap in {memory} is large enough between {' and '.join(causes)}, which cannot be "
+            f"moved; {' and '.join(ways_out)}, or {more}"
+        )
+
+    def _immovable(self, obstacle: Obstacle, stats: StoreStats) -> tuple[str, str]:
+        """Returns what it is, and what a user can do about it."""
+        views, quarantine = self._sharing.views, self._sharing.quarantine.held_bytes
+        if obstacle is Obstacle.RESERVATION:
+            reserved = f"the {stats.reserved_bytes} bytes that clients on its host have reserved"
+            return reserved, "close some of these clients"
+        if obstacle is Obstacle.UNFINISHED_WRITE:
+            return f"{stats.allocated} unfinished writes", "wait for their end or alloc_deadline_s"
+        if views:
+            return f"the values of {views} zero_copy views", "release some views"
+        if quarantine:
+            return f"the {quarantine} bytes in UCX quarantine", "wait for ucx_quarantine_s"
+        return "values that are being read or copied", "wait for these transfers"
