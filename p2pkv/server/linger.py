@@ -11,8 +11,11 @@ from p2pkv import _native
 
 SPIN_NS = 500_000
 """So long the loop looks for what comes next before it sleeps."""
-SPIN_HOPE = 8
-"""So often in a row it may be in vain."""
+SPIN_HOPE = 16
+"""The most credit that the loop can have for looking. A look that finds something earns one."""
+SPIN_IN_VAIN = 2
+"""A look in vain costs this much credit. It costs more than a success earns, or requests that come
+in pairs, like a view and its release, would keep the loop spinning after each pair."""
 SPIN_RETRY = 64
 CLIENTS_SEEN = 8
 """The loop sleeps at once where these last requests came from more clients than half of the
@@ -52,4 +55,4 @@ class Linger:
     def _look(self) -> None:
         self._due = False
         came = _native.poll_readable(self._events, SPIN_NS)
-        self._hope = SPIN_HOPE if came else max(0, self._hope - 1)
+        self._hope = min(SPIN_HOPE, self._hope + 1) if came else max(0, self._hope - SPIN_IN_VAIN)
