@@ -16,8 +16,8 @@ Rules of retrying, for each request that got no answer:
 * An answer that makes no sense is an error for its keys, and no reason to ask again; for a write
   the outcome is Indeterminate.
 * An owner that is cut off from this client (``Context.cut_off``) is not waited for, if it fails
-  one more ping. A read that a copy may answer still waits for a copy that has just gone missing,
-  and asks the copies again whenever the ring has changed.
+  one more ping. A read that a copy may answer still waits for every copy that is not cut off
+  itself and has not declined under the present ring.
 * Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
   progress needs no wait.
 """
@@ -202,10 +202,9 @@ def _rounds(
             except P2PKVError as e:
                 run.end(e)
                 return
-            former, table = table, run.follow_ring(table)
+            table = run.follow_ring(table)
             run.reconsider(table)
-            if table is former or not (op.any_copy and table.backups):
-                yield from run.leave_cut_off(table)
+            yield from run.leave_cut_off(table)
         if ctx.expired():
             run.give_up(table)
             return
@@ -338,6 +337,8 @@ class _Run:
 
     def follow_ring(self, former: Table) -> Table:
         table = self.ctx.router.table or former
+        if table is not former:
+            self.declined.clear()
         if table.bucket_count != former.bucket_count:
             self.sort_anew(table)
         return table
@@ -514,11 +515,11 @@ class _Run:
         self.pending = still
 
     def _awaits_copy(self, item: int, table: Table) -> bool:
-        """Whether a copy that could answer is missing, and not cut off itself."""
+        """Whether a copy that could answer has yet to do so, and is not cut off itself."""
         if not (self.op.any_copy and table.backups):
             return False
         ctx, copies = self.ctx, (table.members[i] for i in table.backups[self.op.buckets[item]])
-        return any(ctx.router.absence(m, ctx.clock()) and not ctx.cut_off(m) for m in copies)
+        return any(m not in self.declined.get(item, ()) and not ctx.cut_off(m) for m in copies)
 
     def _at_deadline(self, item: int, table: Table) -> P2PKVError:
         """That a copy is not the owner does not hide why the owner did not answer."""

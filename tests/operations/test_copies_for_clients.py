@@ -389,10 +389,34 @@ def test_a_read_goes_on_while_the_bucket_of_a_cut_off_owner_changes_hands(
         put_without_a(desk, 5)
     script = desk.start(desk.ops.get(K0, 3)).answer(values(NOT_PRIMARY)).pause()
     script.routes(ring(A, backup, revision=2))
+    assert script.request.kind == Kind.PING
+    script.answer(DROPPED)
     if not script.requests:  # it was the turn of the owner, which is not asked
         script.answer()
     assert asked(script) == [(backup, [K0])]
     assert script.answer(values(b"v")).result == b"v"
+
+
+def test_a_read_waits_for_the_ring_by_which_it_may_ask_the_copy_of_a_cut_off_owner(
+    desk: Desk,
+) -> None:
+    for _ in range(2):
+        put_without_a(desk, 5)
+    desk.ops.router.hear(2)
+    script, looks = desk.start(desk.ops.get(K0, 3)), 0
+    while not script.done:
+        if isinstance(script.effect, Pause):
+            script.pause()
+        elif not script.requests:
+            script.answer()
+        elif script.request.to == A:
+            script.answer(DROPPED, sent=False)
+        elif script.request.kind == Kind.ROUTES:
+            looks += 1  # the nodes that are asked first have not seen the new ring yet
+            script.routes(ring(revision=2) if looks > 3 else None)
+        else:
+            script.answer(values(b"v"))
+    assert (script.result, script.error) == (b"v", None)
 
 
 def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seldom(
