@@ -383,6 +383,11 @@ class Cache:
             self._lookups, keys, 0, partial(self._exists, keys, request, within), done
         )
 
+    def submit_presence(self, keys: Sequence[Key], done: Done) -> bool:
+        """As ``submit_exists``, but nothing is counted, marked as used or brought up from disk."""
+        keys = list(keys)
+        return self._submit(self._lookups, keys, 0, partial(self._present, keys), done)
+
     def submit_prefetch(self, keys: Sequence[Key]) -> bool:
         """Have keys marked and brought up from disk. False: too much waits already."""
         keys = list(keys)

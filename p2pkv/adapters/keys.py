@@ -106,16 +106,7 @@ class BlockKeys:
         InvalidArgument for a hash that is empty or longer than 128 bytes, and for a range that is
         not within the chain.
         """
-        stop = len(chain) if stop is None else stop
-        if not 0 <= start <= stop <= len(chain):
-            raise InvalidArgument(f"blocks {start} to {stop}: the chain has {len(chain)}")
-        group, keys = self.blocks_per_group, list[bytes]()
-        first = start - start % group
-        for run in range(first, stop, group):
-            head = self._head_of(chain[run])
-            for block in chain[max(run, start) : min(run + group, stop)]:
-                keys.append(head + _digits(block))
-        return keys
+        return side_by_side([self], chain, start, stop)
 
     def of_group(self, first: bytes, blocks: Sequence[bytes]) -> list[bytes]:
         """The keys of blocks of one run, for who knows the hash of the run's ``first`` block."""
@@ -128,6 +119,22 @@ class BlockKeys:
 
     def _head_of(self, first: bytes) -> bytes:
         return f"{self._tagged}{_checked(first)[:TAG_HASH_BYTES].hex()}}}".encode()
+
+
+def side_by_side(
+    ranks: Sequence[BlockKeys], chain: Sequence[bytes], start: int = 0, stop: int | None = None
+) -> list[bytes]:
+    """Returns for each block its keys of all ranks, whose runs must be equally long. Otherwise as
+    ``BlockKeys.of``."""
+    stop = len(chain) if stop is None else stop
+    if not 0 <= start <= stop <= len(chain):
+        raise InvalidArgument(f"blocks {start} to {stop}: the chain has {len(chain)}")
+    length, keys = ranks[0].blocks_per_group, list[bytes]()
+    for run in range(start - start % length, stop, length):
+        heads = [rank._head_of(chain[run]) for rank in ranks]
+        blocks = map(_digits, chain[max(run, start) : min(run + length, stop)])
+        keys += [head + digits for digits in blocks for head in heads]
+    return keys
 
 
 def _digits(block: bytes) -> bytes:

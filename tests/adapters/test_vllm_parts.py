@@ -3,106 +3,39 @@
 from __future__ import annotations
 
 import pickle
-import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import pytest
-from vllmside import BLOCK, FINGERPRINT, Memory, Request, chain, request
+from vllmside import (
+    BLOCK,
+    FINGERPRINT,
+    FULL,
+    Memory,
+    Pool,
+    Request,
+    Store,
+    chain,
+    request,
+    runs_of,
+    scheduling_of,
+)
 
 from p2pkv.adapters.announcing import check_same, others_of_model
-from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.vllm import fingerprints
 from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options, read
-from p2pkv.adapters.vllm.pins import Pins
-from p2pkv.adapters.vllm.plans import SavesDone, StepPlan, Transfer, WorkerFacts, runs_of
-from p2pkv.adapters.vllm.scheduling import BLOCKS_PARAM, FINGERPRINT_PARAM, Scheduling
+from p2pkv.adapters.vllm.plans import SavesDone, StepPlan, Transfer, WorkerFacts
+from p2pkv.adapters.vllm.scheduling import BLOCKS_PARAM, FINGERPRINT_PARAM
 from p2pkv.adapters.vllm.tally import COUNTS, Tally
 from p2pkv.adapters.vllm.working import Working
 from p2pkv.clock import SECOND_NS
-from p2pkv.errors import ConfigError, Unreachable
+from p2pkv.errors import ConfigError
 
 OPTIONS = Options(blocks_per_group=2, saving_share_max=0.5)
-
-
-# -- a store of which the answers are known
-
-
-class Store:
-    """Stands for a Cache: answers at once, from a set of keys."""
-
-    def __init__(self, keys: Iterable[bytes] = ()) -> None:
-        self.usage = Reporter(None)  # type: ignore[arg-type]
-        self.usage.close(0)  # there is no cluster to tell
-        self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
-        self.config = CacheConfig(threads=1)
-        self.asked = 0
-        self.down = False
-        self.late: list[Callable[[], None]] | None = None
-        """If a list: answers wait there."""
-        self.slow = threading.Lock()
-        """Transfers wait for whoever holds it."""
-
-    def submit_exists(
-        self, keys: list[bytes], done: Callable[[list[Any]], None], *, request: str, within: Any
-    ) -> bool:
-        self.asked += 1
-
-        def answer() -> None:
-            done([Unreachable() if self.down else key in self.values for key in keys])
-
-        answer() if self.late is None else self.late.append(answer)
-        return True
-
-    def submit_prefetch(self, keys: list[bytes]) -> None:
-        self.prefetched = keys
-
-    def finished(self, request: str) -> None: ...
-
-    def load(self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any) -> list[Any]:
-        outcomes: list[Any] = []
-        self._wait()
-        for key, row in zip(keys, rows, strict=True):
-            value = None if self.down else self.values.get(key)
-            if value is not None:
-                row[: len(value)] = value
-            outcomes.append(Unreachable() if self.down else value and len(value))
-        return outcomes
-
-    def store(
-        self, keys: Sequence[bytes], rows: Sequence[memoryview], *, ttl: float | None,
-        write_once: bool, cost: float | None,
-    ) -> list[Any]:  # fmt: skip
-        assert write_once
-        self._wait()
-        if self.down:
-            return [Unreachable()] * len(keys)
-        self.values |= {key: bytes(row) for key, row in zip(keys, rows, strict=True)}
-        return [1] * len(keys)
-
-    def _wait(self) -> None:
-        assert self.slow.acquire(timeout=60)
-        self.slow.release()
-
-
-class Pool:
-    """Stands for the engine's pool: counts who holds each block."""
-
-    def __init__(self, size: int) -> None:
-        self.blocks = list(range(size))
-        self.held = [0] * size
-
-    def touch(self, blocks: Iterable[int]) -> None:
-        for block in blocks:
-            self.held[block] += 1
-
-    def free_blocks(self, ordered_blocks: Iterable[int]) -> None:
-        for block in ordered_blocks:
-            self.held[block] -= 1
 
 
 class Bench:
@@ -116,9 +49,10 @@ class Bench:
         self.store = Store(key for k in keys for key in k.of(chain(stored)))
         self.pool = Pool(pool)
         lookups = Lookups(self.store, 0.0, Tally())  # type: ignore[arg-type]
-        self.scheduling = Scheduling(lookups, options, BLOCK, **roles)
         self.names = BlockNames(BLOCK)
-        self.scheduling.begin(FINGERPRINT, range(ranks), Pins(self.pool, ranks, 0.5), self.names)
+        self.scheduling = scheduling_of(
+            lookups, options, self.pool, ranks=ranks, names=self.names, **roles
+        )
         self.now = 0
 
     def matched(self, request: Request, own_blocks: int = 0) -> int | None:
@@ -128,7 +62,7 @@ class Bench:
         """The request gets the blocks 10, 11, … and is loaded, if there is anything to load."""
         tokens = self.matched(request, own_blocks)
         assert tokens is not None
-        self.scheduling.allocated(request, self.table(request), tokens)
+        self.scheduling.allocated(request, [self.table(request)], tokens)
         request.num_computed_tokens = own_blocks * BLOCK + tokens
         return self.scheduling.plan({}, self.blocks_of(request))
 
@@ -142,8 +76,8 @@ class Bench:
     def table(request: Request) -> list[int]:
         return [10 + i for i in range(-(-request.num_tokens // BLOCK))]
 
-    def blocks_of(self, request: Request) -> Callable[[str], list[int]]:
-        return lambda _: self.table(request)
+    def blocks_of(self, request: Request) -> Callable[[str], list[list[int]]]:
+        return lambda _: [self.table(request)]
 
 
 def hashes(transfers: list[Transfer]) -> list[bytes]:
@@ -250,15 +184,6 @@ def test_a_load_is_tried_once_and_again_after_a_preemption() -> None:
     assert bench.matched(r) == 12
 
 
-def test_nothing_is_done_before_the_workers_are_known() -> None:
-    lookups = Lookups(Store(), 0.0, Tally())  # type: ignore[arg-type]
-    scheduling = Scheduling(lookups, OPTIONS, BLOCK)
-    r = request(20)
-    assert scheduling.matched(r, 0, 0) == 0
-    scheduling.allocated(r, [1, 2, 3, 4, 5], 0)
-    assert scheduling.plan({"r": 20}, lambda _: [1, 2, 3, 4, 5]) == StepPlan(None, [], [])
-
-
 # -- saves
 
 
@@ -285,7 +210,7 @@ def test_blocks_that_were_loaded_are_not_saved() -> None:
     bench = Bench(stored=3)
     r = request(20)
     bench.admit(r)
-    bench.scheduling.allocated(r, bench.table(r), 0)  # as vLLM does after the load
+    bench.scheduling.allocated(r, [bench.table(r)], 0)  # as vLLM does after the load
     assert hashes(bench.compute(r, 8)) == chain(5)[3:]
 
 
@@ -310,7 +235,7 @@ def test_blocks_whose_load_failed_are_saved_when_they_are_computed() -> None:
     bench.admit(r)
     bench.scheduling.arrived({11, 12}, {})
     r.num_computed_tokens = BLOCK
-    bench.scheduling.allocated(r, bench.table(r), 0)
+    bench.scheduling.allocated(r, [bench.table(r)], 0)
     assert hashes(bench.compute(r, 16)) == chain(5)[1:]
 
 
@@ -497,13 +422,15 @@ def engine(**changes: Any) -> Any:
     )  # fmt: skip
 
 
-FACTS = [WorkerFacts(0, 4096, "cpu,LBHNC")]
+FACTS = [WorkerFacts([range(1)], "cpu,LBHNC")]
 
 
 def made(options: Options = OPTIONS, seed: str = "s", facts: Any = FACTS, tokens: int = 16,
          weights: str = "w", settings: Any = None, **changes: Any) -> Fingerprint:  # fmt: skip
-    by_name = fingerprints.of_connector(engine(**changes), tokens, facts, seed, options)
-    return fingerprints.chosen(options, by_name, "Llama", weights, settings or {})
+    layers = LayerGroups([FULL._replace(block_tokens=tokens)], tokens)
+    by_name = fingerprints.of_connector(engine(**changes), layers, facts, seed, options)
+    shape = fingerprints.across_ranks(by_name, facts)
+    return fingerprints.chosen(options, by_name, "Llama", weights, settings or {}, shape)
 
 
 @pytest.mark.parametrize(
@@ -512,7 +439,7 @@ def made(options: Options = OPTIONS, seed: str = "s", facts: Any = FACTS, tokens
         {"weights": "v2"}, {"settings": {"a": "1"}}, {"dtype": "float16"}, {"quantization": "fp8"},
         {"tensor_parallel_size": 2}, {"pipeline_parallel_size": 2}, {"cache_dtype": "fp8"},
         {"decode_context_parallel_size": 2}, {"prefix_caching_hash_algo": "sha256_cbor"},
-        {"seed": "t"}, {"tokens": 32}, {"facts": [WorkerFacts(0, 4096, "cuda,LBHNC")]},
+        {"seed": "t"}, {"tokens": 32}, {"facts": [WorkerFacts([range(1)], "cuda,LBHNC")]},
         {"options": Options(namespace="n")}, {"options": Options(model="m")},
     ],
     ids=str,
@@ -520,6 +447,15 @@ def made(options: Options = OPTIONS, seed: str = "s", facts: Any = FACTS, tokens
 def test_engines_that_differ_do_not_share(other: dict[str, Any]) -> None:
     assert made().digest() == made().digest()
     assert made(**other).digest() != made().digest()
+
+
+def test_engines_that_cut_blocks_by_head_share_them_whatever_their_tensor_parallelism() -> None:
+    one = [WorkerFacts([range(2)], "two heads", "a head")]
+    two = [WorkerFacts([range(rank, rank + 1)], "one head", "a head") for rank in (0, 1)]
+    assert made(facts=one) == made(facts=two, tensor_parallel_size=2)
+    assert made(facts=one) != made(facts=[WorkerFacts([range(2)], "two heads")])
+    with pytest.raises(ConfigError, match="same devices and attention backend"):
+        made(facts=[two[0], two[1]._replace(layout_by_head="")])
 
 
 def test_the_path_and_the_revision_of_equal_weights_do_not_count() -> None:
@@ -617,8 +553,9 @@ class Worker:
         """The blocks that failed."""
         self.half.start_loads(StepPlan(FINGERPRINT, [PLANNED], []))
         assert self.half._loads.idle(10)
-        assert self.half.take_finished() == {"r"}
-        return self.half.take_failed()
+        ((name, failed),) = self.half.take_finished().items()
+        assert name == "r"
+        return set(failed)
 
 
 def test_what_one_worker_saves_another_loads() -> None:
@@ -739,7 +676,7 @@ def test_a_hit_has_the_time_that_computing_was_seen_to_take(
     bench = Bench(stored=4, recomputes=recomputes)
     for name in "abc":
         earlier = request(4 * BLOCK, request_id=name)
-        bench.scheduling.allocated(earlier, [], 0)
+        bench.scheduling.allocated(earlier, [[]], 0)
         bench.scheduling.time_prefills([name], 0)
         bench.scheduling.time_prefills([name], 5)
         earlier.num_tokens += 1

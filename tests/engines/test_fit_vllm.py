@@ -77,7 +77,8 @@ def engine(old, cluster, adapter):
 def test_blocks_are_saved_and_another_engine_loads_them(old, cluster, adapter, engine, plain):
     right = plain.ask(prompt()).tokens
     assert engine.ask(prompt()) == (right, 0)
-    assert len(stored(cluster)) == WHOLE // BLOCK
+    values = vllm_models.SIZES["num_key_value_heads"] if adapter is connector else 1
+    assert len(stored(cluster)) == WHOLE // BLOCK * values
     with start(old, adapter(cluster)) as other:
         assert other.ask(prompt()) == (right, WHOLE)
 
@@ -194,19 +195,41 @@ def test_routers_hear_of_saved_blocks(old, cluster):
     assert hashes["STORAGE"] == hashes["GPU"]
 
 
-def test_a_model_with_sliding_windows_is_refused_with_advice_that_works(tmp_path, cluster):
-    sliding = vllm_models.tiny(tmp_path / "sliding", "Mistral", sliding_window=64)
-    with pytest.raises(vllm_forks.Failed, match=r"ConfigError: .*SlidingWindow.*: use P2PKVTier"):
-        start(sliding, connector(cluster))
-    kinds = ["sliding_attention", "full_attention"]
-    mixed = vllm_models.tiny(
-        tmp_path / "mixed", "Ministral", sliding_window=64, layer_types=kinds, head_dim=32
-    )
-    with pytest.raises(vllm_forks.Failed, match="with --disable-hybrid-kv-cache-manager"):
-        start(mixed, connector(cluster), num_gpu_blocks_override=None)
-    with start(mixed, connector(cluster), disable_hybrid_kv_cache_manager=True) as engine:
-        assert engine.ask(prompt()).tokens == engine.ask(prompt()).tokens
-        assert engine.ask(prompt()).cached == WHOLE
+HYBRIDS = {
+    "windows and full attention": ("Ministral", vllm_models.SLIDING | {"head_dim": 32}, 6 + 2),
+    "windows only": ("Mistral", {"sliding_window": 64}, 2),
+    "states and full attention": ("NemotronH", vllm_models.NEMOTRON, 3 + 1),
+}
+
+
+@pytest.mark.parametrize(("kind", "fields", "blocks"), HYBRIDS.values(), ids=HYBRIDS)
+def test_each_group_of_layers_loads_what_it_needs(tmp_path, cluster, kind, fields, blocks):
+    def loaded_blocks(llm):
+        metrics = [m for m in llm.get_metrics() if "p2pkv_loaded_blocks" in m.name]
+        return sum(metric.value for metric in metrics)
+
+    model = vllm_models.tiny(tmp_path, kind, **fields)
+    arguments = {"num_gpu_blocks_override": 64, "max_num_batched_tokens": 64}
+    with start(model, connector(cluster), **arguments) as engine:
+        right = engine.ask(prompt())
+        assert right.cached == 0
+        assert engine.ask(prompt()) == (right.tokens, WHOLE)
+        assert engine.do(loaded_blocks) == blocks
+        replace_values(cluster, lambda value: bytes(len(value)), stored(cluster))
+        assert engine.ask(prompt()).tokens != right.tokens
+        replace_values(cluster, lambda value: value[:-8], stored(cluster))
+        assert engine.ask(prompt()).tokens == right.tokens
+
+
+def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():
+    from types import SimpleNamespace
+
+    from p2pkv.adapters.vllm.cacheable import check_cacheable
+    from p2pkv.errors import ConfigError
+
+    group = SimpleNamespace(manager_cls=type("NewKindManager", (), {}))
+    with pytest.raises(ConfigError, match=r"layers of kind NewKind, .* without the connector"):
+        check_cacheable(SimpleNamespace(kv_cache_groups=[group]), None)
 
 
 def test_a_prefix_lm_loads_and_saves_nothing(tmp_path, cluster, adapter):

@@ -496,7 +496,7 @@ def test_blocks_of_tensors_are_gathered_and_scattered_whole(parts: int) -> None:
     staging = reader.staging(3)
     reader.gather([4, 0], staging, reader.now())
     page = source["a"].view(6, -1)[4].numpy().tobytes()
-    assert bytes(staging.row(0)) == page + source["b"].view(6, -1)[4].numpy().tobytes()
+    assert bytes(staging.view[: 2 * PAGE]) == page + source["b"].view(6, -1)[4].numpy().tobytes()
     writer.scatter(staging, [1, 5], writer.now())
     for name in source:
         assert target[name].view(6, -1)[1].equal(source[name].view(6, -1)[4])
@@ -596,5 +596,5 @@ def test_pages_cross_between_host_and_device_in_one_contiguous_copy() -> None:
         staging.on_device.zero_()
         pages.scatter(staging, [0, 7, 3], None)
     assert crossings == [True, True]
-    assert bytes(staging.row(0)) == b"".join(layer[5].numpy().tobytes() for layer in layers)
+    assert bytes(staging.view[:80]) == b"".join(layer[5].numpy().tobytes() for layer in layers)
     assert all(torch.equal(layer[[0, 7, 3]], layer[[5, 1, 2]]) for layer in layers)

@@ -61,14 +61,15 @@ def make_llvmlite_plain() -> None:
 
 def delete_before_loading() -> None:
     """From now on every block is deleted between its lookup and its load."""
-    from p2pkv.adapters.vllm.working import Working, _names
+    from p2pkv.adapters.vllm.working import Working
 
     start = Working.start_loads
 
     def deleted(self: Any, plan: Any) -> None:
         if plan.loads:
             keys = self._keys_for(plan)
-            names = [name for load in plan.loads for name in _names(keys, load)]
+            runs = [run for load in plan.loads for run in load.runs]
+            names = [name for run in runs for name in keys.of(run, self._groups[run.group])]
             assert all(self._cache.client.batch_delete(names))
         start(self, plan)
 

@@ -10,6 +10,11 @@ SIZES = {
     "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 4096,
     "bos_token_id": 0, "eos_token_id": 1, "pad_token_id": 1, "initializer_range": 0.2,
 }  # fmt: skip
+SLIDING = {"sliding_window": 64, "layer_types": ["sliding_attention", "full_attention"]}
+NEMOTRON = {
+    "hybrid_override_pattern": "M*", "head_dim": 32, "mamba_num_heads": 8, "mamba_head_dim": 32,
+    "ssm_state_size": 16, "n_groups": 1, "chunk_size": 64,
+}  # fmt: skip
 PICTURE_TOKEN = 511
 
 

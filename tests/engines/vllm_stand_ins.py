@@ -32,6 +32,9 @@ registry._run_in_subprocess = lambda look: look()
 if find_spec("torchvision") is None:  # LLaVA imports these, and uses them for Pixtral only
     for name in ("image_processing_pixtral", "processing_pixtral"):
         sys.modules[f"transformers.models.pixtral.{name}"] = mock.MagicMock()
+    # Qwen3.5 imports these, and uses neither for text.
+    for name in ("qwen2_vl.image_processing_qwen2_vl", "qwen3_vl.video_processing_qwen3_vl"):
+        sys.modules[f"transformers.models.{name}"] = mock.MagicMock()
 if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # a wheel for GPUs
     torch.ops._C.init_cpu_memory_env = lambda nodes: None
     # Only on x86 does vLLM insist on Triton and on kernels of its own.
@@ -42,7 +45,7 @@ class WorkerWithoutKernels(CPUWorker):
     """Loads the model and lays out its cache as vLLM does, but never runs the model.
 
     For each token it writes one number of the embedding into every layer's cache. The next token
-    is a checksum of all that the cache holds for the sequence, so one wrong block changes it.
+    is a checksum of all that each layer reads for it, so one wrong block changes it.
     """
 
     def compile_or_warm_up_model(self):
@@ -62,6 +65,7 @@ class WorkerWithoutKernels(CPUWorker):
         output.kv_connector_output = KVConnectorOutput(
             finished_sending=results.finished_sending or None,
             finished_recving=results.finished_recving or None,
+            failed_recving=results.failed_recving,
             invalid_block_ids=connector.get_block_ids_with_load_errors(),
             kv_connector_stats=connector.get_kv_connector_stats(),
             kv_connector_worker_meta=connector.build_connector_worker_meta(),
@@ -81,17 +85,43 @@ class WorkerWithoutKernels(CPUWorker):
         # The scheduler lives in this process, and has counted the step's tokens as computed.
         scheduler = Core.of_caller()._core.scheduler
         request = scheduler.requests[name]
-        end, size = request.num_computed_tokens, self.cache_config.block_size
-        (table,) = scheduler.kv_cache_manager.get_block_ids(name)
-        positions = torch.arange(end)
-        blocks, offsets = torch.tensor(table)[positions // size], positions % size
-        new = slice(end - new_tokens, end)
-        embedding = self.get_model().model.embed_tokens.weight
-        checksum = 0
-        for cache in self.model_runner.kv_caches:
-            cache[blocks[new], 0, offsets[new], 0] = embedding[list(request.all_token_ids[new]), 0]
-            checksum = zlib.crc32(cache[blocks, 0, offsets, 0].numpy().tobytes(), checksum)
+        manager, end = scheduler.kv_cache_manager, request.num_computed_tokens
+        embedding = next(p for n, p in self.get_model().named_parameters() if "embed" in n)
+        numbers = embedding[list(request.all_token_ids[end - new_tokens : end]), 0]
+        layers, checksum = self.vllm_config.compilation_config.static_forward_context, 0
+        for group, own, table in zip(
+            scheduler.kv_cache_config.kv_cache_groups,
+            manager.coordinator.single_type_managers,
+            manager.get_block_ids(name),
+            strict=True,
+        ):
+            compute = _recur if "Mamba" in type(own).__name__ else _attend
+            for layer in group.layer_names:
+                seen = compute(layers[layer].kv_cache, own, table, numbers, end)
+                checksum = zlib.crc32(seen.numpy().tobytes(), checksum)
         return [2 + checksum % 500] if end == request.num_tokens else []
+
+
+def _attend(cache, manager, table, numbers, end):
+    """Writes the numbers of the new tokens for every head, and returns all that the last sees."""
+
+    def places(first):
+        positions, size = torch.arange(first, end), manager.block_size
+        return torch.tensor(table)[positions // size], slice(None), positions % size, 0
+
+    cache[places(end - len(numbers))] = numbers[:, None].to(cache.dtype)
+    return cache[places(manager.get_num_skipped_tokens(end - 1))]
+
+
+def _recur(states, manager, table, numbers, end):
+    """Goes on from the state in the block of the last computed token, and leaves the new state in
+    the block of the last new one."""
+    memory, start, size = states[0].flatten(1), end - len(numbers), manager.block_size
+    state = int(memory[table[(start - 1) // size], 0]) if start else 0
+    for number in numbers.tolist():
+        state = zlib.crc32(f"{state} {number}".encode()) % 100_000
+    memory[table[(end - 1) // size], 0] = state
+    return torch.tensor(state)
 
 
 class HostOffloadingSpec(tiering.TieringOffloadingSpec):

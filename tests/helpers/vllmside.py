@@ -2,15 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
+from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.usage import Reporter
+from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups
+from p2pkv.adapters.vllm.lookups import Lookups
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.pins import Pins
+from p2pkv.adapters.vllm.plans import Run
+from p2pkv.adapters.vllm.scheduling import Scheduling
+from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+from p2pkv.errors import Unreachable
 
 BLOCK = 4
 """Tokens."""
 FINGERPRINT = Fingerprint(model="m", dtype="f", block_tokens=BLOCK, layout="vllm")
+FULL = LayerGroup(0, Kind.FULL, BLOCK)
+PLAIN = LayerGroups([FULL], BLOCK)
 
 
 def chain(blocks: int, seed: int = 0) -> list[bytes]:
@@ -27,6 +42,7 @@ class Request:
     block_hashes: list[bytes] = field(default_factory=list)
     kv_transfer_params: dict[str, Any] | None = None
     skip_reading_prefix_cache: bool = False
+    shared_prefix_boundary: int = 0
     lora_request: Any = None
     mm_features: list[Any] = field(default_factory=list)
 
@@ -38,13 +54,111 @@ def request(tokens: int, **changes: Any) -> Request:
     )
 
 
-class Buffer:
-    def __init__(self, rows: int, size: int) -> None:
-        self.rows = rows
-        self.memory = [bytearray(size) for _ in range(rows)]
+def runs_of(
+    hashes: Sequence[bytes], blocks: Sequence[int], start: int, stop: int, length: int
+) -> list[Run]:
+    """Returns the runs of a model with full attention, for blocks ``start`` to ``stop``."""
+    needed = PLAIN.needed(FULL, start * BLOCK, stop * BLOCK)
+    keys = SequenceKeys(FINGERPRINT, PLAIN, [[0]], length)
+    return keys.runs(FULL, hashes, [(block, blocks[block.position]) for block in needed])
 
-    def row(self, index: int) -> memoryview:
-        return memoryview(self.memory[index])
+
+class Store:
+    """Stands for a Cache: answers at once, from a set of keys."""
+
+    def __init__(self, keys: Iterable[bytes] = ()) -> None:
+        self.usage = Reporter(None)  # type: ignore[arg-type]
+        self.usage.close(0)  # there is no cluster to tell
+        self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
+        self.config = CacheConfig(threads=1)
+        self.asked = 0
+        self.down = False
+        self.late: list[Callable[[], None]] | None = None
+        """If a list: answers wait there."""
+        self.slow = threading.Lock()
+        """Transfers wait for whoever holds it."""
+
+    def submit_exists(
+        self, keys: list[bytes], done: Callable[[list[Any]], None], *, request: str, within: Any
+    ) -> bool:
+        self.asked += 1
+
+        def answer() -> None:
+            done([Unreachable() if self.down else key in self.values for key in keys])
+
+        answer() if self.late is None else self.late.append(answer)
+        return True
+
+    def submit_presence(self, keys: list[bytes], done: Callable[[list[Any]], None]) -> bool:
+        return self.submit_exists(keys, done, request="", within=None)
+
+    def count(self, outcomes: list[Any], *, request: str, keys: list[bytes]) -> None:
+        self.counted = outcomes
+
+    def submit_prefetch(self, keys: list[bytes]) -> None:
+        self.prefetched = keys
+
+    def finished(self, request: str) -> None: ...
+
+    def load(self, keys: Sequence[bytes], rows: Sequence[memoryview], within: Any) -> list[Any]:
+        outcomes: list[Any] = []
+        self._wait()
+        for key, row in zip(keys, rows, strict=True):
+            value = None if self.down else self.values.get(key)
+            if value is not None:
+                row[: len(value)] = value
+            outcomes.append(Unreachable() if self.down else value and len(value))
+        return outcomes
+
+    def store(
+        self, keys: Sequence[bytes], rows: Sequence[memoryview], *, ttl: float | None,
+        write_once: bool, cost: float | None,
+    ) -> list[Any]:  # fmt: skip
+        assert write_once
+        self._wait()
+        if self.down:
+            return [Unreachable()] * len(keys)
+        self.values |= {key: bytes(row) for key, row in zip(keys, rows, strict=True)}
+        return [1] * len(keys)
+
+    def _wait(self) -> None:
+        assert self.slow.acquire(timeout=60)
+        self.slow.release()
+
+
+class Pool:
+    """Stands for the engine's pool: counts who holds each block."""
+
+    null_block = SimpleNamespace(block_id=-1)
+
+    def __init__(self, size: int) -> None:
+        self.blocks = list(range(size))
+        self.held = [0] * size
+
+    def touch(self, blocks: Iterable[int]) -> None:
+        for block in blocks:
+            self.held[block] += 1
+
+    def free_blocks(self, ordered_blocks: Iterable[int]) -> None:
+        for block in ordered_blocks:
+            self.held[block] -= 1
+
+
+def scheduling_of(
+    lookups: Lookups, options: Options, pool: Pool, layers: LayerGroups = PLAIN, ranks: int = 1,
+    names: BlockNames | None = None, **roles: Any,
+) -> Scheduling:  # fmt: skip
+    def keys(fingerprint: Fingerprint) -> SequenceKeys:
+        shards = [range(ranks)] * len(layers.groups)
+        return SequenceKeys(fingerprint, layers, shards, options.blocks_per_group)
+
+    pins, names = Pins(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
+    return Scheduling(lookups, options, layers, keys, FINGERPRINT, pins, names, **roles)
+
+
+class Buffer:
+    def __init__(self, size: int) -> None:
+        self.view = memoryview(bytearray(size))
 
 
 class Memory:
@@ -52,23 +166,23 @@ class Memory:
 
     block_bytes = 8
 
-    def __init__(self, blocks: dict[int, bytes]) -> None:
+    def __init__(self, blocks: dict[int, bytes], shards: int = 1) -> None:
         self.blocks = blocks
+        self.shards = shards
         self.broken = False
 
     def now(self) -> None: ...
 
     def staging(self, rows: int) -> Buffer:
-        return Buffer(rows, self.block_bytes)
+        return Buffer(rows * self.block_bytes)
 
     def gather(self, blocks: Sequence[int], into: Buffer, after: Any) -> None:
         if self.broken:
             raise RuntimeError("the device is lost")
-        for row, block in zip(into.memory, blocks, strict=False):
-            row[:] = self.blocks[block]
+        into.view[: len(blocks) * self.block_bytes] = b"".join(map(self.blocks.get, blocks))
 
     def scatter(self, source: Buffer, blocks: Sequence[int], after: Any) -> None:
         if self.broken:
             raise RuntimeError("the device is lost")
-        for row, block in zip(source.memory, blocks, strict=False):
-            self.blocks[block] = bytes(row)
+        for row, block in enumerate(blocks):
+            self.blocks[block] = bytes(source.view[row * self.block_bytes :][: self.block_bytes])

@@ -7,15 +7,14 @@ from contextlib import contextmanager
 
 import msgspec
 import pytest
-from vllmside import FINGERPRINT, Memory, chain, request
+from vllmside import FINGERPRINT, Memory, Pool, chain, request, runs_of, scheduling_of
 
 from p2pkv.adapters.announcing import RECORDS
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.plans import StepPlan, Transfer, runs_of
-from p2pkv.adapters.vllm.scheduling import Scheduling
+from p2pkv.adapters.vllm.plans import StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.working import Working
 from p2pkv.clock import monotonic
@@ -60,8 +59,7 @@ def worker(cache: Cache, blocks: dict[int, bytes]) -> Iterator[tuple[Working, Me
 def load(half: Working) -> set[int]:
     """The blocks that failed, once the engine has been told."""
     half.start_loads(StepPlan(FINGERPRINT, [TRANSFER], []))
-    wait_for(lambda: half.take_finished() == {"r"}, "the load has not ended")
-    return half.take_failed()
+    return set(wait_for(half.take_finished, "the load has not ended")["r"])
 
 
 def save(half: Working) -> None:
@@ -72,8 +70,7 @@ def save(half: Working) -> None:
 def matched(cache: Cache) -> int:
     """Blocks that a scheduler finds."""
     lookups = Lookups(cache, 0.002, Tally())
-    scheduling = Scheduling(lookups, OPTIONS, 4)
-    scheduling.begin(FINGERPRINT, [0], None)  # type: ignore[arg-type]
+    scheduling = scheduling_of(lookups, OPTIONS, Pool(1))
     r = request(4 * COUNT + 1)
 
     def found() -> list[int]:

@@ -1,15 +1,22 @@
-"""Which models the connector serves: those whose whole state lies in blocks of full attention."""
+"""Which models the connector serves, and what kind each group of their layers is."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from p2pkv.adapters.vllm import versions
+from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups
 from p2pkv.errors import ConfigError
 
-KEPT_WHOLE_ON_REQUEST = {"SlidingWindow", "ChunkedLocalAttention"}
-"""Without its hybrid manager, vLLM keeps whole sequences in such layers, provided that the model
-has layers of full attention too."""
+KINDS = {
+    "FullAttention": Kind.FULL,
+    "SlidingWindow": Kind.LOCAL,
+    "SlidingWindowMLA": Kind.LOCAL,
+    "ChunkedLocalAttention": Kind.LOCAL,
+    "Mamba": Kind.RECURRENT,
+}
+"""The kinds of layers whose blocks the connector understands, by vLLM's names."""
+WITHOUT = "start vLLM without the connector (docs/engines.md lists the models that it serves)"
 
 
 def check_cacheable(caches: Any, engine: Any) -> None:
@@ -18,29 +25,35 @@ def check_cacheable(caches: Any, engine: Any) -> None:
     ``caches``: the KVCacheConfig. ``engine``: the VllmConfig.
     """
     groups = caches.kv_cache_groups
-    kinds = [versions.other_kinds(group) for group in groups]
-    others = set[str]().union(*kinds)
-    if len(groups) == 1 and not others and tuple(caches.prefix_cacheable_group_ids) == (0,):
-        return
     if not groups:
         raise ConfigError("the model has no KV cache: start vLLM without the connector")
-    found = (
-        f"layers of kind {', '.join(sorted(others))}"
-        if others
-        else f"{len(groups)} groups of layers with different caches"
-    )
-    flag_helps = (
-        others
-        and others <= KEPT_WHOLE_ON_REQUEST
-        and not all(kinds)
-        and not engine.scheduler_config.disable_hybrid_kv_cache_manager
-    )
-    way_out = (
-        "start vLLM with --disable-hybrid-kv-cache-manager, or use P2PKVTier"
-        if flag_helps
-        else "use P2PKVTier, which takes what vLLM offloads"
-    )
-    raise ConfigError(
-        f"the model has {found}, and P2PKVConnector saves only one group of full attention: "
-        f"{way_out} (see docs/engines.md)"
-    )
+    names = [versions.kind_names(group) for group in groups]
+    if unknown := sorted(set[str]().union(*names) - KINDS.keys()):
+        raise ConfigError(
+            f"the model has layers of kind {', '.join(unknown)}, which P2PKVConnector does not "
+            f"know: {WITHOUT}"
+        )
+    if left_out := sorted(set(range(len(groups))) - set(caches.prefix_cacheable_group_ids)):
+        kinds = sorted(set[str]().union(*(names[number] for number in left_out)))
+        raise ConfigError(
+            f"vLLM lets no store keep this model's layers of kind {', '.join(kinds)}: {WITHOUT}"
+        )
+    if any("Mamba" in kinds for kinds in names) and not engine.cache_config.enable_prefix_caching:
+        raise ConfigError(
+            "the model has layers of kind Mamba, whose states vLLM keeps only for its prefix "
+            "cache: start vLLM with --enable-prefix-caching"
+        )
+
+
+def is_plain(caches: Any) -> bool:
+    """Returns what ``LayerGroups.plain`` is, for a worker."""
+    return [versions.kind_names(group) for group in caches.kv_cache_groups] == [{"FullAttention"}]
+
+
+def layer_groups(caches: Any, manager: Any, hash_tokens: int) -> LayerGroups:
+    """Returns the groups of a model that has passed the check. ``manager``: the KVCacheManager."""
+    managers, groups = manager.coordinator.single_type_managers, []
+    for number, (group, own) in enumerate(zip(caches.kv_cache_groups, managers, strict=True)):
+        (kind,) = {KINDS[name] for name in versions.kind_names(group)}
+        groups.append(LayerGroup(number, kind, own.block_size, own.get_num_skipped_tokens))
+    return LayerGroups(groups, hash_tokens, managers[0].cache_hit_alignment_tokens)

@@ -8,16 +8,15 @@ one for all its members before vLLM 0.35.
 
 from __future__ import annotations
 
-import platform
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import torch
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
     KVConnectorMetadata,
     KVConnectorRole,
+    KVConnectorTransferResults,
     SupportsHMA,
 )
 from vllm.v1.core.kv_cache_utils import DEFAULT_NONE_HASH_SEED, resolve_kv_cache_block_sizes
@@ -27,22 +26,23 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
-from p2pkv.adapters.vllm import fingerprints, register, versions
-from p2pkv.adapters.vllm.cacheable import check_cacheable
+from p2pkv.adapters.vllm import fingerprints, register
+from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
 from p2pkv.adapters.vllm.core import Core
 from p2pkv.adapters.vllm.events import Events
 from p2pkv.adapters.vllm.identity import Identity
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
-from p2pkv.adapters.vllm.pages import TorchPages, pages_of
 from p2pkv.adapters.vllm.pins import Pins
 from p2pkv.adapters.vllm.plans import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.scheduling import Scheduling
+from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.worker_memory import WorkerMemory
 from p2pkv.adapters.vllm.working import Working
 from p2pkv.adapters.watching import Watcher
-from p2pkv.errors import ConfigError, P2PKVError
+from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
 register()  # a MultiConnector looks its members up by name, also where plugins are turned off
@@ -77,36 +77,16 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._tally = Tally()
         self._notices = Notices(log)
         self._working: Working | None = None
+        self._failed_blocks: set[int] = set()
+        self._scheduling: Scheduling | None = None
         self._facts: WorkerFacts | None = None
         self._core = Core.of_caller() if role == KVConnectorRole.SCHEDULER else None
         self._identity: Identity | None = None
         self._just_updated = False
         """The weights have changed, and no request has been computed with the new ones yet."""
         self._pausing = False
-        block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
-        if block_tokens != hash_tokens:
-            raise ConfigError(f"blocks of {block_tokens} tokens are hashed by {hash_tokens}")
-        self._block_tokens: int = block_tokens
         self._cache = self._options.open(log)
-        lookups = Lookups(self._cache, self._options.lookup_wait_s, self._tally)
         self._cache.usage.model = fingerprints.model_name(vllm_config.model_config, self._options)
-        # A member of a MultiConnector has a policy of its own, which vLLM ignores.
-        engine = self._core.config if self._core is not None else vllm_config
-        recomputes = engine.kv_transfer_config.kv_load_failure_policy == "recompute"
-        self._scheduling = Scheduling(
-            lookups,
-            self._options,
-            block_tokens,
-            writes=transfer.is_kv_producer,
-            hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
-            refused=_refused,
-            pace=Pace(self._cache.config.compute_bytes_per_s),
-            recomputes=recomputes,
-        )
-        if not recomputes and self._core is not None:
-            log.warning(
-                'kv_load_failure_policy is not "recompute": a failed load fails its request'
-            )
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -115,61 +95,90 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     # -- the scheduler's half
 
-    def bind_gpu_block_pool(self, gpu_block_pool: Any) -> None:
-        if self._core is None:
+    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+        super().bind_kv_cache_manager(kv_cache_manager)
+        core, options, config = self._core, self._options, self._vllm_config
+        if core is None:
             log.warning("nothing is loaded or saved: the scheduler has no EngineCore to ask")
             return
-        facts = self._core.ask_workers(_facts_of)
-        by_name = fingerprints.of_connector(
-            self._vllm_config, self._block_tokens, facts, DEFAULT_NONE_HASH_SEED, self._options
-        )
-        identity = Identity(self._core, self._cache, self._options, by_name, self._block_tokens)
+        _, hash_tokens = resolve_kv_cache_block_sizes(self._kv_cache_config, config)
+        layers = layer_groups(self._kv_cache_config, kv_cache_manager, hash_tokens)
+        facts = core.ask_workers(_facts_of)
+        by_name = fingerprints.of_connector(config, layers, facts, DEFAULT_NONE_HASH_SEED, options)
+        shape = fingerprints.across_ranks(by_name, facts)
+        identity = Identity(core, self._cache, options, by_name, hash_tokens, shape=shape)
         self._identity = identity
-        pins = Pins(gpu_block_pool, len(facts), self._options.saving_share_max)
-        ranks = [fact.rank for fact in facts]
-        self._scheduling.begin(identity.fingerprint, ranks, pins, identity.names)
-        self._core.around("reset_prefix_cache", self._reset_prefix_cache)
-        self._core.around("_reset_caches", self._reset_for_pause)
-        if medium := self._options.events_medium:
-            watcher = Watcher(self._cache.client, self._options.events_blocks_max)
-            self._events = Events(watcher, gpu_block_pool, self._block_tokens, medium)
+        shards = [set[int]().union(*of) for of in zip(*(f.shards for f in facts), strict=True)]
+        pool, transfer = kv_cache_manager.block_pool, config.kv_transfer_config
+        # A member of a MultiConnector has a policy of its own, which vLLM ignores.
+        outermost = core.config.kv_transfer_config
+        recomputes = outermost.kv_load_failure_policy == "recompute"
+        if not recomputes:
+            log.warning(
+                'kv_load_failure_policy is not "recompute": a failed load fails its request'
+            )
+        self._scheduling = Scheduling(
+            Lookups(self._cache, options.lookup_wait_s, self._tally),
+            options,
+            layers,
+            lambda fingerprint: SequenceKeys(fingerprint, layers, shards, options.blocks_per_group),
+            identity.fingerprint,
+            Pins(pool, len(facts), options.saving_share_max),
+            identity.names,
+            writes=transfer.is_kv_producer,
+            hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
+            alone=outermost.kv_connector == type(self).__name__,
+            refused=_refused,
+            pace=Pace(self._cache.config.compute_bytes_per_s),
+            recomputes=recomputes,
+        )
+        core.around("reset_prefix_cache", self._reset_prefix_cache)
+        core.around("_reset_caches", self._reset_for_pause)
+        if medium := options.events_medium:
+            watcher = Watcher(self._cache.client, options.events_blocks_max)
+            self._events = Events(watcher, pool, layers, medium)
 
     def _follow_weights(self) -> None:
-        if self._identity is not None and self._identity.refresh():
+        if self._identity is not None and self._scheduling and self._identity.refresh():
             self._scheduling.move_to(self._identity.fingerprint)
             self._just_updated = True
             if self._events is not None:
                 self._events.forget_all()
 
     def on_new_request(self, request: Any) -> None:
-        self._scheduling.queued(request)
+        if self._scheduling is not None:
+            self._scheduling.queued(request)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
+        if self._scheduling is None:
+            return 0, False
         self._follow_weights()
         tokens = self._scheduling.matched(request, num_computed_tokens, clock.monotonic())
         return tokens, bool(tokens)
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        self._scheduling.allocated(request, blocks.get_block_ids()[0], num_external_tokens)
+        if self._scheduling is not None:
+            self._scheduling.allocated(request, blocks.get_block_ids(), num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: Any) -> Plan:
-        if scheduler_output.num_scheduled_tokens:
+        if self._scheduling is None:
+            return Plan(StepPlan(None, [], []))
+        scheduled = scheduler_output.num_scheduled_tokens
+        if scheduled:
             self._follow_weights()
             self._just_updated = False
         if self._events is not None:
             self._events.begin_step()
+        self._scheduling.time_prefills(scheduled, clock.monotonic())
         state = scheduler_output.kv_connector_block_state
-
-        def blocks_of(request: str) -> list[int] | None:
-            tables = state.get_block_ids(request)
-            return tables[0] if tables else None
-
-        self._scheduling.time_prefills(scheduler_output.num_scheduled_tokens, clock.monotonic())
-        return Plan(self._scheduling.plan(scheduler_output.num_scheduled_tokens, blocks_of))
+        states = state.boundary_state_offloads
+        return Plan(self._scheduling.plan(scheduled, state.get_block_ids, states))
 
     def update_connector_output(self, connector_output: Any) -> None:
+        if self._scheduling is None:
+            return
         saved = connector_output.kv_connector_worker_meta
         done = saved if isinstance(saved, SavesDone) else SavesDone({})
         self._scheduling.arrived(connector_output.invalid_block_ids or (), done.counts, done.failed)
@@ -177,25 +186,27 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._scheduling.pace.loaded(*load, clock.monotonic())
 
     def take_events(self) -> list[Any]:
-        return self._events.take(self._scheduling.take_stored()) if self._events else []
+        if self._events is None or self._scheduling is None:
+            return []
+        return self._events.take(self._scheduling.take_stored())
 
     def request_finished(
         self, request: Any, block_ids: list[int]
     ) -> tuple[bool, dict[str, Any] | None]:
-        return False, self._scheduling.finished(request)
+        return self.request_finished_all_groups(request, (block_ids,))
 
     def request_finished_all_groups(
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        return False, self._scheduling.finished(request)
+        return False, self._scheduling.finished(request) if self._scheduling else None
 
     def has_pending_push_work(self) -> bool:
         """The engine goes on stepping until it has its blocks back."""
-        return self._scheduling.busy
+        return self._scheduling is not None and self._scheduling.busy
 
     def has_pending_block_frees(self) -> bool:
         """vLLM preempts no request while saves are about to give blocks back."""
-        return self._scheduling.frees_blocks_soon
+        return self._scheduling is not None and self._scheduling.frees_blocks_soon
 
     # -- resets
 
@@ -203,6 +214,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """vLLM refuses a reset while saves hold blocks. Their end is reported by a step, and an
         engine in its caller's process makes none between two calls of ``generate``."""
         assert self._core is not None
+        assert self._scheduling is not None
         can_succeed = self._core.idle or arguments.get("reset_running_requests")
         if can_succeed and self._scheduling.busy and all(self._core.ask_workers(_end_saves)):
             self._scheduling.release_blocks()
@@ -221,7 +233,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         A pause, a sleep and the reset that belongs to an update of the weights delete nothing:
         other engines still use those blocks, and they can never be found for other weights.
         """
-        if self._pausing or self._identity is None or self._core is None:
+        if self._pausing or self._identity is None or self._core is None or not self._scheduling:
             return True
         if not self._core.paused:
             self._follow_weights()
@@ -240,36 +252,13 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     # -- the worker's half
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
-        config = self._kv_cache_config
-        group = config.kv_cache_groups[0]
-        sizes = {name: spec.page_size_bytes for name, spec in versions.layer_specs(group).items()}
-        pages = pages_of(kv_caches, group.layer_names, config.num_blocks, sizes)
-        replicas = int(getattr(config, "kv_tp_replicas", 1))
-        parallel = self._vllm_config.parallel_config
-        rank = parallel.rank % parallel.world_size
-        layout = self._layout(kv_caches, group, pages)
-        self._facts = WorkerFacts(rank // replicas, pages.block_bytes, layout)
+        memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
+        self._facts = memory.facts
+        first, *more = memory.groups
         self._working = Working(
-            self._cache, pages, rank // replicas, self._options, self._tally,
-            writer=rank % replicas == 0,
+            self._cache, first.pages, first.first_shard, self._options, self._tally,
+            writer=first.writer, more_groups=more,
         )  # fmt: skip
-
-    def _layout(self, kv_caches: dict[str, Any], group: Any, pages: TorchPages) -> str:
-        """All that tells how bytes lie in a block, as far as vLLM knows it."""
-        layers = self._vllm_config.compilation_config.static_forward_context
-        name = group.layer_names[0]
-        cache, layer = kv_caches[name], layers.get(name)
-        backend = layer.get_attn_backend().get_name() if layer is not None else ""
-        facts = [
-            pages.device.type,
-            str(getattr(self._kv_cache_config, "kv_cache_layout", "")),
-            f"{backend}/{getattr(layer, 'isa', '')}",
-            f"{tuple(cache.shape[1:])}/{cache.stride()[1:]}/{cache.dtype}",
-            f"{len(group.layer_names)}x{pages.block_bytes}",
-        ]
-        if pages.device.type == "cpu":
-            facts.append(f"{platform.machine()}/{torch.backends.cpu.get_cpu_capability()}")
-        return ",".join(facts)
 
     def unregister_kv_caches(self) -> None:
         """Before the engine sleeps (vLLM 0.33): nothing touches its memory from here on."""
@@ -295,11 +284,23 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if self._working is not None:
             self._working.start_saves(self._get_connector_metadata().step)
 
+    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
+        """vLLM can keep the start of a failed load only for one group of full attention. A window
+        or a state that belongs to the load's end says nothing of an earlier place."""
+        loads = self._working.take_finished() if self._working is not None else {}
+        results = KVConnectorTransferResults(finished_recving=set(loads))
+        if loads and is_plain(self._kv_cache_config):
+            self._failed_blocks.update(*loads.values())
+        else:
+            results.failed_recving.update(request for request in loads if loads[request])
+        return results
+
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        return None, self._working.take_finished() if self._working is not None else None
+        return None, self.get_transfer_results(finished_req_ids).finished_recving
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        return self._working.take_failed() if self._working is not None else set()
+        failed, self._failed_blocks = self._failed_blocks, set()
+        return failed
 
     def build_connector_worker_meta(self) -> SavesDone | None:
         return self._working.take_saved() if self._working is not None else None
@@ -307,12 +308,12 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     # -- both
 
     def get_kv_connector_stats(self) -> Stats | None:
-        dropped = self._scheduling.take_dropped()
-        if dropped:
+        scheduling = self._scheduling
+        if scheduling and (dropped := scheduling.take_dropped()):
             self._notices.tell_dropped("save", "saves hold all that saving_share_max allows")
             self._tally.add(save_failed_blocks=dropped)
             self._cache.usage.add("dropped", dropped, dropped)
-        if declined := self._scheduling.take_declined():
+        if scheduling and (declined := scheduling.take_declined()):
             self._notices.tell_declined()
             self._tally.add(declined_blocks=declined)
         counts = self._tally.take()

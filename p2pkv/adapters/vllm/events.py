@@ -13,17 +13,31 @@ from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStor
 from vllm.v1.core import kv_cache_utils as hashing
 
 from p2pkv.adapters.vllm import versions
+from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroups
 from p2pkv.adapters.vllm.scheduling import Stored
 from p2pkv.adapters.watching import Watcher
+from p2pkv.errors import ConfigError
 
 
 class Events:
-    """In the scheduler's thread. ``pool`` is vLLM's, which queues the events of its own cache."""
+    """In the scheduler's thread. ``pool`` is vLLM's, which queues the events of its own cache.
 
-    def __init__(self, watcher: Watcher, pool: Any, block_tokens: int, medium: str) -> None:
+    Events tell of the first group of full attention. Raises ConfigError if there is none whose
+    blocks are those of the hashes.
+    """
+
+    def __init__(self, watcher: Watcher, pool: Any, layers: LayerGroups, medium: str) -> None:
+        first = layers.groups[0]
+        if first.kind is not Kind.FULL or layers.block_tokens != layers.hash_tokens:
+            raise ConfigError(
+                f"events_medium = {medium!r}: events need layers of full attention and one size "
+                f"for all blocks and hashes, but the model has {layers.describe()}; leave it out",
+                "events_medium",
+            )
+        self._group = None if layers.plain else first.number
         self._watcher = watcher
         self._pool = pool
-        self._block = block_tokens
+        self._block = layers.block_tokens
         self._medium = medium
         # Nobody else would take back what an engine told under this name before a restart.
         pool.kv_event_queue.append(AllBlocksCleared())
@@ -43,7 +57,7 @@ class Events:
         events = []
         if removed := self._watcher.take_removed():
             hashes = list(map(hashing.maybe_convert_block_hash, removed))
-            events.append(BlockRemoved(hashes, self._medium))
+            events.append(BlockRemoved(hashes, self._medium, group_idx=self._group))
         for request, start, keys in stored:
             blocks = request.block_hashes[start : start + len(keys)]
             events += [self._stored(request, r) for r in self._watcher.stored(blocks, keys, start)]
@@ -62,6 +76,7 @@ class Events:
             medium=self._medium,
             lora_name=lora and lora.name,
             extra_keys=self._extra_keys(request, run),
+            group_idx=self._group,
             **versions.event_fields(self._pool, request, ends),
         )
 

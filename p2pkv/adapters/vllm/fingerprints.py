@@ -18,6 +18,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.announcing import SETTINGS, WEIGHTS
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.plans import LOG, WorkerFacts
 from p2pkv.errors import ConfigError
@@ -34,7 +35,7 @@ def model_name(model: Any, options: Options) -> str:
 
 
 def of_connector(
-    engine: Any, block_tokens: int, facts: Sequence[WorkerFacts], seed: str, options: Options
+    engine: Any, layers: LayerGroups, facts: Sequence[WorkerFacts], seed: str, options: Options
 ) -> Fingerprint:
     """Returns the fingerprint by name, from the VllmConfig and what the workers said.
 
@@ -47,7 +48,7 @@ def of_connector(
     return Fingerprint(
         model=model_name(model, options),
         dtype=f"{model.dtype}/{cache.cache_dtype}",
-        block_tokens=block_tokens,
+        block_tokens=layers.groups[0].block_tokens,
         layout="vllm",
         tensor_parallel=parallel.tensor_parallel_size,
         pipeline_parallel=parallel.pipeline_parallel_size,
@@ -57,8 +58,27 @@ def of_connector(
             ("namespace", options.namespace),
             ("quantization", str(model.quantization)),
             ("memory", "|".join(sorted({fact.layout for fact in facts}))),
+            *([] if layers.plain else [("groups", layers.describe())]),
         ),
     )
+
+
+def across_ranks(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> Fingerprint:
+    """Returns the fingerprint without the tensor parallelism, if blocks are cut by KV head.
+
+    Raises ConfigError if the workers do not agree on that.
+    """
+    layouts = {fact.layout_by_head for fact in facts}
+    if len(layouts) > 1:
+        raise ConfigError(
+            f"the workers cut their blocks in different ways ({sorted(layouts)}): give them the "
+            "same devices and attention backend"
+        )
+    if layouts == {""}:
+        return by_name
+    others = (pair for pair in by_name.extra if pair[0] != "memory")
+    memory = "memory", f"by head,{layouts.pop()}"
+    return replace(by_name, tensor_parallel=1, extra=(*others, memory))
 
 
 def of_tier(config: Any, chunk_bytes: int, device: str, options: Options) -> Fingerprint:
@@ -92,15 +112,18 @@ def chosen(
     architecture: str,
     weights: str,
     settings: Mapping[str, str],
+    shape: Fingerprint | None = None,
 ) -> Fingerprint:
     """Returns the fingerprint that the options ask for. Raises ConfigError if they demand another.
 
-    A pinned fingerprint by name is accepted too, so that an upgrade stops no engine.
+    A pinned fingerprint by name is accepted too, so that an upgrade stops no engine. ``shape`` is
+    what the fingerprint by content is made from, if not the one by name.
     """
     made = by_name
     if options.naming == "content":
-        extra = (*by_name.extra, (WEIGHTS, weights), (SETTINGS, digest_of(settings)))
-        made = replace(by_name, model=(options.model or architecture)[:512], extra=extra)
+        shape = shape or by_name
+        extra = (*shape.extra, (WEIGHTS, weights), (SETTINGS, digest_of(settings)))
+        made = replace(shape, model=(options.model or architecture)[:512], extra=extra)
     if options.fingerprint not in ("", made.digest(), by_name.digest()):
         raise ConfigError(
             f"fingerprint = {options.fingerprint!r}: this engine has {made.digest()}: {made}"

@@ -53,6 +53,7 @@ class Identity:
 
     ``by_name``: the engine's fingerprint as far as it does not depend on the workers' reports.
     ``offloads``: the engine keeps blocks in a connector, which a plain reset does not clear.
+    ``shape``: see ``fingerprints.chosen``.
     """
 
     def __init__(
@@ -64,14 +65,16 @@ class Identity:
         hash_tokens: int,
         *,
         offloads: bool = False,
+        shape: Fingerprint | None = None,
     ) -> None:
         self._core, self._cache, self._offloads = core, cache, offloads
         config = core.config
         reports = core.ask_workers(inspection.report, _started_ns(config))
         settings = _merged([report.settings for report in reports])
         self._weights = self._first_weights = _combined([report.weights for report in reports])
+        architecture = str(config.model_config.architecture)
         self._first = self.fingerprint = fingerprints.chosen(
-            options, by_name, str(config.model_config.architecture), self._weights, settings
+            options, by_name, architecture, self._weights, settings, shape
         )
         self._doubt = Doubt.NONE
         self._loras = Loras(flatten({"lora": config.lora_config}, HARMLESS))

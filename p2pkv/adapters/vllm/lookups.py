@@ -4,25 +4,43 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
+from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import P2PKVError
+
+
+class Question(NamedTuple):
+    """What is asked for one request."""
+
+    request: str
+    layers: LayerGroups
+    keys: SequenceKeys
+    hashes: Sequence[bytes]
+    tokens_max: int
+    """No hit may be longer."""
+    within_s: float | None = None
+    """Blocks that would take longer to come up from disk are misses."""
 
 
 class Found:
     """What a lookup found, once ``ready``."""
 
-    __slots__ = ("blocks", "complete", "ready")
+    __slots__ = ("complete", "full_prefix", "ready", "there", "tokens")
 
     def __init__(self) -> None:
         self.ready = threading.Event()
-        self.blocks = 0
-        """How many there are from the start, on behalf of all ranks."""
+        self.tokens = 0
+        """The length of the hit."""
+        self.full_prefix = 0
+        """See ``LayerGroups.full_prefix``."""
+        self.there: Presence = ()
         self.complete = False
-        """Whether the block behind them is known not to be there."""
+        """Whether what was not found is known not to be there."""
 
 
 class Lookups:
@@ -38,18 +56,12 @@ class Lookups:
         self._tally = tally
         self._found: dict[str, Found] = {}
 
-    def found(
-        self,
-        request: str,
-        keys: Callable[[], list[bytes]],
-        keys_per_block: int,
-        within: float | None = None,
-    ) -> Found | None:
-        """The answer, or None: not yet. ``keys``: those of each block side by side."""
-        found = self._found.get(request)
+    def found(self, question: Question) -> Found | None:
+        """The answer, or None: not yet."""
+        found = self._found.get(question.request)
         if found is None:
-            found = self._found[request] = Found()
-            self._ask(request, keys(), keys_per_block, found, within)
+            found = self._found[question.request] = Found()
+            self._ask(question._replace(hashes=list(question.hashes)), found)
             found.ready.wait(self._wait_s)
         return found if found.ready.is_set() else None
 
@@ -72,32 +84,50 @@ class Lookups:
         self.forget(request)
         self._cache.finished(request)
 
-    def _ask(
-        self,
-        request: str,
-        keys: list[bytes],
-        keys_per_block: int,
-        found: Found,
-        within: float | None,
-    ) -> None:
-        begin = time.perf_counter()
+    def _ask(self, question: Question, found: Found) -> None:
+        begin, keys = time.perf_counter(), question.keys.of_all(question.hashes)
 
         def done(outcomes: list[Any]) -> None:
-            self._answer(found, outcomes, keys_per_block, begin)
+            self._answer(question, keys, found, outcomes, begin)
 
-        if not self._cache.submit_exists(keys, done, request=request, within=within):
-            self._answer(found, [], keys_per_block, begin)
+        if question.layers.plain:
+            asked = self._cache.submit_exists(
+                keys, done, request=question.request, within=question.within_s
+            )
+        else:
+            # A hit needs few of these keys. The others are not to count as used, nor to be read.
+            asked = self._cache.submit_presence(keys, done)
+        if not asked:
+            done([])
 
-    def _answer(self, found: Found, outcomes: list[Any], keys_per_block: int, begin: float) -> None:
-        hits = next((i for i, there in enumerate(outcomes) if there is not True), len(outcomes))
-        found.blocks = hits // keys_per_block
-        unavailable = not outcomes or any(isinstance(o, P2PKVError) for o in outcomes)
-        found.complete = not unavailable
+    def _answer(
+        self, question: Question, keys: list[bytes], found: Found, outcomes: list[Any], begin: float
+    ) -> None:
+        layers = question.layers
+        if outcomes:
+            found.there = question.keys.presence(len(question.hashes), outcomes)
+            found.tokens = layers.longest_hit(found.there, question.tokens_max)
+            found.full_prefix = layers.full_prefix(found.there)
+        errors = [outcome for outcome in outcomes if isinstance(outcome, P2PKVError)]
+        found.complete = bool(outcomes) and not errors
+        tokens = found.full_prefix if layers.plain else found.tokens
+        if outcomes and not layers.plain:
+            self._count(question, keys, tokens, errors)
         found.ready.set()
+        asked = len(question.hashes) * layers.hash_tokens if outcomes else 0
         self._tally.add(
             lookups=1,
-            lookups_unavailable=int(unavailable),
+            lookups_unavailable=int(not found.complete),
             lookup_seconds=time.perf_counter() - begin,
-            hit_blocks=found.blocks,
-            missed_blocks=len(outcomes) // keys_per_block - found.blocks,
+            hit_blocks=tokens // layers.block_tokens,
+            missed_blocks=asked // layers.block_tokens - tokens // layers.block_tokens,
         )
+
+    def _count(self, question: Question, keys: list[bytes], tokens: int, errors: list[Any]) -> None:
+        """Counts a lookup of several groups by the blocks of the first one."""
+        layers, first = question.layers, question.layers.groups[0]
+        blocks = len(question.hashes) * layers.hash_tokens // first.block_tokens
+        hits = tokens // first.block_tokens
+        outcomes = [True] * hits + [errors[0] if errors else False] * (blocks - hits)
+        step = question.keys.shards(first) * first.block_tokens // layers.name_tokens(first)
+        self._cache.count(outcomes, request=question.request, keys=keys[: blocks * step : step])

@@ -29,6 +29,9 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     """If given: the engine does not start with another one. The log tells it."""
     blocks_per_group: Count = 64
     """Consecutive blocks that lie on one node."""
+    shards_per_block: Annotated[int, Limit(ge=1, le=256)] = 8
+    """A block is cut by KV head into at most so many values. Engines share blocks whatever their
+    tensor parallelism, if that divides the number of values."""
     load_blocks_min: Count = 1
     """Shorter hits are computed instead of loaded."""
     save_generated: bool = True

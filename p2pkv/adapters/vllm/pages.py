@@ -1,8 +1,9 @@
 """The engine's cache as pages of bytes, and the host memory through which they go.
 
-A block has a page in the memory of each layer. A value in the store is the pages of one block, one
-layer after the other. They are gathered into rows of a staging buffer, which is what a GPU needs
-anyway (pinned, one transfer for many blocks), and scattered from there.
+A block has a page in the memory of each layer of its group. A value in the store is one shard of
+those pages (see ``shards``), one layer after the other. Blocks are gathered into rows of a staging
+buffer, each row with its values side by side. A GPU needs that anyway (pinned, one transfer for
+many blocks), and they are scattered from there.
 
 Between host and GPU only whole rows travel. One layer's columns are not contiguous, and torch would
 copy them through pageable memory and wait for each (``aten/src/ATen/native/cuda/Copy.cu``).
@@ -20,17 +21,18 @@ DEVICES = ("cpu", "cuda")
 
 
 class Staging(Protocol):
-    """Rows of host memory, each with room for a block."""
+    """Host memory with room for some blocks, of whichever group of layers."""
 
-    rows: int
-
-    def row(self, index: int) -> memoryview: ...
+    view: memoryview
 
 
 class Pages(Protocol):
-    """Memory of the engine. Any thread may copy, each with a buffer of its own."""
+    """The engine's memory for one group of layers. Any thread may copy, each with a buffer of its
+    own."""
 
     block_bytes: int
+    shards: int
+    """A block is so many values of equal size; 0 if this worker has no layer of the group."""
 
     def now(self) -> Any:
         """A point in time of the device: what was started before is done by then."""
@@ -48,36 +50,28 @@ class TorchStaging:
     def __init__(self, rows: int, row_bytes: int, device: Any) -> None:
         import torch
 
-        self.rows = rows
         pinned = device.type == "cuda"
         self.tensor = torch.zeros(
-            (rows, row_bytes), dtype=torch.uint8, device="cpu", pin_memory=pinned
+            rows * row_bytes, dtype=torch.uint8, device="cpu", pin_memory=pinned
         )
         self.on_device = self.tensor.to(device)
         """The same rows beside the engine's memory; on a CPU, the very same. Taken at the start,
         since later the engine may have left no room."""
-        self._view = memoryview(self.tensor.numpy().reshape(-1))
-        self._row_bytes = row_bytes
-
-    def row(self, index: int) -> memoryview:
-        return self._view[index * self._row_bytes : (index + 1) * self._row_bytes]
+        self.view = memoryview(self.tensor.numpy())
 
 
 class TorchPages:
     """Tensors of torch, in host memory or on a CUDA device."""
 
     def __init__(self, layers: Sequence[Any]) -> None:
-        """``layers``: of each its bytes, (blocks, page)."""
+        """``layers``: of each its bytes, as (blocks, page) or as (blocks, shards, ...)."""
         import torch
 
-        self._layers = list(layers)
-        self.device = self._layers[0].device
-        ends, end = [], 0
-        for layer in self._layers:
-            ends.append((end, end + int(layer.shape[1])))
-            end += int(layer.shape[1])
-        self._columns = ends
-        self.block_bytes = end
+        layers = [layer.unsqueeze(1) if layer.dim() == 2 else layer for layer in layers]
+        self.device = layers[0].device if layers else torch.device("cpu")
+        self.shards = int(layers[0].shape[1]) if layers else 0
+        self.block_bytes = sum(int(layer[0].numel()) for layer in layers)
+        self._layers = _in_wide_numbers(layers)
         self._cuda = self.device.type == "cuda"
         self._stream = torch.cuda.Stream(self.device) if self._cuda else None
 
@@ -98,19 +92,27 @@ class TorchPages:
 
     def gather(self, blocks: Sequence[int], into: TorchStaging, after: Any) -> None:
         with self._copying(blocks, after) as index:
-            rows = into.on_device[: len(blocks)]
-            for layer, (low, high) in zip(self._layers, self._columns, strict=True):
-                rows[:, low:high].copy_(layer.index_select(0, index))
+            size = len(blocks) * self.block_bytes
+            for layer, columns in self._columns(into.on_device[:size], len(blocks)):
+                columns.copy_(layer.index_select(0, index))
             if into.on_device is not into.tensor:
-                into.tensor[: len(blocks)].copy_(rows, non_blocking=True)
+                into.tensor[:size].copy_(into.on_device[:size], non_blocking=True)
 
     def scatter(self, source: TorchStaging, blocks: Sequence[int], after: Any) -> None:
         with self._copying(blocks, after) as index:
-            rows = source.on_device[: len(blocks)]
+            size = len(blocks) * self.block_bytes
             if source.on_device is not source.tensor:
-                rows.copy_(source.tensor[: len(blocks)], non_blocking=True)
-            for layer, (low, high) in zip(self._layers, self._columns, strict=True):
-                layer.index_copy_(0, index, rows[:, low:high])
+                source.on_device[:size].copy_(source.tensor[:size], non_blocking=True)
+            for layer, columns in self._columns(source.on_device[:size], len(blocks)):
+                layer.index_copy_(0, index, columns)
+
+    def _columns(self, memory: Any, blocks: int) -> Iterator[tuple[Any, Any]]:
+        """Yields each layer with its part of the rows, in the layer's shape."""
+        rows, low = memory.view(self._layers[0].dtype).view(blocks, self.shards, -1), 0
+        for layer in self._layers:
+            shape = layer.shape[2:]
+            yield layer, rows[:, :, low : low + shape.numel()].unflatten(2, shape)
+            low += shape.numel()
 
     @contextmanager
     def _copying(self, blocks: Sequence[int], after: Any) -> Iterator[Any]:
@@ -150,13 +152,43 @@ def pages_of(
     ``caches``: tensors whose first dimension is blocks, or an even part of one each. ``page``:
     bytes of a block in each layer. Raises ConfigError for memory in which blocks do not lie whole.
     """
-    layers: dict[tuple[int, int], Any] = {}
+    distinct = _distinct(caches, names)
+    return TorchPages([_bytes_of(name, caches[name], blocks, page[name]) for name in distinct])
+
+
+def pages_by_head(
+    caches: Mapping[str, Any], names: Sequence[str], blocks: int, shards: int
+) -> TorchPages:
+    """The same with the KV heads of each layer in so many shards.
+
+    ``caches``: tensors of (blocks or even parts of them, heads, tokens, numbers).
+    """
+    import torch
+
+    layers = []
+    for name in _distinct(caches, names):
+        cache = caches[name].view(torch.uint8)
+        layer = cache.unflatten(1, (shards, -1)).unflatten(0, (blocks, -1)).transpose(1, 2)
+        layers.append(layer.view(blocks, shards, -1) if layer[0, 0].is_contiguous() else layer)
+    return TorchPages(layers)
+
+
+def _distinct(caches: Mapping[str, Any], names: Sequence[str]) -> list[str]:
+    """Returns the first name of each layer's memory."""
+    first: dict[tuple[int, int], str] = {}
     for name in names:
-        cache = caches[name]
-        layers.setdefault(
-            (cache.data_ptr(), cache.stride(0)), _bytes_of(name, cache, blocks, page[name])
-        )
-    return TorchPages(list(layers.values()))
+        first.setdefault((caches[name].data_ptr(), caches[name].stride(0)), name)
+    return list(first.values())
+
+
+def _in_wide_numbers(layers: Sequence[Any]) -> list[Any]:
+    """torch copies strided memory number by number, which is slow for single bytes."""
+    import torch
+
+    try:
+        return [layer.view(torch.int64) for layer in layers]
+    except RuntimeError:  # some size or offset is no multiple of eight
+        return list(layers)
 
 
 def _bytes_of(name: str, cache: Any, blocks: int, page: int) -> Any:

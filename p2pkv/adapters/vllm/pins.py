@@ -10,6 +10,8 @@ class BlockPool(Protocol):
     """vLLM's. A block that is touched is not used for anything else until it is freed."""
 
     blocks: Sequence[Any]
+    null_block: Any
+    """It stands in a block table where a group of layers keeps nothing."""
 
     def touch(self, blocks: Sequence[Any]) -> None: ...
     def free_blocks(self, ordered_blocks: Any) -> None: ...
@@ -25,7 +27,9 @@ class Pins:
         self._room = int(len(pool.blocks) * share_max)
         self._held: dict[int, tuple[list[int], int]] = {}
         """The blocks of a job, and how many workers are not done with it."""
-        self._blocks: set[int] = set()
+        self._whole: dict[int, int] = {}
+        """The job that saves each full block."""
+        self.null_block: int = pool.null_block.block_id
 
     def __bool__(self) -> bool:
         return bool(self._held)
@@ -36,24 +40,30 @@ class Pins:
         return self._room
 
     def __contains__(self, block: int) -> bool:
-        """Whether it is held, so that it is being saved."""
-        return block in self._blocks
+        """Whether it is full and being saved."""
+        return block in self._whole
 
     @property
     def hold_alone(self) -> bool:
         """True if some block is held by nobody else, so that the end of its save will free it."""
-        return any(self._pool.blocks[block].ref_cnt == 1 for block in self._blocks)
+        held = (block for blocks, _ in self._held.values() for block in blocks)
+        return any(self._pool.blocks[block].ref_cnt == 1 for block in held)
 
     def release_all(self) -> None:
         """No worker reads any of the blocks any more. Later reports of their jobs are ignored."""
         for job in list(self._held):
-            self.done(job, self._workers)
+            self.release(job)
 
-    def take(self, job: int, blocks: list[int]) -> None:
-        """Hold them; no more than there is room for, and none that is held."""
+    def release(self, job: int) -> None:
+        self.done(job, self._workers)
+
+    def take(self, job: int, blocks: list[int], *, whole: bool = True) -> None:
+        """Hold them; no more than there is room for. ``whole``: they are saved as full blocks, and
+        no other job saves them so."""
         self._pool.touch([self._pool.blocks[block] for block in blocks])
         self._held[job] = (blocks, self._workers)
-        self._blocks.update(blocks)
+        if whole:
+            self._whole.update(dict.fromkeys(blocks, job))
         self._room -= len(blocks)
 
     def done(self, job: int, workers: int = 1) -> bool:
@@ -65,7 +75,9 @@ class Pins:
             self._held[job] = (blocks, left - workers)
             return False
         del self._held[job]
-        self._blocks.difference_update(blocks)
+        for block in blocks:
+            if self._whole.get(block) == job:
+                del self._whole[block]
         self._room += len(blocks)
         # The end of a sequence first: what is freed first is evicted first.
         self._pool.free_blocks([self._pool.blocks[block] for block in reversed(blocks)])

@@ -13,17 +13,21 @@ LOG = "vllm.p2pkv"
 
 
 class Run(NamedTuple):
-    """Blocks that have one tag (see ``adapters.keys``)."""
+    """Blocks of one group of layers that have one tag (see ``adapters.keys``)."""
 
     first: bytes
     """Hash of the block that the run starts with, which need not be among those below."""
     hashes: list[bytes]
     blocks: list[int]
     """Where each is in the engine's cache."""
+    group: int = 0
+    """The number of their group of layers."""
+    first_shard: int = 0
+    """Keys count the shards of that group from this number (see ``sequence_keys``)."""
 
 
 class Transfer(NamedTuple):
-    """Consecutive blocks of a request that are loaded, or saved."""
+    """Blocks of a request that are loaded, or saved."""
 
     job: int
     """Its number; those of loads and saves are different ones."""
@@ -33,6 +37,8 @@ class Transfer(NamedTuple):
     """After so long a load is given up, and the rest computed."""
     cost_s: float | None = None
     """What each block of a save has taken to compute."""
+    length: int = 1
+    """How many blocks of the sequence a load spares the engine."""
 
     @property
     def blocks(self) -> list[int]:
@@ -51,11 +57,12 @@ class StepPlan(NamedTuple):
 class WorkerFacts(NamedTuple):
     """What only a worker knows."""
 
-    rank: int
-    """That of its keys: workers that hold the same bytes have the same."""
-    block_bytes: int
+    shards: Sequence[range]
+    """Those that it holds, by the number of the group of layers."""
     layout: str
-    """All that the order of bytes in a block depends on."""
+    """All that the order of bytes in the worker's own blocks depends on."""
+    layout_by_head: str = ""
+    """The same for a shard of KV heads, whatever the parallelism; empty if blocks are not cut."""
 
 
 class SavesDone:
@@ -77,19 +84,3 @@ class SavesDone:
         return SavesDone(
             self.counts + other.counts, self.failed | other.failed, self.loads + other.loads
         )
-
-
-def runs_of(
-    chain: Sequence[bytes], blocks: Sequence[int], start: int, stop: int, group: int
-) -> list[Run]:
-    """Blocks ``start`` to ``stop`` of a sequence, by their runs of ``group`` blocks.
-
-    ``chain`` and ``blocks`` are those of the sequence from its first block on.
-    """
-    runs = []
-    for head in range(start - start % group, stop, group):
-        low, high = max(head, start), min(head + group, stop)
-        runs.append(
-            Run(bytes(chain[head]), list(map(bytes, chain[low:high])), list(blocks[low:high]))
-        )
-    return runs

@@ -5,7 +5,8 @@ the store, and loaded; the rest, which is computed, and saved when it is full. A
 beside the others while it is looked up and loaded. What fails is computed: a load is tried once.
 
 Keys consist of the fingerprint, which follows the engine's weights, and of the names that
-``block_names`` gives to the blocks of a request.
+``block_names`` gives to the blocks of a request. Blocks are counted as those of the sequence;
+``layer_groups`` tells what that means for each group of layers.
 """
 
 from __future__ import annotations
@@ -13,13 +14,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.block_names import BlockNames, Origin
-from p2pkv.adapters.vllm.lookups import Found, Lookups
+from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups, Needed, Presence
+from p2pkv.adapters.vllm.lookups import Found, Lookups, Question
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.pins import Pins
-from p2pkv.adapters.vllm.plans import StepPlan, Transfer, runs_of
+from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
+from p2pkv.adapters.vllm.saving import Saving
+from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 from p2pkv.clock import SECOND_NS
 
 HANDOVER_FIRST_NS = 5_000_000
@@ -46,6 +50,14 @@ class Request(Protocol):
     block_hashes: Sequence[bytes]
     """Of its full blocks, chained."""
     kv_transfer_params: dict[str, Any] | None
+    shared_prefix_boundary: int
+    """vLLM keeps the recurrent states after so many tokens, beside those at the prompt's end."""
+
+
+Tables = Sequence[Sequence[int]]
+"""The engine's blocks of a request from its first on, by the number of the group of layers."""
+State = tuple[int, int, int]
+"""A recurrent state that vLLM keeps: the number of its group, its block, the tokens before it."""
 
 
 class Stored(NamedTuple):
@@ -54,13 +66,16 @@ class Stored(NamedTuple):
     request: Request
     start: int
     keys: list[tuple[bytes, ...]]
-    """For each block those of all ranks."""
+    """For each block those of all shards, in the first group of layers."""
 
 
 class Tracked:
     """What is known of a request that was scheduled."""
 
-    __slots__ = ("gap", "load_blocks", "load_start", "loaded_at", "origin", "request", "saved")
+    __slots__ = (
+        "gap", "last_state", "load_blocks", "load_start", "loaded_at", "origin", "request", "saved",
+        "there",
+    )  # fmt: skip
 
     def __init__(self, request: Request) -> None:
         self.request = request
@@ -70,6 +85,10 @@ class Tracked:
         """Blocks from the start that are in the store, on their way to it, or dropped."""
         self.gap: int | None = None
         """The first that was dropped: a consumer would wait for it in vain."""
+        self.there: Presence = ()
+        """What its lookup has found, which need not be saved."""
+        self.last_state = 0
+        """The tokens before the last recurrent states of its prompt that were found or saved."""
         self.loaded_at = -1
         """How often it had been preempted when it was loaded; -1: never."""
         self.load_start = 0
@@ -98,16 +117,21 @@ class Scheduling:
         self,
         lookups: Lookups,
         options: Options,
-        block_tokens: int,
+        layers: LayerGroups,
+        keys: Callable[[Fingerprint], SequenceKeys],
+        fingerprint: Fingerprint,
+        pins: Pins,
+        names: BlockNames,
         *,
-        reads: bool = True,
         writes: bool = True,
         hands_over: bool = False,
+        alone: bool = True,
         refused: Callable[[str, str], None] = lambda request, digest: None,
         pace: Pace | None = None,
         recomputes: bool = False,
     ) -> None:
-        """``hands_over``: another engine goes on with the requests of this one.
+        """``hands_over``: another engine goes on with the requests of this one. ``alone``: the
+        engine has no other connector.
 
         ``refused`` is told of requests whose producer has another fingerprint. ``recomputes``:
         a load that fails does not fail its request, so one that takes too long may be given up.
@@ -120,15 +144,17 @@ class Scheduling:
         self._declined_blocks = 0
         self._lookups = lookups
         self._options = options
-        self._block = block_tokens
-        self._reads = reads
+        self._layers = layers
+        self._block = layers.block_tokens
         self._writes = writes
         self._hands_over = hands_over
-        self._fingerprint: Fingerprint | None = None
-        self._ranks: list[int] = []
-        self._keys: list[BlockKeys] = []
-        self._names = BlockNames(block_tokens)
-        self._pins: Pins | None = None
+        self._alone = alone
+        self._keys_of = keys
+        self._keys = keys(fingerprint)
+        self._names = names
+        self._pins = pins
+        self._saving: Saving[tuple[Request, int, int]] = Saving(pins)
+        """Each save has its request, and from which block to which."""
         self._tracked: dict[str, Tracked] = {}
         self._own: dict[str, int] = {}
         """Blocks that the engine has of requests that are not allocated yet."""
@@ -137,49 +163,30 @@ class Scheduling:
         had of each, and the tokens that it has together with our load."""
         self._handovers: dict[str, Handover] = {}
         self._loads: list[Transfer] = []
-        self._jobs = 0
-        self._saving: dict[int, tuple[Request, int, int]] = {}
-        """By job, its request and from which block to which."""
         self._in_store: list[tuple[Request, int, int]] = []
         self.saves_dropped_blocks = 0
         """Not saved for want of room, since ``take_dropped``."""
         self._refused = refused
 
-    def begin(
-        self,
-        fingerprint: Fingerprint,
-        ranks: Iterable[int],
-        pins: Pins,
-        names: BlockNames | None = None,
-    ) -> None:
-        """Everything is known: from now on blocks are loaded and saved."""
-        self._ranks = sorted(set(ranks))
-        self._pins = pins
-        self._names = names or self._names
-        self.move_to(fingerprint)
-
     def move_to(self, fingerprint: Fingerprint) -> None:
         """Keys have this fingerprint from now on. What is known of other keys is forgotten."""
-        group = self._options.blocks_per_group
-        self._keys = [BlockKeys(fingerprint, rank, group) for rank in self._ranks]
-        self._fingerprint = fingerprint
+        self._keys = self._keys_of(fingerprint)
         self.forget_stored()
 
     def forget_stored(self) -> None:
         """What was found or saved so far is no longer in the store."""
         self._lookups.forget_all()
-        self._saving.clear()
+        self._saving.forget()
         self._in_store.clear()
 
     def release_blocks(self) -> None:
         """The workers have ended all saves, though no step has brought their reports yet."""
-        if self._pins is not None:
-            self._pins.release_all()
-        self._saving.clear()
+        self._saving.forget()
+        self._pins.release_all()
 
     @property
     def frees_blocks_soon(self) -> bool:
-        return self._pins is not None and self._pins.hold_alone
+        return self._pins.hold_alone
 
     @property
     def busy(self) -> bool:
@@ -188,63 +195,70 @@ class Scheduling:
 
     @property
     def prefix(self) -> str:
-        """That of all keys with this fingerprint; empty before ``begin``."""
-        return self._keys[0].prefix if self._keys else ""
+        """That of all keys with this fingerprint."""
+        return self._keys.prefix
 
     # -- what can be loaded
 
     def queued(self, request: Request) -> None:
         """Its blocks come up from disk while it waits, and those that the engine has are marked."""
-        if self._reads and self._keys and (chain := self._names.of(request)):
-            self._lookups.prefetch(self._keys_of(chain))
+        chain = self._names.of(request)
+        tokens = len(chain) * self._layers.hash_tokens
+        if not self._layers.plain:
+            tokens = self._usable(request, chain)
+        if keys := self._keys.of_hit(chain, tokens):
+            self._lookups.prefetch(keys)
 
     def matched(self, request: Request, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
-        chain = self._names.of(request)
-        usable = min((request.num_tokens - 1) // self._block, len(chain))
-        own = self._own[request.request_id] = computed_tokens // self._block
-        if not self._may_load(request) or own >= usable:
+        name, chain = request.request_id, self._names.of(request)
+        usable = self._usable(request, chain)
+        self._own[name] = computed_tokens // self._block
+        if not self._may_load(request) or computed_tokens >= usable:
             return 0
-        budget = self._budget_s(request, usable - own)
-        found = self._lookups.found(
-            request.request_id, lambda: self._keys_of(chain), len(self._keys), budget
-        )
-        if found is None or self._waits(request, found, min(self._promised(request), usable), now):
+        budget = self._budget_s(request, self._blocks(usable - computed_tokens))
+        found = self._lookups.found(Question(name, self._layers, self._keys, chain, usable, budget))
+        promised = min(self._promised(request), usable // self._block)
+        if found is None or self._waits(request, found, promised, now):
             return None
-        more = min(found.blocks, usable) - own
-        if more < self._options.load_blocks_min:
+        self._ask_for_shared_state(request, found, computed_tokens, usable)
+        more = min(found.tokens, usable) - computed_tokens
+        if more <= 0 or self._blocks(more) < self._options.load_blocks_min:
             return 0
-        pays = budget is None or self.pace.pays(more, now)
-        self._declined[request.request_id] = 0 if pays else more
-        return more * self._block if pays else 0
+        pays = budget is None or self.pace.pays(self._blocks(more), now)
+        self._declined[name] = 0 if pays else self._blocks(more)
+        return more if pays else 0
+
+    def _usable(self, request: Request, chain: Sequence[bytes]) -> int:
+        """Returns the longest hit that the request could have. Its last token must be computed."""
+        tokens = min(request.num_tokens - 1, len(chain) * self._layers.hash_tokens)
+        return tokens - tokens % self._layers.hit_tokens
+
+    def _blocks(self, tokens: int) -> int:
+        return -(-tokens // self._block)
+
+    def _ask_for_shared_state(self, request: Request, found: Found, own: int, usable: int) -> None:
+        """Another prompt began like this one, and no recurrent state was saved where they part.
+        vLLM keeps one there, as it does for prompts that part within its own cache."""
+        shared = min(found.full_prefix, usable)
+        if self._layers.recurrent and self._writes and shared > max(found.tokens, own):
+            request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
 
     def _budget_s(self, request: Request, blocks: int) -> float | None:
         """What a producer hands over is loaded at any speed: its consumer is not to prefill."""
         return None if self._promised(request) else self.pace.budget_s(blocks)
 
     def _may_load(self, request: Request) -> bool:
-        if not self._reads or not self._keys:
-            return False
         if getattr(request, "skip_reading_prefix_cache", False):
             return False  # prompt_logprobs and pooling need each token's output, which no block has
         tracked = self._tracked.get(request.request_id)
         if tracked is not None and tracked.loaded_at == request.num_preemptions:
             return False
         digest = (request.kv_transfer_params or {}).get(FINGERPRINT_PARAM)
-        if digest is not None and digest != self._keys[0].digest:
+        if digest is not None and digest != self._keys.digest:
             self._refused(request.request_id, str(digest))
             return False
         return True
-
-    def _keys_of(self, chain: Sequence[bytes]) -> list[bytes]:
-        """Keys of a sequence, those of all ranks of a block side by side."""
-        hashes = [bytes(block) for block in chain]
-        ranks = [keys.of(hashes) for keys in self._keys]
-        return (
-            ranks[0]
-            if len(ranks) == 1
-            else [k for block in zip(*ranks, strict=True) for k in block]
-        )
 
     @staticmethod
     def _promised(request: Request) -> int:
@@ -255,7 +269,7 @@ class Scheduling:
     def _waits(self, request: Request, found: Found, promised: int, now: int) -> bool:
         """Whether to look up again, and later: the producer is not done."""
         name = request.request_id
-        if found.blocks >= promised or not found.complete:
+        if found.tokens // self._block >= promised or not found.complete:
             return False
         timeout_ns = round(self._options.handover_timeout_s * SECOND_NS)
         handover = self._handovers.setdefault(name, Handover(now, timeout_ns))
@@ -268,50 +282,54 @@ class Scheduling:
 
     # -- blocks were allocated
 
-    def allocated(self, request: Request, blocks: Sequence[int], external_tokens: int) -> None:
-        """The request got these blocks, from its first on; so many tokens are to be loaded."""
+    def allocated(self, request: Request, tables: Tables, external_tokens: int) -> None:
+        """The request got these blocks; so many tokens are to be loaded."""
         name = request.request_id
         tracked = self._tracked.get(name)
         if tracked is None:
             tracked = self._tracked[name] = Tracked(request)
         self._handovers.pop(name, None)
         self._declined_blocks += self._declined.pop(name, 0)
-        own = self._own.pop(name, None)
-        if own is not None:
-            self._admitted.append((tracked, own, own * self._block + external_tokens))
-            tracked.origin, tracked.gap = self._names.admit(request, reuses=own > 0), None
-        if external_tokens and own is not None:
-            self._load(tracked, blocks, own, own + external_tokens // self._block)
-        elif own is not None:
-            tracked.saved = self._stored(name, own)
-        if found := self._lookups.known(name):
-            self._note_stored(request, 0, found.blocks)
+        own, found = self._own.pop(name, None), self._lookups.known(name)
         self._lookups.forget(name)
+        if found is not None:
+            self._note_stored(request, 0, found.full_prefix // self._block)
+        if own is None:
+            return
+        start = own * self._block
+        self._admitted.append((tracked, own, start + external_tokens))
+        # vLLM does not tell of a hit in its own cache that is shorter than a block.
+        reuses = own > 0 or self._layers.hit_tokens < self._block
+        tracked.origin, tracked.gap = self._names.admit(request, reuses=reuses), None
+        tracked.there, tracked.last_state = (found.there, found.tokens) if found else ((), 0)
+        # The engine may have blocks that the store has not, or has no more: they are saved then.
+        tracked.saved = found.tokens // self._block if found and found.complete else own
+        if external_tokens:
+            self._load(tracked, tables, start, start + external_tokens)
 
-    def _stored(self, name: str, own: int) -> int:
-        """Blocks from the start that need not be saved.
-
-        The engine may have blocks that the store has not, or has no more: they are saved then.
-        """
-        found = self._lookups.known(name)
-        return found.blocks if found is not None and found.complete else own
-
-    def _load(self, tracked: Tracked, blocks: Sequence[int], start: int, stop: int) -> None:
-        request = tracked.request
+    def _load(self, tracked: Tracked, tables: Tables, start: int, end: int) -> None:
+        """Loads every block that vLLM has allocated between these tokens, since it takes them all
+        for computed."""
+        request, layers = tracked.request, self._layers
         tracked.loaded_at = request.num_preemptions
-        tracked.load_start = start
-        tracked.load_blocks = list(blocks[start:stop])
-        tracked.saved = stop
+        tracked.saved = end // self._block
         # If its names were lost since the lookup, the load misses and the blocks are computed.
-        chain = [*self._names.of(request), *[NO_NAME] * stop]
-        runs = runs_of(chain, blocks, start, stop, self._options.blocks_per_group)
-        budget = self._budget_s(request, stop - start) if self._recomputes else None
+        chain = [*self._names.of(request), *[NO_NAME] * (end // layers.hash_tokens)]
+        runs: list[Run] = []
+        for group in layers.groups:
+            every = layers.needed(group._replace(skipped=lambda tokens: 0), start, end)
+            runs += self._keys.runs(group, chain, self._held(every, tables[group.number]))
+        length = self._blocks(end - start)
+        budget = self._budget_s(request, length) if self._recomputes else None
         within_s = budget and max(budget, LOAD_MIN_S)
-        self._loads.append(Transfer(self._job(), request.request_id, runs, within_s))
+        load = Transfer(self._saving.job(), request.request_id, runs, within_s, length=length)
+        tracked.load_start, tracked.load_blocks = start // self._block, load.blocks
+        self._loads.append(load)
 
-    def _job(self) -> int:
-        self._jobs += 1
-        return self._jobs
+    def _held(self, blocks: Iterable[Needed], table: Sequence[int]) -> list[tuple[Needed, int]]:
+        """Returns those of the blocks that the engine has in a table, each with its id."""
+        ids = ((block, table[block.position]) for block in blocks if block.position < len(table))
+        return [pair for pair in ids if pair[1] != self._pins.null_block]
 
     # -- a step
 
@@ -330,75 +348,136 @@ class Scheduling:
                 self._prefills.setdefault(name, (request, request.num_tokens, blocks, now))
 
     def plan(
-        self, scheduled: Mapping[str, int], blocks_of: Callable[[str], Sequence[int] | None]
+        self,
+        scheduled: Mapping[str, int],
+        tables_of: Callable[[str], Tables | None],
+        states: Mapping[str, Sequence[State]] | None = None,
     ) -> StepPlan:
-        """What is to be done in a step that computes so many tokens of each request."""
+        """What is to be done in a step that computes so many tokens of each request, and at whose
+        end vLLM has these recurrent ``states``."""
         loads, self._loads = self._loads, []
         self._distrust_foreign_blocks()
-        saves = []
-        if self._writes and self._pins is not None:
+        self._saving.begin_step()
+        if self._writes:
+            for name, offered in (states or {}).items():
+                self._save_states(name, offered, tables_of)
             for name, tokens in scheduled.items():
-                save = self._save(name, tokens, blocks_of)
-                if save is not None:
-                    saves.append(save)
-        return StepPlan(self._fingerprint, loads, saves)
+                self._save_blocks(name, tokens, tables_of)
+        return StepPlan(self._keys.fingerprint, loads, self._saving.of_step())
 
     def _distrust_foreign_blocks(self) -> None:
         """A request that starts with more tokens than we know of has them from another member of a
         MultiConnector."""
         admitted, self._admitted = self._admitted, []
+        if self._alone:
+            return
+        hashes = self._block // self._layers.hash_tokens
+        unseen = self._layers.hit_tokens < self._block
         for tracked, own, tokens in admitted:
             if tracked.request.num_computed_tokens > tokens:
-                self._names.foreign_load(tracked.request, own)
+                self._names.foreign_load(tracked.request, own * hashes)
                 tracked.origin = None
         for tracked, own, _ in admitted:
-            if self._names.builds_on_foreign(tracked.request, own):
+            if self._names.builds_on_foreign(tracked.request, (own + unseen) * hashes):
                 tracked.origin = None
 
-    def _save(
-        self, name: str, tokens: int, blocks_of: Callable[[str], Sequence[int] | None]
-    ) -> Transfer | None:
-        """What is full after this step and was not before."""
-        tracked = self._tracked.get(name)
-        if tracked is None:
-            return None
-        request, start = tracked.request, tracked.saved
-        full = (request.num_computed_tokens + tokens) // self._block
-        if not self._options.save_generated:
-            full = min(full, request.num_prompt_tokens // self._block)
-        full = min(full, len(request.block_hashes))
-        if full <= start:
-            return None
+    def _savable(self, tracked: Tracked) -> tuple[Sequence[bytes], int]:
+        """Returns the request's hashes, and the tokens up to which its blocks may be saved."""
+        request = tracked.request
         if tracked.origin != self._names.origin(request):
             tracked.origin = None
-            return None
-        chain, blocks = self._names.of(request), blocks_of(name) or ()
-        full = min(full, len(chain))
-        if full <= start:
-            return None
-        tracked.saved = full
-        return self._hold(tracked, chain, blocks, start, min(full, len(blocks)))
+            return (), 0
+        chain = self._names.of(request)
+        tokens = len(chain) * self._layers.hash_tokens
+        if not self._options.save_generated:
+            tokens = min(tokens, request.num_prompt_tokens)
+        return chain, tokens
 
-    def _hold(
-        self, tracked: Tracked, chain: Sequence[bytes], blocks: Sequence[int], start: int, full: int
-    ) -> Transfer | None:
-        assert self._pins is not None
-        request = tracked.request
-        while start < full and blocks[start] in self._pins:
-            start += 1  # on behalf of another request that begins alike
-        stop = min(full, start + self._pins.room)
+    def _unsaved(
+        self, tracked: Tracked, group: LayerGroup, blocks: Iterable[tuple[Needed, int]]
+    ) -> list[tuple[Needed, int]]:
+        """Leaves out the blocks that the request's lookup has found."""
+        there = tracked.there[self._layers.groups.index(group)] if tracked.there else ()
+        return [pair for pair in blocks if pair[0].name >= len(there) or not there[pair[0].name]]
+
+    def _save_blocks(
+        self, name: str, tokens: int, tables_of: Callable[[str], Tables | None]
+    ) -> None:
+        """Saves the blocks of attention that are full after this step and were not before."""
+        tracked = self._tracked.get(name)
+        if tracked is None:
+            return
+        start, full = tracked.saved, (tracked.request.num_computed_tokens + tokens) // self._block
+        if full <= start:
+            return
+        (chain, savable), tables = self._savable(tracked), tables_of(name)
+        full = min(full, savable // self._block)
+        if full <= start or not tables:
+            return
+        tracked.saved = full
+        wanted = {}
+        for group in self._layers.groups:
+            if group.kind is not Kind.RECURRENT:
+                useful = self._layers.useful(group, start * self._block, full * self._block)
+                blocks = self._unsaved(tracked, group, self._held(useful, tables[group.number]))
+                # A block that is held is being saved for another request that begins alike.
+                wanted[group] = [pair for pair in blocks if pair[1] not in self._pins]
+        stop = self._room_for(wanted, full)
         self.saves_dropped_blocks += full - stop
         if stop < full and tracked.gap is None:
             tracked.gap = stop
-        if stop <= start:
-            return None
-        group = self._options.blocks_per_group
-        job = self._job()
-        runs = runs_of(chain, blocks, start, stop, group)
-        save = Transfer(job, request.request_id, runs, cost_s=self.pace.cost_s(0))
-        self._pins.take(job, save.blocks)
-        self._saving[job] = request, start, stop
-        return save
+        runs: list[Run] = []
+        for group, blocks in wanted.items():
+            end = stop * self._block // group.block_tokens
+            runs += self._keys.runs(group, chain, [b for b in blocks if b[0].position < end])
+        if runs:
+            save = Transfer(self._saving.job(), name, runs, cost_s=self.pace.cost_s(0))
+            self._saving.add(save, (tracked.request, start, stop))
+
+    def _room_for(
+        self, wanted: Mapping[LayerGroup, Sequence[tuple[Needed, int]]], full: int
+    ) -> int:
+        """Returns up to which block of the sequence the wanted blocks may be held."""
+        if sum(map(len, wanted.values())) <= self._pins.room:
+            return full
+        places = sorted(
+            block.position * group.block_tokens // self._block
+            for group, blocks in wanted.items()
+            for block, _ in blocks
+        )
+        return places[self._pins.room]
+
+    def _save_states(
+        self, name: str, states: Sequence[State], tables_of: Callable[[str], Tables | None]
+    ) -> None:
+        """Saves recurrent states. Where they lie within a block, a hit that ends there needs the
+        start of that block in the groups of attention too."""
+        tracked, layers = self._tracked.get(name), self._layers
+        if tracked is None:
+            return
+        (chain, savable), tables = self._savable(tracked), tables_of(name)
+        for end in sorted({tokens for _, _, tokens in states}):
+            if end > savable or end % layers.hit_tokens or not tables:
+                continue
+            offered = {number: block for number, block, tokens in states if tokens == end}
+            runs: list[Run] = []
+            for group in layers.groups:
+                if group.kind is not Kind.RECURRENT:
+                    begun = layers.needed(group, end - end % self._block, end)
+                    blocks = self._held(begun, tables[group.number])
+                elif group.number in offered:
+                    blocks = [(layers.needed(group, 0, end)[-1], offered[group.number])]
+                else:
+                    continue
+                runs += self._keys.runs(group, chain, self._unsaved(tracked, group, blocks))
+            save = Transfer(self._saving.job(), name, runs, cost_s=self.pace.cost_s(0))
+            if len(save.blocks) > self._pins.room:
+                self.saves_dropped_blocks += 1
+                continue
+            if runs:
+                self._saving.add_after_step(save)
+            if end < tracked.request.num_prompt_tokens:
+                tracked.last_state = max(tracked.last_state, end)
 
     def take_declined(self) -> int:
         """Blocks that were found and not worth loading, since the last call."""
@@ -415,11 +494,8 @@ class Scheduling:
         self, failed: Iterable[int], saves: Mapping[int, int], unsaved: Iterable[int] = ()
     ) -> None:
         """Blocks that could not be loaded; how many workers ended each save; saves that failed."""
-        for job in unsaved:
-            self._saving.pop(job, None)
-        for job, workers in saves.items():
-            if self._pins is not None and self._pins.done(job, workers) and job in self._saving:
-                self._note_stored(*self._saving.pop(job))
+        for note in self._saving.ended(saves, unsaved):
+            self._note_stored(*note)
         failed = set(failed)
         if failed:
             for tracked in self._tracked.values():
@@ -427,10 +503,14 @@ class Scheduling:
 
     @staticmethod
     def _load_failed(tracked: Tracked, failed: set[int]) -> None:
-        """From the first that failed on, its blocks are computed, so they are saved again."""
+        """From the first that failed on, its blocks are computed, so they are saved again.
+
+        Only a model with one group of full attention keeps the start of a load. With any other,
+        vLLM admits the request anew.
+        """
         for i, block in enumerate(tracked.load_blocks):
             if block in failed:
-                tracked.saved = min(tracked.saved, tracked.load_start + i)
+                tracked.saved, tracked.there = min(tracked.saved, tracked.load_start + i), ()
                 return
 
     def _note_stored(self, request: Request, start: int, stop: int) -> None:
@@ -440,14 +520,14 @@ class Scheduling:
     def take_stored(self) -> list[Stored]:
         """For routers: what was found, or saved by all ranks, since the last call."""
         noted, self._in_store = self._in_store, []
-        stored = []
+        stored, first = [], self._layers.groups[0]
         for request, start, stop in noted:
             chain = self._names.of(request)
             if request.request_id not in self._tracked:
                 self._names.finished(request.request_id)
             if start < stop <= len(chain):
-                ranks = [keys.of(chain, start, stop) for keys in self._keys]
-                stored.append(Stored(request, start, list(zip(*ranks, strict=True))))
+                keys = [iter(self._keys.of(first, chain, start, stop))] * self._keys.shards(first)
+                stored.append(Stored(request, start, list(zip(*keys, strict=True))))
         return stored
 
     def finished(self, request: Request) -> dict[str, Any] | None:
@@ -459,7 +539,10 @@ class Scheduling:
         self._declined.pop(name, None)
         self._lookups.finished(name)
         self._names.finished(name)
-        if not self._hands_over or tracked is None or not self._keys:
+        if not self._hands_over or tracked is None:
             return None
         blocks = tracked.saved if tracked.gap is None else tracked.gap
-        return {FINGERPRINT_PARAM: self._keys[0].digest, BLOCKS_PARAM: blocks}
+        if self._layers.recurrent:
+            last = tracked.last_state // self._block
+            blocks = last if last <= blocks else 0
+        return {FINGERPRINT_PARAM: self._keys.digest, BLOCKS_PARAM: blocks}

@@ -21,14 +21,15 @@ def layer_specs(group: Any) -> dict[str, Any]:
     return {name: by_layer.get(name, group.kv_cache_spec) for name in group.layer_names}
 
 
-def other_kinds(group: Any) -> set[str]:
-    """Returns the names of the kinds of layers in a group that are not full attention."""
+def kind_names(group: Any) -> set[str]:
+    """Returns vLLM's names for the kinds of layers in a group. All full attention has one name."""
     manager = getattr(group, "manager_cls", None)
     kinds = {manager} if manager else set(map(type, layer_specs(group).values()))
     return {
-        kind.__name__.removesuffix("Spec").removesuffix("Manager")
+        "FullAttention"
+        if any(base.__name__ in FULL_ATTENTION for base in kind.__mro__)
+        else kind.__name__.removesuffix("Spec").removesuffix("Manager")
         for kind in kinds
-        if not any(base.__name__ in FULL_ATTENTION for base in kind.__mro__)
     }
 
 

@@ -11,8 +11,9 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import groupby
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, backlog_limits
@@ -20,12 +21,55 @@ from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.pages import Pages, Staging
-from p2pkv.adapters.vllm.plans import LOG, SavesDone, StepPlan, Transfer
+from p2pkv.adapters.vllm.plans import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.errors import P2PKVError
 
 log = logs.logger(LOG)
+
+
+class GroupMemory(NamedTuple):
+    """What a worker holds of one group of layers."""
+
+    pages: Pages
+    first_shard: int
+    writer: bool = True
+    """False if another worker has the same bytes, and saves them."""
+
+
+class Piece(NamedTuple):
+    """As many blocks of one group as a buffer holds."""
+
+    memory: GroupMemory
+    blocks: list[int]
+    keys: list[bytes]
+    """Those of each block's shards, side by side."""
+
+    def values(self, buffer: Staging) -> list[memoryview]:
+        size = self.memory.pages.block_bytes // self.memory.pages.shards
+        return [buffer.view[i * size : (i + 1) * size] for i in range(len(self.keys))]
+
+
+class WorkerKeys:
+    """The keys of one fingerprint. Any thread may ask."""
+
+    def __init__(self, fingerprint: Fingerprint, blocks_per_run: int) -> None:
+        self.fingerprint = fingerprint
+        self._blocks_per_run = blocks_per_run
+        self._of_shard: dict[int, BlockKeys] = {}
+
+    def of(self, run: Run, memory: GroupMemory) -> list[bytes]:
+        """Returns the keys of this worker's shards of a run, those of a block side by side."""
+        first = run.first_shard + memory.first_shard
+        shards = range(first, first + memory.pages.shards)
+        keys = [self._keys(shard).of_group(run.first, run.hashes) for shard in shards]
+        return [key for block in zip(*keys, strict=True) for key in block]
+
+    def _keys(self, shard: int) -> BlockKeys:
+        if shard not in self._of_shard:
+            self._of_shard[shard] = BlockKeys(self.fingerprint, shard, self._blocks_per_run)
+        return self._of_shard[shard]
 
 
 class Buffers:
@@ -53,25 +97,24 @@ class Working:
         self,
         cache: Cache,
         pages: Pages,
-        rank: int,
+        first_shard: int,
         options: Options,
         tally: Tally,
         *,
         writer: bool = True,
+        more_groups: Sequence[GroupMemory] = (),
     ) -> None:
-        """``writer``: not if another worker has the same bytes, and saves them."""
+        """``pages``, ``first_shard`` and ``writer`` are the GroupMemory of vLLM's first group of
+        layers, which for many models is the only one."""
         self._cache = cache
         self._notices = Notices(log)
-        self._pages = pages
-        self._rank = rank
+        self._groups = [GroupMemory(pages, first_shard, writer), *more_groups]
+        self._largest = max((group.pages for group in self._groups), key=lambda p: p.block_bytes)
         self._options = options
         self._tally = tally
-        self._writer = writer
-        self._keys: BlockKeys | None = None
-        self._fingerprint: Fingerprint | None = None
+        self._keys: WorkerKeys | None = None
         self._lock = threading.Lock()
-        self._finished: set[str] = set()
-        self._failed: set[int] = set()
+        self._finished: dict[str, Sequence[int]] = {}
         self._saved = SavesDone({})
         threads = cache.config.threads
         # Engine memory bounds what waits, so jobs are given no size.
@@ -79,42 +122,58 @@ class Working:
         self._loads = Workers("p2pkv-vllm-loads", threads, limits)
         self._saves = Workers("p2pkv-vllm-saves", threads, limits)
         each = options.staging_bytes // (2 * threads)
-        self._load_buffers = Buffers(pages, threads, each)
-        self._save_buffers = Buffers(pages, threads if writer else 0, each)
+        self._load_buffers = Buffers(self._largest, threads, each)
+        writes = any(group.writer for group in self._groups)
+        self._save_buffers = Buffers(self._largest, threads if writes else 0, each)
 
     # -- a step
 
     def start_loads(self, plan: StepPlan) -> None:
         """Load what is planned, beside the engine."""
         if plan.loads:
-            keys, now = self._keys_for(plan), self._pages.now()
+            keys, now = self._keys_for(plan), self._largest.now()
             for load in plan.loads:
                 self._start_load(keys, load, now)
 
     def start_saves(self, plan: StepPlan) -> None:
         """Save what is planned; its blocks are complete."""
         if plan.saves:
-            keys, now = self._keys_for(plan), self._pages.now()
+            keys, now = self._keys_for(plan), self._largest.now()
             for save in plan.saves:
                 self._start_save(keys, save, now)
 
-    def _keys_for(self, plan: StepPlan) -> BlockKeys:
-        if self._keys is None or plan.fingerprint != self._fingerprint:
+    def _keys_for(self, plan: StepPlan) -> WorkerKeys:
+        if self._keys is None or plan.fingerprint != self._keys.fingerprint:
             assert plan.fingerprint is not None
-            self._keys = BlockKeys(plan.fingerprint, self._rank, self._options.blocks_per_group)
-            self._fingerprint = plan.fingerprint
-            self._cache.usage.count_as(plan.fingerprint, tokens=self._writer)
+            self._keys = WorkerKeys(plan.fingerprint, self._options.blocks_per_group)
+            self._cache.usage.count_as(plan.fingerprint, tokens=self._groups[0].writer)
         return self._keys
+
+    def _pieces(self, keys: WorkerKeys, runs: Sequence[Run], buffer: Staging) -> Iterator[Piece]:
+        for number, of_group in groupby(runs, lambda run: run.group):
+            memory, own = self._groups[number], list(of_group)
+            if not (shards := memory.pages.shards):
+                continue
+            blocks = [block for run in own for block in run.blocks]
+            names = [key for run in own for key in keys.of(run, memory)]
+            rows = buffer.view.nbytes // memory.pages.block_bytes
+            for low in range(0, len(blocks), rows):
+                high = low + rows
+                yield Piece(memory, blocks[low:high], names[low * shards : high * shards])
+
+    def _blocks(self, runs: Sequence[Run]) -> list[int]:
+        """Returns those of which this worker holds something."""
+        return [b for run in runs if self._groups[run.group].pages.shards for b in run.blocks]
 
     # -- loads
 
-    def _start_load(self, keys: BlockKeys, load: Transfer, now: Any) -> None:
-        blocks = load.blocks
+    def _start_load(self, keys: WorkerKeys, load: Transfer, now: Any) -> None:
+        blocks = self._blocks(load.runs)
 
         def run() -> None:
             loaded = 0
             try:
-                loaded = self._load(_names(keys, load), blocks, now, load.within_s)
+                loaded = self._load(keys, load, now)
             finally:
                 self._load_ended(load.request, blocks[loaded:])
 
@@ -125,84 +184,81 @@ class Working:
         if not self._loads.submit(Job(run, drop), 0):
             drop("too many were waiting")
 
-    def _load(
-        self, names: Sequence[bytes], blocks: Sequence[int], now: Any, within_s: float | None
-    ) -> int:
+    def _load(self, keys: WorkerKeys, load: Transfer, now: Any) -> int:
         """How many blocks came, without a gap."""
-        begin, done = time.perf_counter(), 0
+        begin, done, size = time.perf_counter(), 0, 0
         with self._load_buffers.lent() as buffer:
-            for low in range(0, len(names), buffer.rows):
-                part = names[low : low + buffer.rows]
-                rows = [buffer.row(i) for i in range(len(part))]
-                left = within_s and max(0.001, begin + within_s - time.perf_counter())
-                came = self._came(self._cache.load(part, rows, within=left))
+            for piece in self._pieces(keys, load.runs, buffer):
+                pages, values = piece.memory.pages, piece.values(buffer)
+                left = load.within_s and max(0.001, begin + load.within_s - time.perf_counter())
+                outcomes = self._cache.load(piece.keys, values, within=left)
+                came = self._came(outcomes, values[0].nbytes) // pages.shards
                 if came:
-                    self._pages.scatter(buffer, blocks[low : low + came], now)
-                done += came
-                if came < len(part):
+                    pages.scatter(buffer, piece.blocks[:came], now)
+                done, size = done + came, size + came * pages.block_bytes
+                if came < len(piece.blocks):
                     break
-        size, seconds = self._pages.block_bytes, time.perf_counter() - begin
-        self._tally.add(loaded_blocks=done, loaded_bytes=done * size, load_seconds=seconds)
+        seconds = time.perf_counter() - begin
+        self._tally.add(loaded_blocks=done, loaded_bytes=size, load_seconds=seconds)
+        asked = sum(len(r.blocks) * self._groups[r.group].pages.block_bytes for r in load.runs)
         with self._lock:
-            self._saved.loads.append((len(names), len(names) * size, seconds))
+            self._saved.loads.append((load.length, asked, seconds))
         return done
 
-    def _came(self, outcomes: Sequence[Any]) -> int:
+    def _came(self, outcomes: Sequence[Any], size: int) -> int:
         """How many values came whole before the first that did not."""
-        size = self._pages.block_bytes
         self._notices.tell_loads(outcomes, [size] * len(outcomes))
         return next((i for i, outcome in enumerate(outcomes) if outcome != size), len(outcomes))
 
     def _load_ended(self, request: str, failed: Sequence[int]) -> None:
         self._tally.add(load_failed_blocks=len(failed))
         with self._lock:
-            self._failed.update(failed)
-            self._finished.add(request)
+            self._finished[request] = failed
 
     # -- saves
 
-    def _start_save(self, keys: BlockKeys, save: Transfer, now: Any) -> None:
-        if not self._writer:
+    def _start_save(self, keys: WorkerKeys, save: Transfer, now: Any) -> None:
+        save = save._replace(runs=[run for run in save.runs if self._groups[run.group].writer])
+        blocks = len(self._blocks(save.runs))
+        if not blocks:
             self._save_ended(save.job, 0)
             return
-        blocks = save.blocks
 
         def run() -> None:
-            failed = len(blocks)
+            failed = blocks
             try:
-                failed = self._save(_names(keys, save), blocks, now, save.cost_s)
+                failed = self._save(keys, save, now)
             finally:
                 self._save_ended(save.job, failed)
 
         def drop(why: str) -> None:
             self._notices.tell_dropped("save", why)
-            self._cache.usage.add("dropped", len(blocks), 0 if self._rank else len(blocks))
-            self._save_ended(save.job, len(blocks))
+            names = [key for run in save.runs for key in keys.of(run, self._groups[run.group])]
+            self._cache.usage.count(names, dropped=len(names))
+            self._save_ended(save.job, blocks)
 
         if not self._saves.submit(Job(run, drop), 0):
             drop("too many were waiting")
 
-    def _save(
-        self, names: Sequence[bytes], blocks: Sequence[int], now: Any, cost_s: float | None
-    ) -> int:
+    def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
         """How many blocks were not stored."""
-        begin, failed = time.perf_counter(), 0
+        begin, saved, size, failed = time.perf_counter(), 0, 0, 0
         with self._save_buffers.lent() as buffer:
-            for low in range(0, len(names), buffer.rows):
-                part = names[low : low + buffer.rows]
-                self._pages.gather(blocks[low : low + len(part)], buffer, now)
-                rows = [buffer.row(i) for i in range(len(part))]
+            for piece in self._pieces(keys, save.runs, buffer):
+                pages = piece.memory.pages
+                pages.gather(piece.blocks, buffer, now)
                 outcomes = self._cache.store(
-                    part, rows, ttl=self._options.ttl_s, write_once=True, cost=cost_s
-                )
+                    piece.keys, piece.values(buffer), ttl=self._options.ttl_s, write_once=True,
+                    cost=save.cost_s and save.cost_s / pages.shards,
+                )  # fmt: skip
                 self._notices.tell_outcomes("save", outcomes)
-                failed += sum(isinstance(o, P2PKVError) or not o for o in outcomes)
-        saved = len(names) - failed
-        self._tally.add(
-            saved_blocks=saved,
-            saved_bytes=saved * self._pages.block_bytes,
-            save_seconds=time.perf_counter() - begin,
-        )
+                bad = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
+                lost = len({i // pages.shards for i in bad})
+                stored = len(piece.blocks) - lost
+                saved, failed = saved + stored, failed + lost
+                size += stored * pages.block_bytes
+        seconds = time.perf_counter() - begin
+        self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
         return failed
 
     def _save_ended(self, job: int, failed: int) -> None:
@@ -214,17 +270,12 @@ class Working:
 
     # -- what became of it
 
-    def take_finished(self) -> set[str]:
-        """Requests whose load has ended since the last call. To be asked before ``take_failed``."""
+    def take_finished(self) -> dict[str, Sequence[int]]:
+        """Returns the requests whose load has ended since the last call, each with the blocks that
+        were not loaded."""
         with self._lock:
-            finished, self._finished = self._finished, set()
+            finished, self._finished = self._finished, {}
         return finished
-
-    def take_failed(self) -> set[int]:
-        """Blocks that were not loaded."""
-        with self._lock:
-            failed, self._failed = self._failed, set()
-        return failed
 
     def take_saved(self) -> SavesDone | None:
         """Saves that are done with."""
@@ -249,7 +300,3 @@ class Working:
         self.flush(timeout_s)
         for workers in (self._loads, self._saves):
             workers.close(max(0.0, end - time.monotonic()))
-
-
-def _names(keys: BlockKeys, transfer: Transfer) -> list[bytes]:
-    return [name for run in transfer.runs for name in keys.of_group(run.first, run.hashes)]

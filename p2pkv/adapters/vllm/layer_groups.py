@@ -1,0 +1,132 @@
+"""Which blocks each group of a model's layers needs in order to continue a sequence. Pure.
+
+vLLM puts layers of one kind into groups, and each group has blocks of its own. Full attention needs
+every block of a prefix, a sliding window only the blocks of its last window, and a recurrent layer
+the one state at the prefix's end. A hit is the longest prefix that all groups can continue from.
+
+A block is named by the hash of all tokens up to its end. A hit may also end within a block, if vLLM
+hashes more finely than it allocates; that block is then named by the hash at the hit's end.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+
+class Kind(enum.Enum):
+    FULL = "full attention"
+    LOCAL = "a sliding window, or chunked attention"
+    RECURRENT = "a recurrent state"
+
+
+class LayerGroup(NamedTuple):
+    """One of vLLM's KV cache groups."""
+
+    number: int
+    """Its place among the block tables of a request."""
+    kind: Kind
+    block_tokens: int
+    skipped: Callable[[int], int] = lambda tokens: 0
+    """Gives how many of so many computed tokens, from the first on, the next one does not read."""
+
+
+class Needed(NamedTuple):
+    """One block of a group."""
+
+    name: int
+    """Its place among the group's names (see ``LayerGroups.names``)."""
+    position: int
+    """Its place in the group's block table."""
+
+
+Presence = Sequence[Sequence[bool]]
+"""Tells for each group, and each of its names, whether the store has that block."""
+
+
+class LayerGroups:
+    """``hash_tokens``: the tokens that each of vLLM's hashes adds. ``hit_tokens``: hits end at
+    multiples of this; by default where a block of every group ends."""
+
+    def __init__(
+        self, groups: Sequence[LayerGroup], hash_tokens: int, hit_tokens: int | None = None
+    ) -> None:
+        self.groups = sorted(groups, key=lambda group: group.kind is not Kind.FULL)
+        """Those of full attention come first."""
+        self.hash_tokens = hash_tokens
+        self.block_tokens = math.lcm(*(group.block_tokens for group in groups))
+        """A *block of the sequence* has so many tokens: whole blocks of every group."""
+        self.hit_tokens = hit_tokens or self.block_tokens
+        self.recurrent = any(group.kind is Kind.RECURRENT for group in groups)
+        self.plain = len(groups) == 1 and groups[0].kind is Kind.FULL
+        """True if a prefix of a hit is a hit too, and vLLM can keep the start of a failed load."""
+
+    def describe(self) -> str:
+        """Returns all that the names and keys of the groups' blocks depend on."""
+        groups = " ".join(f"{g.number}:{g.kind.name}/{g.block_tokens}" for g in self.groups)
+        return f"{groups}, hashes of {self.hash_tokens}, hits of {self.hit_tokens}"
+
+    def name_tokens(self, group: LayerGroup) -> int:
+        """Returns the tokens between two names of the group."""
+        return min(group.block_tokens, self.hit_tokens)
+
+    def names(self, group: LayerGroup, hashes: Sequence[bytes]) -> Sequence[bytes]:
+        """Returns those of a sequence's hashes that can name a block of the group."""
+        step = self.name_tokens(group) // self.hash_tokens
+        return hashes if step == 1 else hashes[step - 1 :: step]
+
+    def needed(self, group: LayerGroup, start: int, end: int) -> list[Needed]:
+        """Returns the blocks that continue a sequence at ``end`` tokens, apart from those that lie
+        before ``start``, which must be the end of a block."""
+        size, step = group.block_tokens, self.name_tokens(group)
+        positions = range(max(start, group.skipped(end)) // size, -(-end // size))
+        return [Needed(min((i + 1) * size, end) // step - 1, i) for i in positions]
+
+    def useful(self, group: LayerGroup, start: int, end: int) -> Iterator[Needed]:
+        """Yields the blocks between two ends of blocks of the sequence that some hit can need."""
+        step = end - start if group.kind is Kind.FULL else self.block_tokens
+        for low in range(start, end, step or 1):
+            yield from self.needed(group, low, low + step)
+
+    def full_prefix(self, there: Presence) -> int:
+        """Returns how far all groups of full attention have their blocks without a gap, in tokens
+        of whole blocks of the sequence. A model without full attention has no such prefix."""
+        ends = [
+            _leading(self._of_whole_blocks(group, names)) * group.block_tokens
+            for group, names in zip(self.groups, there, strict=True)
+            if group.kind is Kind.FULL
+        ]
+        return min(ends, default=0) // self.block_tokens * self.block_tokens
+
+    def longest_hit(self, there: Presence, limit: int) -> int:
+        """Returns the most tokens, up to ``limit``, from which all groups can continue."""
+        if self.groups[0].kind is Kind.FULL:
+            limit = min(limit, self.full_prefix(there) + self.block_tokens - 1)
+        rows = [
+            (group, names, [0, *accumulate(self._of_whole_blocks(group, names))])
+            for group, names in zip(self.groups, there, strict=True)
+        ]
+        limit = min(limit, *((len(n) + 1) * self.name_tokens(g) - 1 for g, n, _ in rows))
+        ends = range(limit - limit % self.hit_tokens, 0, -self.hit_tokens)
+        return next((end for end in ends if all(self._continues(*row, end) for row in rows)), 0)
+
+    def _continues(
+        self, group: LayerGroup, there: Sequence[bool], counts: Sequence[int], end: int
+    ) -> bool:
+        """``counts[i]``: how many of the group's first ``i`` blocks the store has."""
+        first = group.skipped(end) // group.block_tokens
+        whole, rest = divmod(end, group.block_tokens)
+        if rest and not there[end // self.name_tokens(group) - 1]:
+            return False
+        return counts[whole] - counts[first] == whole - first
+
+    def _of_whole_blocks(self, group: LayerGroup, there: Sequence[bool]) -> Sequence[bool]:
+        step = group.block_tokens // self.name_tokens(group)
+        return there[step - 1 :: step]
+
+
+def _leading(there: Sequence[bool]) -> int:
+    return there.index(False) if False in there else len(there)

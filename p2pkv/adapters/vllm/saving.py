@@ -1,0 +1,67 @@
+"""The saves that the scheduler has planned, from their plan until all workers have ended them.
+
+Pure. The engine's blocks are held for as long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import count
+from typing import Generic, TypeVar
+
+from p2pkv.adapters.vllm.pins import Pins
+from p2pkv.adapters.vllm.plans import Transfer
+
+Note = TypeVar("Note")
+
+
+class Saving(Generic[Note]):
+    """A save's ``Note`` is given back once all workers have stored all of it."""
+
+    def __init__(self, pins: Pins) -> None:
+        self.pins = pins
+        self._jobs: Iterator[int] = count(1)
+        self._notes: dict[int, Note] = {}
+        self._now: list[Transfer] = []
+        self._later: list[Transfer] = []
+
+    def job(self) -> int:
+        """Returns a number that no load or save has had."""
+        return next(self._jobs)
+
+    def add(self, save: Transfer, note: Note) -> None:
+        """Plans a save of whole blocks, which begins when this step has computed them."""
+        self.pins.take(save.job, save.blocks)
+        self._notes[save.job] = note
+        self._now.append(save)
+
+    def add_after_step(self, save: Transfer) -> None:
+        """Plans a save that begins with the next step.
+
+        vLLM may write a recurrent state to its block only after it has sampled, which is later
+        than its call to save.
+        """
+        self.pins.take(save.job, save.blocks, whole=False)
+        self._later.append(save)
+
+    def begin_step(self) -> None:
+        self._now, self._later = self._later, []
+
+    def of_step(self) -> list[Transfer]:
+        saves, self._now = self._now, []
+        return saves
+
+    def ended(self, saves: Mapping[int, int], failed: Iterable[int]) -> list[Note]:
+        """``saves``: how many workers have ended each. Returns the notes of those now stored."""
+        for job in failed:
+            self._notes.pop(job, None)
+        done = [job for job, workers in saves.items() if self.pins.done(job, workers)]
+        return [self._notes.pop(job) for job in done if job in self._notes]
+
+    def forget(self) -> None:
+        """The keys have changed, or were deleted. Saves that no worker knows of are given up, since
+        they would be stored under the keys of the next plan."""
+        self._notes.clear()
+        for save in (*self._now, *self._later):
+            self.pins.release(save.job)
+        self._now, self._later = [], []

@@ -1,0 +1,49 @@
+"""How the blocks of a group of layers are cut by KV head. Pure.
+
+Tensor parallelism gives each rank a range of a layer's KV heads, or a copy of one head if there are
+more ranks than heads. If a block is stored as one value for each of a fixed number of ranges, the
+*shards*, every rank saves and loads whole values, and engines of any such parallelism share them.
+MLA has one latent head, of which every rank has a copy, so it is stored once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+
+class Held(NamedTuple):
+    """The shards of a group's blocks that one worker holds."""
+
+    first: int
+    number: int
+    writes: bool
+    """False if another worker has the same bytes, and saves them."""
+
+
+def total_heads(own: int, of_model: int, ranks: int) -> int | None:
+    """Returns the KV heads of a layer of which each rank has ``own``, or None if they are not the
+    model's heads, divided in the usual way."""
+    divided = own * ranks == of_model or (own == 1 and ranks % of_model == 0)
+    return of_model if divided else None
+
+
+def by_head(heads: Iterable[int | None], shards_max: int, rank: int, ranks: int) -> Held | None:
+    """Returns what a rank holds of a group whose layers have so many heads over all ranks, or None
+    if that is not a number of whole shards."""
+    totals = set(heads)
+    total = totals.pop() if len(totals) == 1 else None
+    if total is None:
+        return None
+    shards = math.gcd(total, shards_max)
+    if shards % ranks == 0:
+        return Held(rank * shards // ranks, shards // ranks, True)
+    if shards == total and ranks % total == 0:
+        return by_rank(rank, ranks // total)
+    return None
+
+
+def by_rank(rank: int, replicas: int) -> Held:
+    """Returns the one shard of a rank, where so many consecutive ranks hold the same bytes."""
+    return Held(rank // replicas, 1, rank % replicas == 0)

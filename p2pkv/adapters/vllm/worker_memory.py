@@ -1,0 +1,122 @@
+"""What a worker of vLLM holds of each group of layers, and how its bytes are ordered."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from p2pkv.adapters.settings import digest_of
+from p2pkv.adapters.vllm import shards, versions
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.pages import TorchPages, pages_by_head, pages_of
+from p2pkv.adapters.vllm.plans import WorkerFacts
+from p2pkv.adapters.vllm.shards import Held
+from p2pkv.adapters.vllm.working import GroupMemory
+
+BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
+"""These keep all that belongs to a KV head under that head's index in the cache's tensor."""
+QUANTIZATIONS_BY_HEAD = ("NONE", "FP8_PER_TENSOR")
+"""These keep no scales in the cache."""
+
+
+class WorkerMemory:
+    """``caches``: the tensor of each layer. ``config``: the KVCacheConfig. ``engine``: the
+    VllmConfig. Raises ConfigError for memory in which blocks do not lie whole."""
+
+    def __init__(
+        self, caches: Mapping[str, Any], config: Any, engine: Any, options: Options
+    ) -> None:
+        self._caches, self._config, self._engine = caches, config, engine
+        parallel = engine.parallel_config
+        self._rank = parallel.rank % parallel.world_size
+        groups = config.kv_cache_groups
+        whole = [self._whole_pages(group) for group in groups]
+        layout = "+".join(map(self._layout_of_rank, groups, whole))
+        cut = [self._by_head(group, options.shards_per_block) for group in groups]
+        held = [shard for shard in cut if shard is not None]
+        if len(held) == len(groups) and options.naming == "content":
+            pages = list(map(self._pages_by_head, groups, held, whole))
+            layout_by_head = "+".join(map(self._layout_of_shard, groups, pages))
+        else:
+            own = shards.by_rank(self._rank, int(getattr(config, "kv_tp_replicas", 1)))
+            held, pages, layout_by_head = [own] * len(groups), whole, ""
+        self.groups = [GroupMemory(p, h.first, h.writes) for p, h in zip(pages, held, strict=True)]
+        ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
+        self.facts = WorkerFacts(ranges, layout, layout_by_head)
+
+    def _whole_pages(self, group: Any) -> TorchPages:
+        sizes = {name: spec.page_size_bytes for name, spec in versions.layer_specs(group).items()}
+        return pages_of(self._caches, group.layer_names, self._config.num_blocks, sizes)
+
+    # -- by KV head
+
+    def _by_head(self, group: Any, shards_max: int) -> Held | None:
+        parallel = self._engine.parallel_config
+        ranks = parallel.tensor_parallel_size
+        if parallel.world_size != ranks or parallel.decode_context_parallel_size > 1:
+            return None
+        heads = [self._total_heads(*layer) for layer in versions.layer_specs(group).items()]
+        return shards.by_head(heads, shards_max, self._rank, ranks)
+
+    def _total_heads(self, name: str, spec: Any) -> int | None:
+        """Returns the KV heads of a layer over all ranks, or None if it cannot be cut by them."""
+        if getattr(spec, "max_tp_shards", None) == 1:
+            return 1
+        cache = self._caches[name]
+        separable = (
+            hasattr(spec, "num_kv_heads")
+            and spec.num_head_slots is None
+            and spec.kv_quant_mode.name in QUANTIZATIONS_BY_HEAD
+            and self._backend(name).partition("/")[0] in BACKENDS_BY_HEAD
+            and cache.dim() == 4
+            and cache.shape[1] == spec.num_kv_heads
+            and cache.nbytes == self._config.num_blocks * spec.unpadded_page_size_bytes
+        )
+        if not separable:
+            return None
+        of_model = self._engine.model_config.get_total_num_kv_heads()
+        ranks = self._engine.parallel_config.tensor_parallel_size
+        return shards.total_heads(spec.num_kv_heads, of_model, ranks)
+
+    def _pages_by_head(self, group: Any, held: Held, whole: TorchPages) -> TorchPages:
+        specs = versions.layer_specs(group).values()
+        if any(getattr(spec, "max_tp_shards", None) == 1 for spec in specs):
+            return whole
+        return pages_by_head(self._caches, group.layer_names, self._config.num_blocks, held.number)
+
+    # -- layouts, which are part of fingerprints
+
+    def _layout_of_rank(self, group: Any, pages: TorchPages) -> str:
+        """For a model with one group this is the layout of p2pkv 0.2.0, and must stay so."""
+        if not group.layer_names:
+            return "no layers"
+        cache = self._caches[group.layer_names[0]]
+        shape = f"{tuple(cache.shape[1:])}/{cache.stride()[1:]}/{cache.dtype}"
+        return self._layout(group, pages, shape, pages.block_bytes)
+
+    def _layout_of_shard(self, group: Any, pages: TorchPages) -> str:
+        cache = self._caches[group.layer_names[0]]
+        shape = f"{tuple(cache.shape[2:])}/{cache.dtype}"
+        return self._layout(group, pages, shape, pages.block_bytes // pages.shards)
+
+    def _layout(self, group: Any, pages: TorchPages, shape: str, value_bytes: int) -> str:
+        facts = [
+            pages.device.type,
+            str(getattr(self._config, "kv_cache_layout", "")),
+            self._backend(group.layer_names[0]),
+            shape,
+            f"{len(group.layer_names)}x{value_bytes}",
+        ]
+        if pages.device.type == "cpu":
+            facts.append(f"{platform.machine()}/{torch.backends.cpu.get_cpu_capability()}")
+        if len(self._config.kv_cache_groups) > 1:
+            facts.append(digest_of({"layers": " ".join(group.layer_names)}))
+        return ",".join(facts)
+
+    def _backend(self, name: str) -> str:
+        layer = self._engine.compilation_config.static_forward_context.get(name)
+        backend = layer.get_attn_backend().get_name() if layer is not None else ""
+        return f"{backend}/{getattr(layer, 'isa', '')}"

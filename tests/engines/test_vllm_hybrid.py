@@ -1,0 +1,160 @@
+"""Models that mix kinds of layers, in real engines with vLLM's hybrid cache manager.
+
+"Right" is the answer of an engine without the connector, which has computed everything itself.
+"""
+
+from typing import NamedTuple
+
+import pytest
+import vllm_models
+from vllm_models import NEMOTRON, SLIDING
+from vllm_forks import Engine, Failed, clear_own_caches, connector, core_of, stored
+from vllm_traffic import differences, first_turns, next_turns, serve
+
+from p2pkv.testing.cluster import Cluster
+
+pytestmark = pytest.mark.timeout(900)
+
+
+class Family(NamedTuple):
+    kind: str
+    fields: dict
+    arguments: dict
+    groups: set[str]
+    shared_tokens: int = 200
+
+    @property
+    def tolerance(self):
+        return 0.25 if self.arguments.get("dtype") == "bfloat16" else 0.01
+
+
+BFLOAT = {"dtype": "bfloat16"}
+WINDOWS = {"SlidingWindow", "FullAttention"}
+STATES = {"Mamba", "FullAttention"}
+QWEN = {
+    "head_dim": 32, "layer_types": ["linear_attention", "full_attention"],
+    "linear_key_head_dim": 128, "linear_value_head_dim": 128, "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+}  # fmt: skip
+LLAMA_4 = {
+    "head_dim": 32, "attention_chunk_size": 96, "no_rope_layers": [1, 0], "moe_layers": [],
+    "interleave_moe_layer_step": 4, "intermediate_size_mlp": 256, "num_local_experts": 1,
+}  # fmt: skip
+CHUNKS = {"VLLM_ALLOW_CHUNKED_LOCAL_ATTN_WITH_HYBRID_KV_CACHE": "1"}
+GEMMA_4 = SLIDING | {
+    "head_dim": 32, "global_head_dim": 64, "hidden_size_per_layer_input": 0,
+    "tie_word_embeddings": False,
+}  # fmt: skip
+FAMILIES = {
+    "Gemma 3": Family(
+        "Gemma3", SLIDING | {"head_dim": 32, "tie_word_embeddings": False}, {}, WINDOWS
+    ),
+    "gpt-oss": Family(
+        "GptOss",
+        SLIDING | {"head_dim": 32, "num_local_experts": 2, "num_experts_per_tok": 2},
+        BFLOAT,
+        WINDOWS,
+    ),
+    "Mistral": Family("Mistral", {"sliding_window": 64}, {}, {"SlidingWindow"}),
+    "Qwen3.5": Family("Qwen3_5", QWEN, BFLOAT, STATES, 1100),
+    "Qwen3.5, fine hashes": Family(
+        "Qwen3_5", QWEN, BFLOAT | {"prefix_match_unit": 32}, STATES, 1100
+    ),
+    "Llama 4": Family(
+        "Llama4",
+        LLAMA_4,
+        BFLOAT | {"variables": CHUNKS},
+        {"ChunkedLocalAttention", "FullAttention"},
+    ),
+    "Gemma 4, two block sizes": Family("Gemma4", GEMMA_4, {}, WINDOWS),
+    # The kernel for CPUs keeps no state within a step, so steps must end where blocks do.
+    "Nemotron-H": Family(
+        "NemotronH", NEMOTRON, {"max_num_batched_tokens": 64, "max_num_seqs": 1}, STATES
+    ),
+}
+
+
+def kinds_of_groups(llm):
+    managers = core_of(llm).scheduler.kv_cache_manager.coordinator.single_type_managers
+    return {type(manager).__name__.removesuffix("Manager") for manager in managers}
+
+
+def afresh(engine, prompts, seed=None):
+    """Serves the prompts without anything in the engine's own cache."""
+    assert engine.do(clear_own_caches)
+    served = engine.do(serve, prompts, seed)
+    assert served.held_blocks == 0
+    return served
+
+
+def one_by_one(engine, prompts):
+    return [afresh(engine, [prompt]).answers[0] for prompt in prompts]
+
+
+def replace_values(cluster, change):
+    """Changes the values of every group of layers but the first, or of the only one."""
+    keys = stored(cluster)
+    keys = {key for key in keys if int(key.split(b".")[1]) >= 1024} or keys
+    with cluster.client(timeout=60.0) as kv:
+        values = {key: change(kv[key]) for key in keys}
+        kv.batch_delete(list(keys))
+        kv.batch_put(values)
+
+
+@pytest.mark.parametrize("family", FAMILIES.values(), ids=FAMILIES)
+def test_a_second_engine_loads_prefixes_and_answers_rightly(etcd, tmp_path, family):
+    model = vllm_models.tiny(tmp_path, family.kind, **family.fields)
+    arguments = {"max_model_len": 1536, "kv_cache_memory_bytes": 64 << 20} | family.arguments
+    first = first_turns(1, family.shared_tokens, 6)
+    with Engine(model, None, **arguments) as plain:
+        right_first = one_by_one(plain, first)
+        second = next_turns(2, first, right_first)
+        right_second = one_by_one(plain, second)
+
+    def is_right(served, right):
+        assert differences(served.answers, right, family.tolerance) == []
+
+    with (
+        Cluster(3, etcd=etcd, replication_factor=2) as cluster,
+        Engine(model, connector(cluster), **arguments) as writer,
+        Engine(model, connector(cluster), **arguments) as reader,
+    ):
+        assert reader.do(kinds_of_groups) == family.groups
+        is_right(afresh(writer, first), right_first)
+        loaded = one_by_one(reader, first)
+        assert differences(loaded, right_first, family.tolerance) == []
+        cached = [answer.cached for answer in loaded]
+        assert min(cached) > family.shared_tokens * 0.8, cached
+
+        cluster["n0"].kill()
+        disturbed = afresh(reader, second, seed=3)
+        is_right(disturbed, right_second)
+        assert disturbed.preemptions
+        assert disturbed.answers.count(None) == 1
+        is_right(afresh(writer, second, seed=4), right_second)
+
+        # The answers do come from the store, and the comparison notices wrong blocks.
+        replace_values(cluster, lambda value: bytes(len(value)))
+        assert differences(afresh(reader, first).answers, right_first, family.tolerance)
+
+        replace_values(cluster, lambda value: value[:-8])
+        is_right(afresh(reader, first), right_first)
+        assert "found and not loaded" in reader.log()
+
+
+def test_a_prefix_that_two_prompts_share_gets_a_recurrent_state_of_its_own(etcd, tmp_path):
+    family = FAMILIES["Nemotron-H"]
+    model = vllm_models.tiny(tmp_path, family.kind, **family.fields)
+    prompts = [[7] * 200 + [own] * 200 for own in (8, 9, 10)]
+    with (
+        Cluster(1, etcd=etcd) as cluster,
+        Engine(model, connector(cluster), **family.arguments) as engine,
+    ):
+        answers = one_by_one(engine, prompts)
+    assert [answer.cached for answer in answers] == [0, 0, 192]
+
+
+def test_recurrent_layers_without_the_prefix_cache_are_refused(etcd, tmp_path):
+    model = vllm_models.tiny(tmp_path, "NemotronH", **NEMOTRON)
+    with Cluster(1, etcd=etcd) as cluster, pytest.raises(Failed, match="--enable-prefix-caching"):
+        Engine(model, connector(cluster), enable_prefix_caching=False)
