@@ -92,7 +92,9 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
         if not isinstance(getattr(type(value), name, None), cached_property)
     }
     if dataclasses.is_dataclass(value):
-        fields |= {f.name: getattr(value, f.name, None) for f in dataclasses.fields(value)}
+        # A configuration of transformers raises when asked for a field that differs by layer.
+        others = (f.name for f in dataclasses.fields(value) if f.name not in fields)
+        fields |= {name: getattr(value, name, None) for name in others}
     return fields or None
 
 

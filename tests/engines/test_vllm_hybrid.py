@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import pytest
 import vllm_models
-from vllm_models import NEMOTRON, SLIDING
 from vllm_forks import Engine, Failed, clear_own_caches, connector, core_of, stored
+from vllm_models import NEMOTRON, SLIDING
 from vllm_traffic import differences, first_turns, next_turns, serve
 
 from p2pkv.testing.cluster import Cluster
