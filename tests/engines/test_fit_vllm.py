@@ -14,7 +14,9 @@ from vllm_forks import (
     generate,
     members,
     prompt,
+    replace_values,
     stored,
+    stored_blocks,
     tier,
     update,
 )
@@ -77,18 +79,9 @@ def engine(old, cluster, adapter):
 def test_blocks_are_saved_and_another_engine_loads_them(old, cluster, adapter, engine, plain):
     right = plain.ask(prompt()).tokens
     assert engine.ask(prompt()) == (right, 0)
-    values = vllm_models.SIZES["num_key_value_heads"] if adapter is connector else 1
-    assert len(stored(cluster)) == WHOLE // BLOCK * values
+    assert len(stored_blocks(cluster)) == WHOLE // BLOCK
     with start(old, adapter(cluster)) as other:
         assert other.ask(prompt()) == (right, WHOLE)
-
-
-def replace_values(cluster, change, keys):
-    with cluster.client(timeout=60.0) as kv:
-        for key in keys:
-            value = change(kv[key])
-            kv.delete(key)
-            kv.put(key, value)
 
 
 def test_the_answer_depends_on_what_is_loaded(cluster, engine):

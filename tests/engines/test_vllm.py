@@ -61,7 +61,8 @@ def wait_saved(cluster: Cluster, blocks: int, prefix: str = "kv:") -> None:
 
 def transfer(cluster: Cluster, role: str = "kv_both", **options: Any) -> dict[str, Any]:
     where = {"etcd_endpoints": ",".join(cluster.etcd.endpoints), "cluster": cluster.name}
-    return {"kv_role": role, "kv_connector_extra_config": where | options}
+    one_value_a_block = {"shards_per_block": 1}
+    return {"kv_role": role, "kv_connector_extra_config": where | one_value_a_block | options}
 
 
 def ask(engine: Engine, *prompts: str, **more: Any) -> dict[str, Any]:

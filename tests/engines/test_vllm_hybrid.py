@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 import pytest
 import vllm_models
-from vllm_forks import Engine, Failed, clear_own_caches, connector, core_of, stored
+from vllm_forks import Engine, Failed, clear_own_caches, connector, core_of, replace_values, stored
 from vllm_models import NEMOTRON, SLIDING
 from vllm_traffic import differences, first_turns, next_turns, serve
 
+from p2pkv.adapters.vllm.sequence_keys import SHARDS_MAX
 from p2pkv.testing.cluster import Cluster
 
 pytestmark = pytest.mark.timeout(900)
@@ -91,14 +92,11 @@ def one_by_one(engine, prompts):
     return [afresh(engine, [prompt]).answers[0] for prompt in prompts]
 
 
-def replace_values(cluster, change):
+def spoil(cluster, change):
     """Changes the values of every group of layers but the first, or of the only one."""
     keys = stored(cluster)
-    keys = {key for key in keys if int(key.split(b".")[1]) >= 1024} or keys
-    with cluster.client(timeout=60.0) as kv:
-        values = {key: change(kv[key]) for key in keys}
-        kv.batch_delete(list(keys))
-        kv.batch_put(values)
+    later = {key for key in keys if int(key.split(b".")[1]) >= SHARDS_MAX}
+    replace_values(cluster, change, later or keys)
 
 
 @pytest.mark.parametrize("family", FAMILIES.values(), ids=FAMILIES)
@@ -134,10 +132,10 @@ def test_a_second_engine_loads_prefixes_and_answers_rightly(etcd, tmp_path, fami
         is_right(afresh(writer, second, seed=4), right_second)
 
         # The answers do come from the store, and the comparison notices wrong blocks.
-        replace_values(cluster, lambda value: bytes(len(value)))
+        spoil(cluster, lambda value: bytes(len(value)))
         assert differences(afresh(reader, first).answers, right_first, family.tolerance)
 
-        replace_values(cluster, lambda value: value[:-8])
+        spoil(cluster, lambda value: value[:-8])
         is_right(afresh(reader, first), right_first)
         assert "found and not loaded" in reader.log()
 

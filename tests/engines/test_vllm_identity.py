@@ -22,6 +22,7 @@ from vllm_forks import (
     once,
     prompt,
     stored,
+    stored_blocks,
     tier,
     update,
 )
@@ -245,7 +246,7 @@ def test_a_request_that_runs_through_an_update_saves_nothing_more(
 
     with Engine(old, adapter(cluster)) as engine:
         engine.do(through_update)
-    assert len(stored(cluster)) == WHOLE // BLOCK
+    assert len(stored_blocks(cluster)) == WHOLE // BLOCK
     assert len({key[:21] for key in stored(cluster)}) == 1
 
 
@@ -374,7 +375,7 @@ def test_pictures_that_vllm_only_numbers_share_nothing_from_there_on(llava, clus
         assert engine.log().count("from a medium without a hash on") == 1
     assert blue.cached == BLOCK
     assert blue.tokens != red.tokens
-    assert len(stored(cluster)) == 1
+    assert len(stored_blocks(cluster)) == 1
 
 
 def test_pictures_share_by_their_hashes_and_not_by_their_callers_ids(llava, cluster):

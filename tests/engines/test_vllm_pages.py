@@ -117,6 +117,31 @@ def test_threads_of_a_worker_keep_to_its_gpu_and_sleep_while_it_copies(gpus: Gpu
     assert gpus.log == ["stream waits", "record ours", "thread sleeps"] * 2
 
 
+@pytest.mark.parametrize("parts", [1, 2])
+@pytest.mark.parametrize("tokens_first", [False, True], ids=["LBHNC", "LBNHC"])
+def test_a_shard_has_the_bytes_of_its_heads_whatever_the_rank_holds(
+    tokens_first: bool, parts: int
+) -> None:
+    import torch
+
+    def laid_out(cache: Any) -> Any:
+        return cache.transpose(1, 2).contiguous().transpose(1, 2) if tokens_first else cache.clone()
+
+    source = {name: laid_out(torch.randn(3 * parts, 4, 8, 6)) for name in "ab"}
+    whole = pages.pages_by_head(source, "ab", 3, shards=2)
+    rows = whole.staging(1)
+    whole.gather([2], rows, None)
+    for rank, value in enumerate(rows.tensor.chunk(2)):
+        target = {name: laid_out(torch.zeros(3 * parts, 2, 8, 6)) for name in "ab"}
+        half = pages.pages_by_head(target, "ab", 3, shards=1)
+        own = half.staging(1)
+        own.tensor.copy_(value)
+        half.scatter(own, [0], None)
+        for name in "ab":
+            assert target[name][:parts].equal(source[name][2 * parts :, 2 * rank : 2 * rank + 2])
+            assert not target[name][parts:].any()
+
+
 def test_a_layout_with_heads_before_blocks_is_refused_with_the_way_out() -> None:
     import torch
 

@@ -169,6 +169,18 @@ def stored(cluster):
         return {key for key, _ in kv.scan_keys("kv:")}
 
 
+def stored_blocks(cluster):
+    """Returns the hashes of all blocks, each of which may be stored as several values."""
+    return {key.rpartition(b"}")[2] for key in stored(cluster)}
+
+
+def replace_values(cluster, change, keys):
+    with cluster.client(timeout=60.0) as kv:
+        values = {key: change(kv[key]) for key in keys}
+        kv.batch_delete(list(values))
+        kv.batch_put(values)
+
+
 # -- in an engine's process
 
 

@@ -1,0 +1,259 @@
+"""Groups of layers and shards of heads: what a hit needs, and what is loaded and saved for it."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from vllmside import BLOCK, FINGERPRINT, Memory, Pool, Request, Store, chain, request, scheduling_of
+
+from p2pkv.adapters.vllm import fingerprints, shards
+from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups
+from p2pkv.adapters.vllm.lookups import Lookups
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
+from p2pkv.adapters.vllm.scheduling import BLOCKS_PARAM
+from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.working import GroupMemory, Working
+
+OPTIONS = Options(blocks_per_group=2)
+NULL = Pool.null_block.block_id
+
+
+def full(number: int, block: int = BLOCK) -> LayerGroup:
+    return LayerGroup(number, Kind.FULL, block)
+
+
+def window(number: int, tokens: int, block: int = BLOCK) -> LayerGroup:
+    return LayerGroup(number, Kind.LOCAL, block, lambda end: max(0, end - tokens + 1))
+
+
+def chunked(number: int, tokens: int, block: int = BLOCK) -> LayerGroup:
+    return LayerGroup(number, Kind.LOCAL, block, lambda end: end // tokens * tokens)
+
+
+def recurrent(number: int, block: int = BLOCK) -> LayerGroup:
+    return LayerGroup(number, Kind.RECURRENT, block, lambda end: end - 1)
+
+
+MODELS = [
+    LayerGroups([full(0)], BLOCK),
+    LayerGroups([window(0, 9)], BLOCK),
+    LayerGroups([window(0, 9), full(1), chunked(2, 12)], BLOCK),
+    LayerGroups([window(0, 5, block=2), full(1, block=8)], 2),
+    LayerGroups([recurrent(0), full(1)], BLOCK),
+    LayerGroups([recurrent(0, block=8), full(1, block=8)], 2, hit_tokens=2),
+]
+
+
+# -- hits
+
+
+@given(st.sampled_from(MODELS), st.integers(0, 60), st.integers(0, 60), st.randoms())
+def test_a_hit_is_the_longest_prefix_whose_keys_are_all_there(
+    layers: LayerGroups, tokens: int, limit: int, chance: random.Random
+) -> None:
+    hashes = chain(tokens // layers.hash_tokens)
+    keys = SequenceKeys(FINGERPRINT, layers, [range(2)] * len(layers.groups), 2)
+    asked = keys.of_all(hashes)
+    assert len(set(asked)) == len(asked)
+    lost = set(chance.sample(asked, min(len(asked), chance.randrange(4))))
+    ends = range(layers.hit_tokens, min(limit, tokens) + 1, layers.hit_tokens)
+    right = max((end for end in ends if lost.isdisjoint(keys.of_hit(hashes, end))), default=0)
+    there = keys.presence(len(hashes), [key not in lost for key in asked])
+    assert layers.longest_hit(there, limit) == right
+
+
+@pytest.mark.parametrize(
+    ("group", "end", "positions"),
+    [
+        (full(0), 16, [0, 1, 2, 3]),
+        (window(0, 9), 16, [2, 3]),
+        (window(0, 10), 16, [1, 2, 3]),
+        (chunked(0, 12), 16, [3]),
+        (chunked(0, 12), 12, []),
+        (recurrent(0), 16, [3]),
+    ],
+)
+def test_each_kind_of_layer_needs_its_own_blocks(
+    group: LayerGroup, end: int, positions: list[int]
+) -> None:
+    assert [b.position for b in LayerGroups([group], BLOCK).needed(group, 0, end)] == positions
+
+
+def test_blocks_that_no_hit_can_need_are_not_saved() -> None:
+    layers = MODELS[3]
+    assert [block.position for block in layers.useful(layers.groups[1], 0, 16)] == [2, 3, 6, 7]
+
+
+# -- the scheduler's half
+
+
+class Bench:
+    """The engine gives the blocks 10, 11, … to its first group, and 30, 31, … to its second."""
+
+    def __init__(self, layers: LayerGroups, store: Store | None = None, **roles: Any) -> None:
+        self.layers, self.store, self.pool = layers, store or Store(), Pool(64)
+        self.keys = SequenceKeys(FINGERPRINT, layers, [range(1)] * len(layers.groups), 2)
+        lookups = Lookups(self.store, 0.0, Tally())  # type: ignore[arg-type]
+        self.scheduling = scheduling_of(lookups, OPTIONS, self.pool, layers, **roles)
+
+    def tables(self, computed: int) -> list[list[int]]:
+        return [
+            [
+                NULL if i < group.skipped(computed) // group.block_tokens else first + i
+                for i in range(16)
+            ]
+            for first, group in zip((10, 30), sorted(self.layers.groups), strict=False)
+        ]
+
+    def admit(self, asking: Request) -> list[Transfer]:
+        tokens = self.scheduling.matched(asking, 0, 0)
+        assert tokens is not None
+        self.scheduling.allocated(asking, self.tables(tokens), tokens)
+        asking.num_computed_tokens = tokens
+        return self.scheduling.plan({}, lambda _: None).loads
+
+    def step(self, asking: Request, tokens: int, *states: tuple[int, int, int]) -> list[int]:
+        """Returns the blocks whose save begins in a step that computes so many tokens."""
+        tables = self.tables(asking.num_computed_tokens)
+        plan = self.scheduling.plan({"r": tokens}, lambda _: tables, {"r": states})
+        asking.num_computed_tokens += tokens
+        return [block for save in plan.saves for block in save.blocks]
+
+    def fill(self, hashes: list[bytes], *ends: int) -> None:
+        for end in ends:
+            self.store.values |= dict.fromkeys(self.keys.of_hit(hashes, end), b"")
+
+
+WINDOWED = LayerGroups([window(0, 9), full(1)], BLOCK)
+RECURRENT, FINE = MODELS[4:]
+
+
+def test_one_lookup_finds_the_hit_and_only_the_last_window_is_loaded() -> None:
+    bench = Bench(WINDOWED)
+    bench.fill(chain(6), 20)
+    (load,) = bench.admit(request(26))
+    assert load.blocks == [30, 31, 32, 33, 34, 13, 14]
+    assert bench.store.asked == 1
+    assert bench.store.counted == [True] * 5 + [False]
+
+
+def test_only_what_the_longest_hit_would_need_is_prefetched() -> None:
+    bench = Bench(WINDOWED)
+    bench.scheduling.queued(request(24))
+    assert bench.store.prefetched == bench.keys.of_hit(chain(6), 20)
+
+
+def test_a_group_saves_only_the_blocks_that_the_store_lacks() -> None:
+    bench, asking = Bench(WINDOWED), request(13)
+    bench.store.values = dict.fromkeys(bench.keys.of(WINDOWED.groups[0], chain(3)), b"")
+    assert bench.admit(asking) == []
+    assert bench.step(asking, 13) == [10, 11, 12]
+
+
+def test_after_a_failed_load_all_groups_are_saved_again() -> None:
+    bench, asking = Bench(WINDOWED), request(13)
+    bench.fill(chain(3), 12)
+    assert bench.admit(asking)
+    assert bench.admit(asking) == []  # vLLM has given the blocks back, and begins anew
+    assert bench.step(asking, 13) == [30, 31, 32, 10, 11, 12]
+
+
+def test_all_groups_stop_at_the_same_place_when_there_is_no_room_to_save() -> None:
+    bench, asking = Bench(WINDOWED), request(13)
+    bench.admit(asking)
+    bench.scheduling._pins.take(99, [1] * 27, whole=False)  # of the 32 that may be held
+    assert bench.step(asking, 13) == [30, 31, 10, 11]
+
+
+def test_a_state_is_held_at_once_and_saved_with_the_next_step() -> None:
+    bench, asking = Bench(RECURRENT, hands_over=True), request(14)
+    bench.admit(asking)
+    assert bench.step(asking, 8, (0, 50, 8)) == [30, 31]
+    assert bench.pool.held[50]
+    assert bench.step(asking, 6) == [50, 32]
+    assert bench.scheduling.finished(asking)[BLOCKS_PARAM] == 2
+
+
+def test_a_state_of_the_old_weights_is_not_saved_under_the_keys_of_the_new() -> None:
+    bench, asking = Bench(RECURRENT), request(14)
+    bench.admit(asking)
+    bench.step(asking, 8, (0, 50, 8))
+    bench.scheduling.move_to(fingerprints.with_weights(FINGERPRINT, "new"))
+    assert bench.step(asking, 1) == []
+    assert not bench.pool.held[50]
+
+
+def test_a_state_within_a_block_is_saved_with_the_start_of_that_block() -> None:
+    bench, asking = Bench(FINE), request(13)
+    asking.block_hashes = chain(6)
+    bench.admit(asking)
+    assert bench.step(asking, 13, (0, 50, 12)) == [30]
+    assert bench.step(asking, 1) == [31, 50]
+
+
+def test_vllm_is_asked_for_a_state_where_a_stored_prompt_parts_from_this_one() -> None:
+    bench, asking = Bench(RECURRENT), request(30)
+    bench.fill(chain(3) + chain(4, seed=1), 28)
+    assert bench.admit(asking) == []
+    assert asking.shared_prefix_boundary == 12
+
+
+# -- shards
+
+
+@pytest.mark.parametrize("heads", [1, 2, 3, 4, 8, 12, 32])
+@pytest.mark.parametrize("ranks", [1, 2, 3, 4, 8, 16])
+def test_a_shard_is_the_same_heads_for_every_parallelism_and_has_one_writer(
+    heads: int, ranks: int
+) -> None:
+    own = max(1, heads // ranks)
+    total = shards.total_heads(own, heads, ranks)
+    held = [shards.by_head([total], 8, rank, ranks) for rank in range(ranks)]
+    if (heads, ranks) in ((8, 1), (8, 2), (2, 16), (32, 8), (1, 3), (12, 4)):
+        assert None not in held
+    if None in held:
+        assert set(held) == {None}
+        return
+    alone = shards.by_head([heads], 8, 0, 1)
+    assert alone is not None
+    each = heads // alone.number
+    for rank, of_rank in enumerate(held):
+        assert (of_rank.first * each, of_rank.number * each) == (rank * heads // ranks, own)
+    written = [h.first + i for h in held if h.writes for i in range(h.number)]
+    assert written == list(range(alone.number))
+
+
+def test_layers_with_different_or_unknown_heads_are_not_cut() -> None:
+    assert shards.by_head([8, 4], 8, 0, 1) is None
+    assert shards.by_head([8, None], 8, 0, 1) is None
+    assert shards.total_heads(4, 16, 1) is None
+
+
+def moved(store: Store, groups: list[GroupMemory], plan: StepPlan) -> dict[str, Any]:
+    first, *more = groups
+    half = Working(store, first.pages, first.first_shard, OPTIONS, Tally(), more_groups=more)  # type: ignore[arg-type]
+    half.start_loads(plan)
+    half.start_saves(plan)
+    assert half.settle(10)
+    half.close(10)
+    return half.take_finished()
+
+
+def test_two_ranks_each_load_their_shard_of_every_group_that_one_rank_has_saved() -> None:
+    (name,), store = chain(1), Store()
+    blocks = Transfer(1, "r", [Run(name, [name], [5], 1, 0), Run(name, [name], [6], 0, 1024)])
+    whole = [Memory({6: b"ABCDEFGH"}, shards=2), Memory({5: b"abcdefgh"}, shards=2)]
+    moved(store, [GroupMemory(pages, 0) for pages in whole], StepPlan(FINGERPRINT, [], [blocks]))
+    for rank, right in enumerate([[{6: b"ABCD"}, {5: b"abcd"}], [{6: b"EFGH"}, {5: b"efgh"}]]):
+        halves = [Memory({}), Memory({})]
+        for pages in halves:
+            pages.block_bytes = 4
+        groups = [GroupMemory(pages, rank) for pages in halves]
+        assert moved(store, groups, StepPlan(FINGERPRINT, [blocks], [])) == {"r": []}
+        assert [pages.blocks for pages in halves] == right

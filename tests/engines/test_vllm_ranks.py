@@ -1,0 +1,47 @@
+"""Real engines of different tensor parallelism, which share blocks that are cut by KV head."""
+
+import pytest
+import vllm_models
+from vllm_forks import WHOLE, Engine, clear_own_caches, connector, prompt, replace_values, stored
+from vllm_traffic import differences, serve
+
+from p2pkv.testing.cluster import Cluster
+
+pytestmark = pytest.mark.timeout(900)
+
+TWO_RANKS = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+HEADS = {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 32}
+LATENT = {
+    "num_key_value_heads": 4, "first_k_dense_replace": 2, "q_lora_rank": 64, "kv_lora_rank": 512,
+    "qk_rope_head_dim": 64, "qk_nope_head_dim": 128, "v_head_dim": 128,
+    "initializer_range": 0.06,  # MLA runs only in bfloat16, whose rounding large weights blow up
+}  # fmt: skip
+MODELS = {
+    "windows and full attention": ("Ministral", HEADS | vllm_models.SLIDING, {}, 2 * 4),
+    "MLA": ("DeepseekV3", LATENT, {"dtype": "bfloat16", "block_size": 16}, 1),
+}
+
+
+def answer(engine, seed):
+    assert engine.do(clear_own_caches)
+    return engine.do(serve, [prompt(seed)["prompt_token_ids"]]).answers
+
+
+@pytest.mark.parametrize(("kind", "fields", "arguments", "shards"), MODELS.values(), ids=MODELS)
+def test_one_rank_loads_what_two_have_saved_and_the_other_way_round(
+    etcd, tmp_path, kind, fields, arguments, shards
+):
+    model = vllm_models.tiny(tmp_path, kind, **fields)
+    tolerance = 0.1 if "dtype" in arguments else 0.01
+    with (
+        Cluster(1, etcd=etcd) as cluster,
+        Engine(model, connector(cluster), **arguments) as one,
+        Engine(model, connector(cluster), **arguments | TWO_RANKS) as two,
+    ):
+        for seed, (writer, reader) in enumerate([(two, one), (one, two)]):
+            computed, loaded = answer(writer, seed), answer(reader, seed)
+            assert [computed[0].cached, loaded[0].cached] == [0, WHOLE]
+            assert differences(loaded, computed, tolerance) == []
+        assert len({key.split(b".")[1] for key in stored(cluster)}) == shards
+        replace_values(cluster, lambda value: bytes(len(value)), stored(cluster))
+        assert differences(answer(two, seed), computed, tolerance)
