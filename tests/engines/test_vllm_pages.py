@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from types import SimpleNamespace as Fields
 from typing import Any
 
 import pytest
@@ -149,3 +150,70 @@ def test_a_layout_with_heads_before_blocks_is_refused_with_the_way_out() -> None
     with pytest.raises(ConfigError, match="VLLM_KV_CACHE_LAYOUT=LBHNC"):
         pages.pages_of({"a": heads_first}, ["a"], 6, {"a": 256})
     assert pages.pages_of({"a": heads_first.contiguous()}, ["a"], 6, {"a": 256}).block_bytes == 256
+
+
+def memory_of(layers: dict[str, tuple[int, int, dict[str, Any]]], **engine: Any) -> Any:
+    """Returns what rank 1 of 2 holds of one group. Each layer is given by its heads on this rank,
+    its bytes for a token, and what else its spec says."""
+    import torch
+
+    from p2pkv.adapters.vllm.options import Options
+    from p2pkv.adapters.vllm.worker_memory import WorkerMemory
+
+    caches, specs = {}, {}
+    for name, (heads, size, fields) in layers.items():
+        caches[name] = torch.zeros((3, heads, 16, size), dtype=torch.uint8)
+        page = heads * 16 * size
+        usual = {
+            "num_kv_heads": heads,
+            "num_head_slots": None,
+            "kv_quant_mode": Fields(name="NONE"),
+        }
+        specs[name] = Fields(page_size_bytes=page, unpadded_page_size_bytes=page, **usual | fields)
+    group = Fields(layer_names=list(layers), kv_cache_specs=specs)
+    backend = Fields(get_name=lambda: engine.get("backend", "FLASH_ATTN"))
+    config = Fields(
+        parallel_config=Fields(
+            rank=1, tensor_parallel_size=2, world_size=engine.get("world_size", 2),
+            decode_context_parallel_size=1,
+        ),
+        model_config=Fields(get_total_num_kv_heads=lambda: 4),
+        compilation_config=Fields(
+            static_forward_context=dict.fromkeys(layers, Fields(get_attn_backend=lambda: backend))
+        ),
+    )  # fmt: skip
+    options = Options(naming=engine.get("naming", "content"))
+    return WorkerMemory(caches, Fields(kv_cache_groups=[group], num_blocks=3), config, options)
+
+
+def test_a_rank_holds_the_shards_of_its_heads() -> None:
+    facts = memory_of({"a": (2, 8, {}), "b": (2, 8, {})}).facts
+    assert facts.shards == [range(2, 4)]
+    assert facts.layout_by_head
+
+
+def test_mla_and_its_indexer_are_one_value_that_only_the_first_rank_saves() -> None:
+    latent = {"max_tp_shards": 1}
+    memory = memory_of({"attention": (1, 656, latent), "indexer": (1, 132, latent)})
+    ((group_pages, first_shard, writer),) = memory.groups
+    assert (group_pages.block_bytes, first_shard, writer) == (16 * (656 + 132), 0, False)
+    assert memory.facts.layout_by_head
+
+
+@pytest.mark.parametrize(
+    ("second_layer", "engine"),
+    [
+        ((1, 8, {}), {}),
+        ((2, 8, {"num_head_slots": 2}), {}),
+        ((2, 8, {"kv_quant_mode": Fields(name="FP8_PER_TOKEN_HEAD")}), {}),
+        ((2, 8, {}), {"backend": "ROCM_ATTN"}),
+        ((2, 8, {}), {"world_size": 4}),
+        ((2, 8, {}), {"naming": "legacy"}),
+    ],
+    ids=["other heads", "packed heads", "scales", "other backend", "pipeline", "legacy"],
+)
+def test_a_rank_keeps_its_blocks_to_itself_where_heads_cannot_be_told_apart(
+    second_layer: Any, engine: dict[str, Any]
+) -> None:
+    facts = memory_of({"a": (2, 8, {}), "b": second_layer}, **engine).facts
+    assert (facts.shards, facts.layout_by_head) == ([range(1, 2)], "")
