@@ -180,6 +180,21 @@ def test_a_state_is_held_at_once_and_saved_with_the_next_step() -> None:
     assert bench.scheduling.finished(asking)[BLOCKS_PARAM] == 2
 
 
+@pytest.mark.parametrize(
+    ("computed", "tokens", "end", "saved"),
+    [(6, 2, 8, True), (4, 9, 8, True), (6, 7, 8, False), (6, 7, 12, True), (15, 1, 16, False)],
+    ids=["step ends there", "from a block's start", "step runs past", "later block", "generated"],
+)
+def test_a_state_is_saved_only_if_it_is_sure_to_be_in_its_block(
+    computed: int, tokens: int, end: int, saved: bool
+) -> None:
+    bench, asking = Bench(RECURRENT), request(14)
+    bench.admit(asking)
+    asking.num_computed_tokens, asking.block_hashes = computed, chain(4)
+    bench.step(asking, tokens, (0, 50, end))
+    assert (50 in bench.step(asking, 0)) == saved
+
+
 def test_a_state_of_the_old_weights_is_not_saved_under_the_keys_of_the_new() -> None:
     bench, asking = Bench(RECURRENT), request(14)
     bench.admit(asking)
@@ -213,7 +228,7 @@ def test_a_shard_is_the_same_heads_for_every_parallelism_and_has_one_writer(
     heads: int, ranks: int
 ) -> None:
     own = max(1, heads // ranks)
-    total = shards.total_heads(own, heads, ranks)
+    total = shards.total_heads(own, heads, ranks, all_alike=True)
     held = [shards.by_head([total], 8, rank, ranks) for rank in range(ranks)]
     if (heads, ranks) in ((8, 1), (8, 2), (2, 16), (32, 8), (1, 3), (12, 4)):
         assert None not in held
@@ -232,7 +247,8 @@ def test_a_shard_is_the_same_heads_for_every_parallelism_and_has_one_writer(
 def test_layers_with_different_or_unknown_heads_are_not_cut() -> None:
     assert shards.by_head([8, 4], 8, 0, 1) is None
     assert shards.by_head([8, None], 8, 0, 1) is None
-    assert shards.total_heads(4, 16, 1) is None
+    assert shards.total_heads(4, 16, 1, all_alike=True) is None
+    assert shards.total_heads(1, 4, 8, all_alike=False) is None, "this layer may have eight heads"
 
 
 def moved(store: Store, groups: list[GroupMemory], plan: StepPlan) -> dict[str, Any]:

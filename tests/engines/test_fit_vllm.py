@@ -221,8 +221,9 @@ def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():
     from p2pkv.errors import ConfigError
 
     group = SimpleNamespace(manager_cls=type("NewKindManager", (), {}))
+    engine = SimpleNamespace(speculative_config=None)
     with pytest.raises(ConfigError, match=r"layers of kind NewKind, .* without the connector"):
-        check_cacheable(SimpleNamespace(kv_cache_groups=[group]), None)
+        check_cacheable(SimpleNamespace(kv_cache_groups=[group]), engine)
 
 
 def test_a_prefix_lm_loads_and_saves_nothing(tmp_path, cluster, adapter):

@@ -152,7 +152,14 @@ def test_a_prefix_that_two_prompts_share_gets_a_recurrent_state_of_its_own(etcd,
     assert [answer.cached for answer in answers] == [0, 0, 192]
 
 
-def test_recurrent_layers_without_the_prefix_cache_are_refused(etcd, tmp_path):
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ({"enable_prefix_caching": False}, "start vLLM with --enable-prefix-caching"),
+        ({"prefix_match_unit": 16}, "leave out --prefix-match-unit"),
+    ],
+)
+def test_settings_without_trustworthy_states_are_refused(etcd, tmp_path, arguments, advice):
     model = vllm_models.tiny(tmp_path, "NemotronH", **NEMOTRON)
-    with Cluster(1, etcd=etcd) as cluster, pytest.raises(Failed, match="--enable-prefix-caching"):
-        Engine(model, connector(cluster), enable_prefix_caching=False)
+    with Cluster(1, etcd=etcd) as cluster, pytest.raises(Failed, match=advice):
+        Engine(model, connector(cluster), **arguments)

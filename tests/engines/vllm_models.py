@@ -25,7 +25,11 @@ def tiny(folder, kind="Llama", *, seed=0, **fields):
 
     torch.manual_seed(seed)
     model = getattr(transformers, f"{kind}ForCausalLM")
-    model(model.config_class(**SIZES | fields)).save_pretrained(folder)
+    made = model(model.config_class(**SIZES | fields))
+    for name, parameter in made.named_parameters():
+        if name.endswith(".A_log"):  # else a recurrent state is forgotten within a few tokens
+            parameter.data.fill_(-7.0)
+    made.save_pretrained(folder)
     return folder
 
 

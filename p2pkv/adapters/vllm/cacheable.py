@@ -29,9 +29,10 @@ def check_cacheable(caches: Any, engine: Any) -> None:
         raise ConfigError("the model has no KV cache: start vLLM without the connector")
     names = [versions.kind_names(group) for group in groups]
     if unknown := sorted(set[str]().union(*names) - KINDS.keys()):
+        draft = "leave out the draft model if it has them, or " if engine.speculative_config else ""
         raise ConfigError(
             f"the model has layers of kind {', '.join(unknown)}, which P2PKVConnector does not "
-            f"know: {WITHOUT}"
+            f"know: {draft}{WITHOUT}"
         )
     if left_out := sorted(set(range(len(groups))) - set(caches.prefix_cacheable_group_ids)):
         kinds = sorted(set[str]().union(*(names[number] for number in left_out)))
@@ -51,8 +52,17 @@ def is_plain(caches: Any) -> bool:
 
 
 def layer_groups(caches: Any, manager: Any, hash_tokens: int) -> LayerGroups:
-    """Returns the groups of a model that has passed the check. ``manager``: the KVCacheManager."""
+    """Returns the groups of a model that has passed the check. ``manager``: the KVCacheManager.
+
+    Raises ConfigError if vLLM's own names for its blocks cannot be trusted.
+    """
     managers, groups = manager.coordinator.single_type_managers, []
+    if any(map(versions.misnames_states, managers)):
+        raise ConfigError(
+            f"with hashes of {hash_tokens} tokens, which are finer than its blocks, this vLLM can "
+            "take one state of this model's Mamba layers for another: leave out "
+            "--prefix-match-unit, or use vLLM 0.35 or later"
+        )
     for number, (group, own) in enumerate(zip(caches.kv_cache_groups, managers, strict=True)):
         (kind,) = {KINDS[name] for name in versions.kind_names(group)}
         groups.append(LayerGroup(number, kind, own.block_size, own.get_num_skipped_tokens))

@@ -38,8 +38,8 @@ class Saving(Generic[Note]):
     def add_after_step(self, save: Transfer) -> None:
         """Plans a save that begins with the next step.
 
-        vLLM may write a recurrent state to its block only after it has sampled, which is later
-        than its call to save.
+        vLLM moves recurrent states between blocks before and after it runs the model, and so partly
+        after its call to save.
         """
         self.pins.take(save.job, save.blocks, whole=False)
         self._later.append(save)

@@ -110,6 +110,17 @@ class Handover:
         self.next_at = now + self.pause
 
 
+def _is_certain(request: Request, step_tokens: int, end: int, block_tokens: int) -> bool:
+    """Returns True if the state that vLLM names by ``end`` tokens is in its block after the step.
+
+    With draft tokens and pipeline stages, a state behind the prompt gets there some steps later. A
+    step that begins within a block and runs past its end may leave its first state there.
+    """
+    start = request.num_computed_tokens
+    runs_past = start % block_tokens and end == start - start % block_tokens + block_tokens
+    return end < request.num_prompt_tokens and not (runs_past and start + step_tokens > end)
+
+
 class Scheduling:
     """``now`` is monotonic nanoseconds. Called by one thread."""
 
@@ -360,7 +371,7 @@ class Scheduling:
         self._saving.begin_step()
         if self._writes:
             for name, offered in (states or {}).items():
-                self._save_states(name, offered, tables_of)
+                self._save_states(name, offered, scheduled.get(name, 0), tables_of)
             for name, tokens in scheduled.items():
                 self._save_blocks(name, tokens, tables_of)
         return StepPlan(self._keys.fingerprint, loads, self._saving.of_step())
@@ -448,7 +459,11 @@ class Scheduling:
         return places[self._pins.room]
 
     def _save_states(
-        self, name: str, states: Sequence[State], tables_of: Callable[[str], Tables | None]
+        self,
+        name: str,
+        states: Sequence[State],
+        step_tokens: int,
+        tables_of: Callable[[str], Tables | None],
     ) -> None:
         """Saves recurrent states. Where they lie within a block, a hit that ends there needs the
         start of that block in the groups of attention too."""
@@ -460,6 +475,9 @@ class Scheduling:
             if end > savable or end % layers.hit_tokens or not tables:
                 continue
             offered = {number: block for number, block, tokens in states if tokens == end}
+            sizes = (group.block_tokens for group in layers.groups if group.number in offered)
+            if not all(_is_certain(tracked.request, step_tokens, end, size) for size in sizes):
+                continue
             runs: list[Run] = []
             for group in layers.groups:
                 if group.kind is not Kind.RECURRENT:
@@ -476,8 +494,7 @@ class Scheduling:
                 continue
             if runs:
                 self._saving.add_after_step(save)
-            if end < tracked.request.num_prompt_tokens:
-                tracked.last_state = max(tracked.last_state, end)
+            tracked.last_state = max(tracked.last_state, end)
 
     def take_declined(self) -> int:
         """Blocks that were found and not worth loading, since the last call."""

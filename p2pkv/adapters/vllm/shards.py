@@ -22,11 +22,15 @@ class Held(NamedTuple):
     """False if another worker has the same bytes, and saves them."""
 
 
-def total_heads(own: int, of_model: int, ranks: int) -> int | None:
-    """Returns the KV heads of a layer of which each rank has ``own``, or None if they are not the
-    model's heads, divided in the usual way."""
-    divided = own * ranks == of_model or (own == 1 and ranks % of_model == 0)
-    return of_model if divided else None
+def total_heads(own: int, of_model: int, ranks: int, *, all_alike: bool) -> int | None:
+    """Returns the KV heads of a layer of which each rank has ``own``, or None if they are not known
+    to be the model's heads, divided in the usual way.
+
+    ``all_alike``: every layer has as many heads as the model says. Otherwise one head on each rank
+    may as well be a head of its own as a copy of its neighbour's.
+    """
+    copied = all_alike and own == 1 and ranks % of_model == 0
+    return of_model if own * ranks == of_model or copied else None
 
 
 def by_head(heads: Iterable[int | None], shards_max: int, rank: int, ranks: int) -> Held | None:

@@ -24,13 +24,29 @@ def layer_specs(group: Any) -> dict[str, Any]:
 def kind_names(group: Any) -> set[str]:
     """Returns vLLM's names for the kinds of layers in a group. All full attention has one name."""
     manager = getattr(group, "manager_cls", None)
-    kinds = {manager} if manager else set(map(type, layer_specs(group).values()))
+    if manager:
+        kinds = {manager}
+    else:  # not by its layers, of which a pipeline stage may have none
+        whole = group.kv_cache_spec
+        kinds = set(map(type, getattr(whole, "kv_cache_specs", {"": whole}).values()))
     return {
         "FullAttention"
         if any(base.__name__ in FULL_ATTENTION for base in kind.__mro__)
         else kind.__name__.removesuffix("Spec").removesuffix("Manager")
         for kind in kinds
     }
+
+
+def misnames_states(manager: Any) -> bool:
+    """Returns True if a group's manager can give a recurrent state the hash of a later token.
+
+    Before 0.35 it does when a step begins at a hit within a block, and keeps a state on its way.
+    """
+    return bool(
+        getattr(manager, "has_prefill_checkpoint_blocks", False)
+        and manager.cache_hit_alignment_tokens < manager.block_size
+        and not hasattr(manager, "_record_mid_block_states")
+    )
 
 
 def event_fields(pool: Any, request: Any, ends: range) -> dict[str, Any]:

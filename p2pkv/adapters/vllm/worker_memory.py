@@ -20,6 +20,11 @@ BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 """These keep all that belongs to a KV head under that head's index in the cache's tensor."""
 QUANTIZATIONS_BY_HEAD = ("NONE", "FP8_PER_TENSOR")
 """These keep no scales in the cache."""
+ALL_LAYERS_ALIKE = (
+    "gemma2", "gemma3_text", "glm4_moe", "gpt_oss", "llama", "llama4_text", "ministral", "mistral",
+    "mixtral", "qwen2", "qwen2_moe", "qwen3", "qwen3_moe",
+)  # fmt: skip
+"""In these kinds of models every layer has the same number of KV heads."""
 
 
 class WorkerMemory:
@@ -41,7 +46,10 @@ class WorkerMemory:
             pages = list(map(self._pages_by_head, groups, held, whole))
             layout_by_head = "+".join(map(self._layout_of_shard, groups, pages))
         else:
-            own = shards.by_rank(self._rank, int(getattr(config, "kv_tp_replicas", 1)))
+            # The stages of a hybrid model may differ in their replicas, and so in their numbering.
+            staged = parallel.pipeline_parallel_size > 1 and len(groups) > 1
+            replicas = 1 if staged else int(getattr(config, "kv_tp_replicas", 1))
+            own = shards.by_rank(self._rank, replicas)
             held, pages, layout_by_head = [own] * len(groups), whole, ""
         self.groups = [GroupMemory(p, h.first, h.writes) for p, h in zip(pages, held, strict=True)]
         ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
@@ -79,7 +87,15 @@ class WorkerMemory:
             return None
         of_model = self._engine.model_config.get_total_num_kv_heads()
         ranks = self._engine.parallel_config.tensor_parallel_size
-        return shards.total_heads(spec.num_kv_heads, of_model, ranks)
+        return shards.total_heads(spec.num_kv_heads, of_model, ranks, all_alike=self._all_alike())
+
+    def _all_alike(self) -> bool:
+        model = self._engine.model_config.hf_text_config
+        return (
+            model.model_type in ALL_LAYERS_ALIKE
+            and not getattr(model, "is_heterogeneous", False)
+            and self._engine.speculative_config is None
+        )
 
     def _pages_by_head(self, group: Any, held: Held, whole: TorchPages) -> TorchPages:
         specs = versions.layer_specs(group).values()
