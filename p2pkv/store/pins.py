@@ -16,6 +16,9 @@ class Pins:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._pins: dict[bytes, tuple[Object, dict[bytes, int]]] = {}
+        self._ending: dict[int, set[tuple[bytes, bytes]]] = {}
+        """Owner and key of each pin, by its end. The pins of a batch share theirs, so ``reap``
+        need not look at each of the many that sessions of engines keep."""
         self._first_end = ALL
         self._sweep_at = PINS_SLACK
 
@@ -27,9 +30,13 @@ class Pins:
         status = self._store.repin(item, add=CLIENT_PIN)
         if status is Status.OK:
             pinned = self._pins.get(item.key)
+            if pinned and pinned[0].ref != item.ref:
+                self._forget(item.key)
             owners = pinned[1] if pinned and pinned[0].ref == item.ref else {}
-            owners[owner] = max(until, owners.get(owner, 0))
+            until = max(until, self._remove(owner, item.key, owners))
+            owners[owner] = until
             self._pins[item.key] = item, owners
+            self._ending.setdefault(until, set()).add((owner, item.key))
             self._first_end = min(self._first_end, until)
             self._sweep()
         return status
@@ -37,10 +44,26 @@ class Pins:
     def unpin(self, owner: bytes, key: bytes) -> None:
         if key in self._pins:
             item, owners = self._pins[key]
-            owners.pop(owner, None)
+            self._remove(owner, key, owners)
             if not owners:
                 del self._pins[key]
                 self._store.repin(item, remove=CLIENT_PIN)
+
+    def _remove(self, owner: bytes, key: bytes, owners: dict[bytes, int]) -> int:
+        """Takes an owner from a key's ``owners``. Returns the end of its pin, or 0 without one."""
+        if owner not in owners:
+            return 0
+        until = owners.pop(owner)
+        self._ending[until].remove((owner, key))
+        if not self._ending[until]:
+            del self._ending[until]
+        return until
+
+    def _forget(self, key: bytes) -> None:
+        """Drops the pins of an object that has left."""
+        _, owners = self._pins.pop(key)
+        for owner in list(owners):
+            self._remove(owner, key, owners)
 
     def of_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
         """Owner and key of each pin."""
@@ -62,17 +85,15 @@ class Pins:
         """Drop pins whose object has left, so that they are never many more than the objects."""
         if len(self._pins) > self._sweep_at:
             state_of = self._store.state_of
-            self._pins = {k: p for k, p in self._pins.items() if state_of(p[0]) is State.COMMITTED}
+            for key in [k for k, p in self._pins.items() if state_of(p[0]) is not State.COMMITTED]:
+                self._forget(key)
             self._sweep_at = 2 * len(self._pins) + PINS_SLACK
 
     def reap(self, now: int) -> None:
         """End the pins whose time is over."""
         if now < self._first_end:
             return
-        self._first_end = ALL
-        for key, (_, owners) in list(self._pins.items()):
-            for owner, until in list(owners.items()):
-                if until <= now:
-                    self.unpin(owner, key)
-                else:
-                    self._first_end = min(self._first_end, until)
+        for until in [end for end in self._ending if end <= now]:
+            for owner, key in sorted(self._ending[until]):
+                self.unpin(owner, key)
+        self._first_end = min(self._ending, default=ALL)
