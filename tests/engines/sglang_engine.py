@@ -24,10 +24,11 @@ from p2pkv.testing.cluster import Cluster, wait_for
 
 ON_A_CPU = {
     "device": "cpu", "dtype": "float32", "attention_backend": "torch_native",
-    "sampling_backend": "pytorch", "disable_overlap_schedule": True, "mem_fraction_static": 0.1,
+    "sampling_backend": "pytorch", "disable_overlap_schedule": True, "mem_fraction_static": 0.7,
     "max_total_tokens": 4096, "context_length": 1024, "page_size": PAGE,
     "skip_tokenizer_init": True, "log_level": "info", "sleep_on_idle": True,
 }  # fmt: skip
+"""max_total_tokens bounds the cache. A small fraction fails if other processes grow meanwhile."""
 HICACHE = {
     "enable_hierarchical_cache": True, "hicache_io_backend": "direct", "hicache_ratio": 2.0,
     "hicache_mem_layout": "page_first_direct", "hicache_write_policy": "write_through",

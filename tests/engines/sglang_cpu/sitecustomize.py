@@ -97,6 +97,25 @@ def skip_attention_of_drafts(module: Any) -> None:
     module.DraftBackendFactory._create_backend = lambda *_, **__: None
 
 
+def read_windows_from_their_pool(module: Any) -> None:
+    """The backend writes a window's layers at the slots of their own pool, but reads them at those
+    of full attention. The backends for GPUs translate both."""
+    backend = module.TorchNativeAttnBackend
+
+    def translating(attend: Any) -> Any:
+        def run(
+            self: Any, q: Any, o: Any, k: Any, v: Any, slots: Any, *more: Any, **named: Any
+        ) -> Any:
+            if self.use_sliding_window_kv_pool and named["sliding_window_size"] is not None:
+                slots = self.token_to_kv_pool.translate_loc_from_full_to_swa(slots.long())
+            return attend(self, q, o, k, v, slots, *more, **named)
+
+        return run
+
+    for name in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
+        setattr(backend, name, translating(getattr(backend, name)))
+
+
 def find_ninja() -> None:
     """SGLang compiles its hash function, and the environment of a test is not activated."""
     with suppress(ImportError):
@@ -116,6 +135,7 @@ def define_operators() -> None:
 AFTER: dict[str, Callable[[ModuleType], None]] = {
     "sglang.kernels.ops.kvcache.cache_move": skip_moves_within_the_cache,
     "sglang.srt.speculative.draft_utils": skip_attention_of_drafts,
+    "sglang.srt.layers.attention.torch_native_backend": read_windows_from_their_pool,
     "sglang.srt.lora.backend.torch_backend": never_pin_loras,
     "sglang.srt.lora.layers": never_pin_loras,
     "sglang.srt.mem_cache.pool_host.base": never_pin,
