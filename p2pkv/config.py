@@ -513,6 +513,10 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     compute_bytes_per_s: Bytes | None = None
     """How fast the engine computes its cache; hits that would come slower are misses. None:
     measured; 0: always load."""
+    retain_bytes_max: Bytes = 4 << 30
+    """The ``kv_hints`` of all requests together pin at most so much. 0: they pin nothing."""
+    retain_ttl_max_s: Annotated[float, Limit(gt=0, le=86400)] = 3600.0
+    """A hint pins its blocks for at most so long."""
 
 
 def _error(field: str, value: object, allowed: str) -> ConfigError:

@@ -228,9 +228,9 @@ class Cache:
         with self._lock:
             self._hits.finished(request)
 
-    def sizes(self, keys: Sequence[Key]) -> list[Any]:
-        """Bytes of each value, None for a miss; within ``lookup_timeout_s``."""
-        timeout = self.config.lookup_timeout_s
+    def sizes(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[Any]:
+        """Bytes of each value, None for a miss; by default within ``lookup_timeout_s``."""
+        timeout = timeout or self.config.lookup_timeout_s
         beyond = [(OFFSET_MAX, 0)]  # the error tells the size, and no byte has to come
 
         def call(items: Sequence[int]) -> Sequence[Any]:
@@ -343,7 +343,7 @@ class Cache:
         keys, values = list(keys), list(values)
 
         def run() -> None:
-            outcomes = self._attempt(keys, lambda: self.store(keys, values, **options))
+            outcomes = attempt(keys, lambda: self.store(keys, values, **options))
             if done is not None:
                 done(outcomes)
 
@@ -408,18 +408,10 @@ class Cache:
             self._notices.tell_dropped("read", why)
             done([NotAsked(f"not asked for: {why}")] * len(keys))
 
-        taken = workers.submit(Job(lambda: done(self._attempt(keys, call)), drop), size)
+        taken = workers.submit(Job(lambda: done(attempt(keys, call)), drop), size)
         if not taken:
             self._notices.tell_dropped("read", "too many were waiting")
         return taken
-
-    @staticmethod
-    def _attempt(keys: Sequence[Key], call: Callable[[], list[Any]]) -> list[Any]:
-        """Whoever waits for ``done`` gets an outcome, also where a call would have raised."""
-        try:
-            return call()
-        except P2PKVError as e:
-            return [e] * len(keys)
 
     # -- asking
 
@@ -543,6 +535,14 @@ def _close(
         client.close()
     if not all(ended):
         raise DeadlineExceeded(f"a thread of the cache did not end within {timeout_s} s")
+
+
+def attempt(keys: Sequence[Key], call: Callable[[], list[Any]]) -> list[Any]:
+    """Returns an outcome for each key, also where the call raises."""
+    try:
+        return call()
+    except P2PKVError as e:
+        return [e] * len(keys)
 
 
 def _outcomes(call: Callable[[Sequence[int]], Sequence[Any]], items: Sequence[int]) -> list[Any]:

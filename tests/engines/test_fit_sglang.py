@@ -17,6 +17,7 @@ from threading import Event
 from typing import Any
 
 import pytest
+from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, retain
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
 from p2pkv.adapters.sglang import configuration, hits, internals
@@ -35,7 +36,8 @@ PROMPT = array("q", range(PAGES * PAGE))
 
 @pytest.fixture(scope="module")
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(1, etcd=etcd, reset_after_s=600.0, fence_after_s=500.0) as cluster:
+    patient: dict[str, Any] = {"reset_after_s": 600.0, "fence_after_s": 500.0}
+    with Cluster(1, etcd=etcd, memory_limit_bytes=MEMORY_BYTES, **patient) as cluster:
         yield cluster
 
 
@@ -102,18 +104,18 @@ class Tree:
 
         return self.cache.match_prefix(MatchPrefixParams(key=RadixKey(PROMPT)))
 
-    def queue(self, name: str) -> Any:
+    def queue(self, name: str, **hints: Any) -> Any:
         """Begins the prefetch of a request with the prompt. Returns the request's handle."""
         from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle
 
         handle = CacheRequestHandle(rid=name, attempt_id=0)
-        self.cache.prefetch_from_storage(handle, self.match().last_host_node, PROMPT)
+        self.cache.prefetch_from_storage(handle, self.match().last_host_node, PROMPT, **hints)
         assert self.cache.has_ongoing_prefetch(handle)
         return handle
 
-    def fetch(self, name: str = "request") -> int:
+    def fetch(self, name: str = "request", **hints: Any) -> int:
         """Returns the tokens of the prompt that are in host memory after a prefetch."""
-        handle = self.queue(name)
+        handle = self.queue(name, **hints)
         self.until(lambda: self.cache.check_prefetch_progress(handle), "the prefetch does not end")
         return int(self.match().host_hit_length)
 
@@ -186,6 +188,32 @@ def test_a_miss_a_save_and_a_hit(trees: tuple[Tree, Tree], cluster: Cluster) -> 
     assert len(keys(cluster)) == PAGES
     assert reader.fetch("second") == len(PROMPT)
     assert reader.load().equal(computed)
+
+
+def test_a_retained_prompt_outlives_a_flood_until_its_release(
+    trees: tuple[Tree, Tree], cluster: Cluster
+) -> None:
+    from sglang.srt.managers.kv_hints import decode_kv_hints_envelope
+    from sglang.srt.mem_cache.hicache_storage import HiCacheStorage
+
+    if not hasattr(HiCacheStorage, "consumes_kv_hints"):
+        pytest.skip("this SGLang hands no hints to its storage")
+    writer, reader = trees
+
+    def fetch(name: str, *actions: Any) -> int:
+        return reader.fetch(name, kv_hints=decode_kv_hints_envelope(as_json(envelope(*actions))))
+
+    def until_all_are(what: str) -> None:
+        figures = reader.controller.storage_backend.figures
+        wait_for(lambda: figures()[f"{what}_bytes_total"] == computed.nbytes, f"not {what}")
+
+    assert fetch("first", action("unknown"), retain("session")) == 0
+    computed = writer.compute()
+    until_all_are("retained")
+    assert len(flood(cluster)) == PAGES
+    assert fetch("last", release("session")) == len(PROMPT)
+    until_all_are("released")
+    assert flood(cluster) == set()
 
 
 def test_a_load_that_fails_ends_the_hit_before_the_lost_page(

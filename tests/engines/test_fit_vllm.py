@@ -3,9 +3,12 @@
 The worker never runs the model, so neither a GPU nor a build for CPUs is needed.
 """
 
+from unittest import mock
+
 import pytest
 import vllm_forks
 import vllm_models
+from envelopes import MEMORY_BYTES, action, as_json, envelope, fetch, flood, release, retain
 from vllm_forks import (
     BLOCK,
     WHOLE,
@@ -21,7 +24,7 @@ from vllm_forks import (
     update,
 )
 
-from p2pkv.testing.cluster import Cluster
+from p2pkv.testing.cluster import Cluster, wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -39,7 +42,7 @@ def start(model, transfer, **arguments):
 
 @pytest.fixture(scope="module")
 def cluster(etcd):
-    with Cluster(1, etcd=etcd) as cluster:
+    with Cluster(1, etcd=etcd, memory_limit_bytes=MEMORY_BYTES) as cluster:
         yield cluster
 
 
@@ -117,6 +120,88 @@ def test_a_preempted_request_goes_on_from_the_store(engine, plain):
     for seed in (1, 2):
         again = engine.ask(prompt(seed))
         assert again == (right[seed - 1][:8], WHOLE)
+
+
+def adapter_of(llm):
+    ours = core_of(llm).scheduler.connector
+    if hasattr(ours, "connector_scheduler"):
+        (ours,) = ours.connector_scheduler.manager.secondary_tiers
+    return ours
+
+
+def generate_with_hints(llm, asked, tokens, hints):
+    import msgspec
+    from vllm.v1.kv_hints import KvHintsEnvelope
+
+    engine, given = llm.llm_engine, msgspec.convert(hints, KvHintsEnvelope)
+    engine.add_request(given.message_id, asked, vllm_forks.greedy(tokens), kv_hints=given)
+    while engine.has_unfinished_requests():
+        outputs = engine.step() or None
+    vllm_forks.end_saves(llm)
+    return list(outputs[0].outputs[0].token_ids)
+
+
+def hinted(engine, asked, *actions, tokens=8):
+    assert engine.do(vllm_forks.clear_own_caches)
+    return engine.do(generate_with_hints, asked, tokens, as_json(envelope(*actions)))
+
+
+def pinned_bytes(llm):
+    counts = adapter_of(llm)._retention.figures()
+    return counts["retained_bytes_total"] - counts["released_bytes_total"]
+
+
+def until_pinned(engine, size):
+    wait_for(lambda: engine.do(pinned_bytes) == size, f"{size} bytes are not pinned")
+
+
+def stored_bytes(cluster):
+    with cluster.client(timeout=60.0) as kv:
+        return sum(size for _, size in kv.scan_keys("kv:"))
+
+
+def test_a_retained_session_outlives_a_flood_until_its_release(cluster, adapter, engine):
+    tokens = hinted(engine, prompt(), retain("session"), tokens=BLOCK)
+    session = stored(cluster)
+    until_pinned(engine, stored_bytes(cluster))
+    engine.ask(prompt(1))
+    assert flood(cluster) == session
+    next_turn = {"prompt_token_ids": [*prompt()["prompt_token_ids"], *tokens, 2, 3]}
+    generated = BLOCK if adapter is connector else 0  # vLLM offloads only prompts by default
+    assert engine.ask(next_turn).cached == WHOLE + generated
+    hinted(engine, prompt(2), release("session"))
+    until_pinned(engine, 0)
+    assert flood(cluster) == set()
+
+
+def test_bad_hints_change_no_answer(cluster, engine, plain):
+    bad = [action("gpu.pin"), retain("a", -1), retain({}), fetch("all"), fetch([1, 2])]
+    assert hinted(engine, prompt(), *bad) == plain.ask(prompt()).tokens
+    assert "a hint is ignored: ttl_s" in engine.log()
+    assert flood(cluster) == set()
+
+
+def test_a_fetch_is_sent_to_the_store_when_its_request_arrives(cluster, engine):
+    def queue(llm, hints):
+        """Returns the hashes of the prompt in KV events, and the keys that were prefetched."""
+        import msgspec
+        from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
+        from vllm.v1.kv_hints import KvHintsEnvelope
+
+        cache, given = adapter_of(llm)._cache, msgspec.convert(hints, KvHintsEnvelope)
+        with mock.patch.object(cache, "submit_prefetch", wraps=cache.submit_prefetch) as spy:
+            llm.llm_engine.add_request("waits", prompt(), vllm_forks.greedy(1), kv_hints=given)
+        (request,) = core_of(llm).scheduler.requests.values()
+        while llm.llm_engine.has_unfinished_requests():
+            llm.llm_engine.step()
+        vllm_forks.end_saves(llm)
+        keys = {key for call in spy.call_args_list for key in call.args[0]}
+        return list(map(maybe_convert_block_hash, request.block_hashes)), keys
+
+    assert engine.do(vllm_forks.clear_own_caches)
+    hashes, _ = engine.do(queue, as_json(envelope()))
+    _, keys = engine.do(queue, as_json(envelope(fetch(hashes))))
+    assert keys == stored(cluster) != set()
 
 
 def test_a_sleep_deletes_nothing(cluster, engine):
@@ -208,6 +293,10 @@ def test_each_group_of_layers_loads_what_it_needs(tmp_path, cluster, kind, field
         assert right.cached == 0
         assert engine.ask(prompt()) == (right.tokens, WHOLE)
         assert engine.do(loaded_blocks) == blocks
+        assert hinted(engine, prompt(), retain("session")) == right.tokens
+        wait_for(lambda: engine.do(pinned_bytes), "nothing is retained")
+        flood(cluster)
+        assert engine.ask(prompt()) == (right.tokens, WHOLE)
         replace_values(cluster, lambda value: bytes(len(value)), stored(cluster))
         assert engine.ask(prompt()).tokens != right.tokens
         replace_values(cluster, lambda value: value[:-8], stored(cluster))

@@ -16,6 +16,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, size_of
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.sglang import hits, internals
 from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, State
 from p2pkv.adapters.sglang.identity import KV, Naming, model_name, names, never_loaded, page_keys
@@ -82,6 +83,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._tally = Tally()
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
+        self._retention = Retention(self._cache)
         self._engine = Engine.of_caller()
         if self._engine is not None:
             self._engine.attach(self._follow, legacy=legacy)
@@ -140,6 +142,26 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if state.content != before.content and KV in pools:
             self._announce(self._cache.announce_update)
 
+    # -- hints
+
+    def consumes_kv_hints(self) -> bool:
+        """SGLang 1.0 asks this. It would warn of a backend that takes hints without zero copy."""
+        return self._direct and self._cache.config.retain_bytes_max > 0
+
+    def _follow_hints(self, pages: Sequence[str], extra_info: Any) -> None:
+        """A lookup brings a request's hints, before its pages are computed. It fetches all of them
+        anyway, so ``kv.fetch`` adds nothing."""
+        envelope = (getattr(extra_info, "extra_info", None) or {}).get("kv_hints")
+        if envelope is None:
+            return
+
+        def keys() -> list[bytes]:
+            pools, state = self._view
+            chain = [*before(extra_info), *pages] if state.loads else []
+            return [key for pool in pools.values() for key in pool.names(chain, ())]
+
+        self._quietly("kv_hints", lambda: self._retention.apply(envelope, keys), None)
+
     # -- whether pages are there
 
     def exists(self, key: str) -> bool:
@@ -147,6 +169,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """How many of the pages, from the start, are there without a gap. One round trip."""
+        self._follow_hints(keys, extra_info)
         return self._quietly("batch_exists", lambda: self._match(keys, before(extra_info)), 0)
 
     def _match(self, pages: Sequence[str], ahead: Sequence[str]) -> int:
@@ -165,6 +188,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None
     ) -> Any:
         """The same for several pools at once, also in one round trip."""
+        self._follow_hints(keys, extra_info)
         wanted = list(pool_transfers or ())
         found = self._quietly(
             "batch_exists_v2",
@@ -368,8 +392,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._tally.take(StorageMetrics())
 
     def figures(self) -> dict[str, int]:
-        """Those of the cache: hits, misses, peers that are not asked."""
-        return self._cache.figures()
+        """Those of the cache: hits, misses, peers that are not asked; and those of hints."""
+        return self._cache.figures() | self._retention.figures()
 
     def why_miss(self, key: str) -> Any:
         """Why a page is not there, for who looks for the cause by hand."""
@@ -378,6 +402,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def close(self) -> None:
         if self._engine is not None:
             self._engine.detach(self._follow)
+        self._retention.close()
         self._quietly("close", self._cache.close, None)
 
     # -- trouble

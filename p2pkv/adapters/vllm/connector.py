@@ -26,6 +26,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import fingerprints, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
 from p2pkv.adapters.vllm.core import Core
@@ -86,6 +87,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """The weights have changed, and no request has been computed with the new ones yet."""
         self._pausing = False
         self._cache = self._options.open(log)
+        self._retention = Retention(self._cache, self._tally.add)
         self._cache.usage.model = fingerprints.model_name(vllm_config.model_config, self._options)
 
     @property
@@ -147,7 +149,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def on_new_request(self, request: Any) -> None:
         if self._scheduling is not None:
-            self._scheduling.queued(request)
+            fetches = self._retention.arrived(request.request_id, request.kv_hints)
+            self._scheduling.queued(request, fetches)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
@@ -198,7 +201,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def request_finished_all_groups(
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        return False, self._scheduling.finished(request) if self._scheduling else None
+        if (scheduling := self._scheduling) is None:
+            return False, None
+        self._retention.finished(request.request_id, lambda: scheduling.keys_to_retain(request))
+        return False, scheduling.finished(request)
 
     def has_pending_push_work(self) -> bool:
         """The engine goes on stepping until it has its blocks back."""
@@ -339,6 +345,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._events.close()
         if self._working is not None:
             self._working.close(self._options.shutdown_timeout_s)
+        self._retention.close()
         try:
             self._cache.close()
         except P2PKVError as e:

@@ -11,11 +11,12 @@ Keys consist of the fingerprint, which follows the engine's weights, and of the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.block_names import BlockNames, Origin
 from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups, Needed, Presence
 from p2pkv.adapters.vllm.lookups import Found, Lookups, Question
@@ -211,13 +212,16 @@ class Scheduling:
 
     # -- what can be loaded
 
-    def queued(self, request: Request) -> None:
-        """Its blocks come up from disk while it waits, and those that the engine has are marked."""
+    def queued(self, request: Request, fetches: Collection[int] = ()) -> None:
+        """Its blocks come up from disk while it waits, and those that the engine has are marked.
+        The ``fetches`` of its hints tell where a hit ends, and so which window it needs."""
         chain = self._names.of(request)
         tokens = len(chain) * self._layers.hash_tokens
         if not self._layers.plain:
             tokens = self._usable(request, chain)
-        if keys := self._keys.of_hit(chain, tokens):
+        named = hinted.named_hashes(request.block_hashes, fetches) if fetches else 0
+        ends = tokens, named * self._layers.hash_tokens
+        if keys := hinted.keys_of_hits(self._keys, self._layers, chain, ends):
             self._lookups.prefetch(keys)
 
     def matched(self, request: Request, computed_tokens: int, now: int) -> int | None:
@@ -546,6 +550,15 @@ class Scheduling:
                 keys = [iter(self._keys.of(first, chain, start, stop))] * self._keys.shards(first)
                 stored.append(Stored(request, start, list(zip(*keys, strict=True))))
         return stored
+
+    def keys_to_retain(self, request: Request) -> list[bytes]:
+        """Returns the keys that its session's next request can load. ``finished`` comes later."""
+        tracked = self._tracked.get(request.request_id) or Tracked(request)
+        saved = request.num_computed_tokens if self._options.save_generated else 0
+        ends = hinted.ends_of_turn(
+            self._layers, request.num_prompt_tokens, saved, tracked.last_state
+        )
+        return hinted.keys_of_hits(self._keys, self._layers, self._names.of(request), ends)
 
     def finished(self, request: Request) -> dict[str, Any] | None:
         """The request has ended: what its consumer is to be told, if it has one."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections import Counter
 
+from p2pkv.adapters import retention
+
 COUNTS = {
     "lookups": "Lookups",
     "lookups_unavailable": "Lookups of which the store did not answer all",
@@ -20,6 +22,7 @@ COUNTS = {
     "saved_bytes": "Bytes of them",
     "save_seconds": "Time of saves",
     "save_failed_blocks": "Blocks not saved: refused by the store, or dropped before",
+    **retention.COUNTS,
 }
 """Each with what it counts."""
 

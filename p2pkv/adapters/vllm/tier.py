@@ -20,6 +20,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import fingerprints, versions
 from p2pkv.adapters.vllm.core import Core
 from p2pkv.adapters.vllm.identity import Identity
@@ -63,6 +64,8 @@ class P2PKVTier(SecondaryTierManager):
             config, self._block_size_bytes, current_platform.device_type, chosen
         )
         self._cache = chosen.open(log)
+        self._retention = Retention(self._cache)
+        self._groups = [group.group_id for group in config.groups]
         self._core = Core.of_caller()
         self._identity: Identity | None = None
         self._requests: dict[str, TierRequest] = {}
@@ -107,14 +110,27 @@ class P2PKVTier(SecondaryTierManager):
     def on_new_request(self, req_context: Any) -> Any:
         request = self._arriving
         if self._identity is not None and request and request.request_id == req_context.req_id:
-            self._requests[req_context.req_id] = TierRequest(request, self._identity.names)
-            self._update(req_context.req_id)
+            name = req_context.req_id
+            known = self._requests[name] = TierRequest(request, self._identity.names)
+            self._update(name)
+            if fetches := self._retention.arrived(name, req_context.kv_hints):
+                self._cache.submit_prefetch(self._keys(known.chunks(self._groups, fetches), name))
         return versions.tier_request_context()
 
     def on_request_finished(self, req_context: Any) -> None:
+        self._retention.finished(req_context.req_id, lambda: self._keys_to_retain(req_context))
         self._tiering.finished(req_context.req_id)
         if self._requests.pop(req_context.req_id, None) and self._identity is not None:
             self._identity.names.finished(req_context.req_id)
+
+    def _keys_to_retain(self, req_context: Any) -> list[bytes]:
+        name, position = req_context.req_id, req_context.get_offload_key_position
+        self._update(name)
+        chunks = self._requests[name].chunks(self._groups)
+        return self._keys([chunk for chunk in chunks if position(chunk) is not None], name)
+
+    def _keys(self, chunks: list[bytes], request_id: str) -> list[bytes]:
+        return self._tiering.keys_of(filter(None, self._names(chunks, request_id, saving=False)))
 
     def _update(self, request_id: str) -> None:
         """Brings the fingerprint and a request's names up to date. A paused engine's weights cannot
@@ -184,6 +200,7 @@ class P2PKVTier(SecondaryTierManager):
 
     def shutdown(self) -> None:
         """Drop what waits, let end what is under way."""
+        self._retention.close()
         try:
             self._cache.close()
         except P2PKVError as e:

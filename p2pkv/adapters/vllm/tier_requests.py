@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from p2pkv.adapters.vllm.block_names import BlockNames, Origin
+from p2pkv.adapters.vllm.hinted import named_hashes
 
 GROUP_BYTES = 4
 """vLLM's key of a chunk is the hash of its last block, and then the number of its layers' group."""
@@ -36,6 +37,15 @@ class TierRequest:
     @property
     def may_save(self) -> bool:
         return self._origin is not None
+
+    def chunks(self, groups: Sequence[int], fetches: Collection[int] | None = None) -> list[bytes]:
+        """Returns vLLM's key of every chunk that could end with one of the request's blocks, up to
+        the last that ``fetches`` names."""
+        hashes = self._request.block_hashes
+        if fetches is not None:
+            hashes = hashes[: named_hashes(hashes, fetches)]
+        suffixes = [group.to_bytes(GROUP_BYTES, "big") for group in groups]
+        return [block + suffix for block in hashes for suffix in suffixes]
 
     def names(self, chunks: list[bytes]) -> list[bytes | None]:
         """Returns the name of each chunk, or None for one that must not be shared."""

@@ -79,7 +79,7 @@ class Tiering:
         self._to_ask.clear()
         self._answers = SimpleQueue()
 
-    def _names(self, chunks: Iterable[bytes]) -> list[bytes]:
+    def keys_of(self, chunks: Iterable[bytes]) -> list[bytes]:
         """Keys: of a chunk alone nobody knows which run it belongs to."""
         return [name for chunk in chunks for name in self._keys.of_group(chunk, [chunk])]
 
@@ -103,7 +103,7 @@ class Tiering:
         if chunks:
             answers = self._answers
             if not self._cache.submit_exists(
-                self._names(chunks), lambda outcomes: answers.put((chunks, outcomes))
+                self.keys_of(chunks), lambda outcomes: answers.put((chunks, outcomes))
             ):
                 answers.put((chunks, [False] * len(chunks)))
 
@@ -134,7 +134,7 @@ class Tiering:
         def submit(done: Callable[[list[Any]], None]) -> bool:
             values = [self._row(row) for row in rows]
             return self._cache.submit_store(
-                self._names(chunks), values, done, write_once=True, ttl=self._ttl_s
+                self.keys_of(chunks), values, done, write_once=True, ttl=self._ttl_s
             )
 
         self._start(job, list(chunks), submit, self._stored)
@@ -148,7 +148,7 @@ class Tiering:
 
         def submit(done: Callable[[list[Any]], None]) -> bool:
             targets = [self._row(row) for row in rows]
-            return self._cache.submit_load(self._names(chunks), targets, done)
+            return self._cache.submit_load(self.keys_of(chunks), targets, done)
 
         self._start(job, list(chunks), submit, self._loaded)
 

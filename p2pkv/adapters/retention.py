@@ -1,0 +1,195 @@
+"""Follows the ``kv_hints`` of an engine's requests with pins, on a thread of its own.
+
+``hints`` makes the decisions. No call of an engine waits for the store.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from p2pkv import clock
+from p2pkv.adapters import hints, logs
+from p2pkv.adapters.cache import CLOSE_TIMEOUT_S, Cache, attempt
+from p2pkv.adapters.hints import Hints, Lease, Leases, PendingRetains
+from p2pkv.adapters.notices import Notices
+from p2pkv.errors import QuotaExceeded
+
+log = logs.logger(__name__)
+
+COUNTS = {
+    "hints": "Requests with kv_hints",
+    "hints_ignored": "Envelopes and actions of kv_hints that were ignored",
+    "retained_bytes": "Bytes that were pinned for kv_hints",
+    "released_bytes": "Bytes of them whose pins have ended",
+    "retain_refused_values": "Refusals to pin a value, for a limit or a node's quota",
+}
+"""Each with what it counts."""
+
+Keys = Callable[[], Sequence[bytes]]
+"""Gives the keys of a request, the most useful first. It is called only if they are retained."""
+
+
+class Change(NamedTuple):
+    releases: Sequence[str]
+    retains: Mapping[str, float]
+    keys: Sequence[bytes]
+
+    @property
+    def weight(self) -> int:
+        return len(self.releases) + len(self.retains) * (1 + len(self.keys))
+
+
+class Retention:
+    """Any thread may call it. ``count`` is given increments of COUNTS by name.
+
+    Pins outlive ``close`` until their time is over, so a session survives its engine's restart.
+    """
+
+    def __init__(self, cache: Cache, count: Callable[..., None] = lambda **counts: None) -> None:
+        self._cache = cache
+        self._timeout_s = cache.config.unsized_timeout_s
+        """A pin waits for a value that is on disk, so it gets the time of a load."""
+        self._report = count
+        self._notices = Notices(log)
+        self._leases = Leases(cache.config.retain_bytes_max, cache.config.retain_ttl_max_s)
+        """Only the thread uses the leases."""
+        self._changed = threading.Condition()
+        """Guards all that follows."""
+        self._pending = PendingRetains()
+        self._changes: list[Change] = []
+        self._weight = 0
+        self._counts: Counter[str] = Counter()
+        self._thread: threading.Thread | None = None
+        self._closed = False
+
+    # -- the engine's side
+
+    def arrived(self, request: str, envelope: Any) -> set[int]:
+        """Applies a request's releases, and keeps its retains for ``finished``. Returns the blocks
+        that it asks to fetch."""
+        if envelope is None:
+            return set()
+        given = self._parse(envelope)
+        with self._changed:
+            self._pending.arrived(request, given)
+        self._submit(given.releases, {}, list)
+        return given.fetches
+
+    def finished(self, request: str, keys: Keys) -> None:
+        with self._changed:
+            retains = self._pending.finished(request)
+        self._submit((), retains, keys)
+
+    def apply(self, envelope: Any, keys: Keys) -> None:
+        """Applies releases and retains at once, for an engine that tells of no request's end."""
+        if envelope is not None:
+            given = self._parse(envelope)
+            self._submit(given.releases, given.retains, keys)
+
+    def _parse(self, envelope: Any) -> Hints:
+        given = hints.parse(envelope)
+        self._count(hints=1, hints_ignored=len(given.ignored))
+        for reason in given.ignored:
+            self._notices.tell("a hint is ignored", reason, reason)
+        return given
+
+    def _submit(self, releases: Sequence[str], retains: Mapping[str, float], keys: Keys) -> None:
+        if not (releases or retains) or not self._cache.config.retain_bytes_max:
+            return
+        wanted = keys()[: hints.KEYS_MAX // len(retains)] if retains else ()
+        change = Change(releases, retains, wanted)
+        with self._changed:
+            taken = self._weight <= hints.KEYS_MAX and not self._closed
+            if taken:
+                self._changes.append(change)
+                self._weight += change.weight
+                self._changed.notify()
+            if taken and self._thread is None:
+                self._thread = threading.Thread(target=self._run, name="p2pkv-hints", daemon=True)
+                self._thread.start()
+        if not taken:
+            self._count(hints_ignored=len(releases) + len(retains))
+            self._notices.tell_dropped("hint", "too many were waiting")
+
+    def _count(self, **counts: int) -> None:
+        with self._changed:
+            self._counts.update(counts)
+        self._report(**counts)
+
+    def figures(self) -> dict[str, int]:
+        with self._changed:
+            return {f"{name}_total": self._counts[name] for name in COUNTS}
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed = True
+            self._changed.notify()
+        if self._thread is not None:
+            self._thread.join(CLOSE_TIMEOUT_S)
+
+    # -- the thread
+
+    def _run(self) -> None:
+        while (changes := self._wait()) is not None:
+            self._step(changes)
+
+    def _wait(self) -> list[Change] | None:
+        """Returns the changes that have come, once there is work, or None after ``close``."""
+        at = self._leases.next_at
+        timeout_s = None if at is None else (at - clock.monotonic()) / clock.SECOND_NS
+        with self._changed:
+            self._changed.wait_for(lambda: self._changes or self._closed, timeout_s)
+            changes, self._changes, self._weight = self._changes, [], 0
+            return None if self._closed else changes
+
+    def _step(self, changes: Sequence[Change]) -> None:
+        leases, now = self._leases, clock.monotonic()
+        for releases, retains, keys in changes:
+            for name in releases:
+                leases.release(name)
+            for name, ttl_s in retains.items():
+                refused = leases.retain(name, keys, ttl_s, now)
+                self._refuse(keys[len(keys) - refused :], "there are too many leases or keys")
+        before = leases.pinned_bytes
+        while keys := leases.to_unpin(clock.monotonic()):
+            outcomes = self._ask(self._cache.client.unpin, keys)
+            leases.unpinned(keys, [isinstance(outcome, bool) for outcome in outcomes])
+        self._count(released_bytes=before - leases.pinned_bytes)
+        before = leases.pinned_bytes
+        if due := leases.to_pin(clock.monotonic()):
+            self._pin(*due)
+        grown = leases.pinned_bytes - before
+        self._count(retained_bytes=max(grown, 0), released_bytes=max(-grown, 0))
+
+    def _pin(self, lease: Lease, keys: Sequence[bytes]) -> None:
+        new = self._leases.unsized(keys)
+        found = attempt(new, lambda: self._cache.sizes(new, timeout=self._timeout_s)) if new else []
+        sizes = {key: size for key, size in zip(new, found, strict=True) if isinstance(size, int)}
+        admitted, refused = self._leases.admit(lease, keys, sizes)
+        self._refuse(refused, "the engine's leases hold all that cache.retain_bytes_max allows")
+        left_ns = max(lease.ends_at - clock.monotonic(), clock.MILLISECOND_NS)
+        answers = self._ask(self._cache.client.pin, admitted, ttl=left_ns / clock.SECOND_NS)
+        outcomes, over_quota = {}, []
+        for key, answer in zip(admitted, answers, strict=True):
+            if isinstance(answer, QuotaExceeded):
+                over_quota.append(key)
+                answer = False
+            outcomes[key] = answer if isinstance(answer, bool) else None
+        self._refuse(over_quota, "a node's pins take all that its hard_pin_quota allows")
+        self._leases.pinned(lease, outcomes, clock.monotonic())
+
+    def _refuse(self, keys: Sequence[bytes], why: str) -> None:
+        """Keys that cannot be pinned are at least marked as used, so they are evicted later."""
+        if keys:
+            self._cache.submit_prefetch(keys)
+            self._count(retain_refused_values=len(keys))
+            self._notices.tell("blocks are not retained", why, why)
+
+    def _ask(self, call: Callable[..., Any], keys: Sequence[bytes], **options: Any) -> list[Any]:
+        def some(items: Sequence[int]) -> Any:
+            return call([keys[i] for i in items], timeout=self._timeout_s, **options)
+
+        return attempt(keys, lambda: self._cache.ask(keys, some)) if keys else []

@@ -1,0 +1,39 @@
+"""Which blocks of a request its ``kv_hints`` concern. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+
+EVENT_HASH_BYTES = 8
+"""KV events, and so routers, name a block by the end of its hash."""
+
+
+def named_hashes(hashes: Sequence[bytes], fetches: Collection[int]) -> int:
+    """Returns how many of a request's hashes lead up to the last one that a fetch names."""
+    for count in range(len(hashes), 0, -1):
+        if int.from_bytes(hashes[count - 1][-EVENT_HASH_BYTES:], "big") in fetches:
+            return count
+    return 0
+
+
+def keys_of_hits(
+    keys: SequenceKeys, layers: LayerGroups, chain: Sequence[bytes], ends: Iterable[int]
+) -> list[bytes]:
+    """Returns the keys that the last hit up to each of these numbers of tokens needs."""
+    named = len(chain) * layers.hash_tokens
+    hits = {min(end, named) // layers.hit_tokens * layers.hit_tokens for end in ends}
+    wanted = [max(hits)] if layers.plain else sorted(hits)
+    lists = [keys.of_hit(chain, end) for end in wanted if end]
+    return lists[0] if len(lists) == 1 else list({key: None for some in lists for key in some})
+
+
+def ends_of_turn(layers: LayerGroups, prompt: int, saved: int, last_state: int) -> list[int]:
+    """Returns the tokens at which the next request of a session may part from this one.
+
+    It repeats the prompt, or goes on from it, or goes on from all ``saved`` tokens. A window or a
+    recurrent state serves only one such place. vLLM chooses that of the ``last_state``.
+    """
+    return [prompt - 1, prompt, saved - saved % layers.block_tokens, last_state]
