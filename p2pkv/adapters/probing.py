@@ -88,11 +88,18 @@ class Guard:
         return {i: errors[peer] for i, peer in found if peer in errors}
 
     def learn(self, keys: Sequence[Any], results: Sequence[Any]) -> None:
-        """Take in the outcomes of keys that were asked for."""
+        """Take in the outcomes of keys that were asked for.
+
+        A peer for whose keys a lookup had a hit has not failed. The backups of a dead node answer
+        for the keys that they have, and only a miss has to wait for the failover. Nearly every
+        prompt ends in misses, so an open breaker would lose just the hits that the copies keep.
+        """
         if not self._breakers and not any(issubclass(t, TROUBLE) for t in set(map(type, results))):
             return
         failed = [i for i, r in enumerate(results) if isinstance(r, TROUBLE)]
         peers = [_peer(place) for place in self._client.locate(keys)]
+        hit = {peer for peer, result in zip(peers, results, strict=True) if result is True}
+        failed = [i for i in failed if peers[i] not in hit]
         bad = {peers[i]: i for i in failed if not isinstance(results[i], NotAsked)}
         refused = {peers[i] for i in failed}
         with self._changed:

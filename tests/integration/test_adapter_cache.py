@@ -11,7 +11,7 @@ import pytest
 from p2pkv import Client, ClosedClient, InvalidArgument
 from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked, Reason
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.errors import DeadlineExceeded, P2PKVError
+from p2pkv.errors import DeadlineExceeded, P2PKVError, Unreachable
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
 
@@ -126,6 +126,17 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
     assert [g for g in got if isinstance(g, bytes)] == [
         v for v, t in zip(VALUES, theirs, strict=True) if t
     ]
+
+
+def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -> None:
+    """After a node's death, a lookup has these outcomes until the failover."""
+    prompt = ["{prompt}stored", "{prompt}new"]
+    for _ in range(CONFIG.failures_max):
+        cache.ask(prompt, lambda _: [True, Unreachable("nothing listens there")])
+    assert cache.figures()["breakers_opened_total"] == 0
+    for _ in range(CONFIG.failures_max):
+        cache.ask(prompt, lambda _: [Unreachable("nothing listens there")] * 2)
+    assert cache.figures()["breakers_opened_total"] == 1
 
 
 def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
