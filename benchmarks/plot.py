@@ -1,10 +1,10 @@
-"""Pictures of a run of ``peers.py``, for people.
+"""Pictures of a run of ``peers.py`` or ``engines.py``, for people.
 
     pip install '.[bench]'
     python benchmarks/plot.py out.json            # writes PNG files to docs/images
 
 Bandwidth of batches by size of the values, latency of single calls, and the rates of p2pkv over
-those of the best peer.
+those of the best peer. Of ``engines.py``, each request's time to its first token.
 """
 
 from __future__ import annotations
@@ -30,6 +30,9 @@ PEERS = {"mooncake-shm": "#0b57d0", "mooncake-tcp": "#669df6", "redis-unix": "#1
          "memcached-pymemcache": "#9aa0a6"}  # fmt: skip
 LIMITS = {"memcpy": "#202124", "socket": "#bdc1c6"}
 COLORS = OURS | PEERS | LIMITS
+ARMS = {"none": ("#5f6368", "x"), "p2pkv": ("#b3261e", "o"), "p2pkv-tcp": ("#e8710a", "."),
+        "lmcache": ("#137333", "s"), "mooncake": ("#0b57d0", "^")}  # fmt: skip
+"""The colour and the marker of each arm of ``engines.py``."""
 READS = ("batch_get_into", "batch_get")
 """A store's best call for reading a batch is drawn."""
 
@@ -119,16 +122,40 @@ def ratios(rows: Sequence[Row]) -> Any:
     return figure
 
 
-PLOTS = {"bandwidth": bandwidth, "latency": latency, "ratios": ratios}
+def first_tokens(rows: Sequence[Row]) -> Any:
+    """Draws a panel for each round, with a line for each arm through its requests."""
+    rounds = list(dict.fromkeys(row["round"] for row in rows))
+    figure, (panels,) = pyplot.subplots(1, len(rounds), figsize=(12, 3.6), sharey=True,
+                                        squeeze=False)  # fmt: skip
+    for name, axes in zip(rounds, panels, strict=True):
+        for row in [row for row in rows if row["round"] == name and row["ttfts_s"]]:
+            color, marker = ARMS[row["arm"]]
+            times = row["ttfts_s"]
+            axes.plot(range(1, len(times) + 1), times, color=color, marker=marker, markersize=5,
+                      label=row["arm"], zorder=3 if is_ours(row["arm"]) else 2)  # fmt: skip
+        axes.set_title(name.replace("_", " "))
+        axes.set_xlabel("request")
+        axes.locator_params(axis="x", integer=True)
+        axes.grid(True, axis="y", alpha=0.25)
+        for side in ("top", "right"):
+            axes.spines[side].set_visible(False)
+    panels[0].set_ylim(bottom=0)
+    panels[0].set_ylabel("seconds to the first token, on a CPU")
+    panels[0].legend(frameon=False, fontsize=9)
+    return figure
+
+
+PLOTS = {"peers-bandwidth": bandwidth, "peers-latency": latency, "peers-ratios": ratios}
+ENGINE_PLOTS = {"engines-first-token": first_tokens}
 
 
 def write(rows: Sequence[Row], directory: Path) -> list[Path]:
     """One PNG file for each plot."""
     directory.mkdir(parents=True, exist_ok=True)
     files = []
-    for name, plot in PLOTS.items():
+    for name, plot in (ENGINE_PLOTS if "arm" in rows[0] else PLOTS).items():
         figure = plot(rows)
-        files.append(directory / f"peers-{name}.png")
+        files.append(directory / f"{name}.png")
         figure.savefig(files[-1], dpi=130, bbox_inches="tight")
         pyplot.close(figure)
     return files
@@ -136,7 +163,9 @@ def write(rows: Sequence[Row], directory: Path) -> list[Path]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("json", metavar="FILE", help="of peers.py --json")
+    parser.add_argument(
+        "json", metavar="FILE", help="of peers.py --json, or the last line of engines.py"
+    )
     parser.add_argument("--to", type=Path, default=IMAGES, help="directory (default: docs/images)")
     options = parser.parse_args()
     for file in write(json.loads(Path(options.json).read_text())["rows"], options.to):

@@ -151,15 +151,18 @@ def memcached(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[S
                    pids=[servers.pid])  # fmt: skip
 
 
-def mooncake(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Spec]:
-    """A master and a storage process, from the environment that ``python`` belongs to.
+class MooncakeServers(NamedTuple):
+    master_port: int
+    storage_port: int
+    pids: list[int]
+    """Those of the master and of the storage process."""
+
+
+def mooncake_environment(python: str) -> dict[str, str]:
+    """Returns the variables of Mooncake's processes. Raises StoreFailed if it cannot be imported.
 
     ``MOONCAKE_LIBRARY_PATH``: where its libraries lie (libibverbs, …), if not in the system.
     """
-    python = wanted.mooncake_python
-    if not python or not {"mooncake-tcp", "mooncake-shm"} & set(wanted.names):
-        return
-    tools = Path(python).parent
     check_import = [python, "-c", "import mooncake.store"]
     libraries = os.environ.get("MOONCAKE_LIBRARY_PATH", "")
     environment = {"LD_LIBRARY_PATH": libraries} if libraries else {}
@@ -168,21 +171,37 @@ def mooncake(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Sp
     )
     if tried.returncode:
         raise StoreFailed(f"mooncake: {(tried.stderr.strip() or '?').splitlines()[-1]}")
+    return environment
+
+
+def start_mooncake(
+    servers: Servers, python: str, memory_bytes: int, environment: dict[str, str]
+) -> MooncakeServers:
+    """Starts a master and a storage process from the environment that ``python`` belongs to."""
+    tools = Path(python).parent
     master = servers.start_on_port(
         lambda port: [str(tools / "mooncake_master"), "--rpc_address=127.0.0.1",
                       f"--rpc_port={port}", "--metrics_host=127.0.0.1",
                       f"--metrics_port={free_port()}"],
         **environment,
     )  # fmt: skip
-    pids = [servers.pid]
+    master_pid = servers.pid
     storage = servers.start_on_port(
         lambda port: [str(tools / "mooncake_client"), "--host=127.0.0.1", f"--port={port}",
-                      f"--global_segment_size={wanted.memory_bytes // MIB} MB",
+                      f"--global_segment_size={memory_bytes // MIB} MB",
                       f"--master_server_address=127.0.0.1:{master}",
                       "--metadata_server=P2PHANDSHAKE", "--protocol=tcp", "--threads=1"],
         **environment,
     )  # fmt: skip
-    pids.append(servers.pid)
+    return MooncakeServers(master, storage, [master_pid, servers.pid])
+
+
+def mooncake(servers: Servers, etcd: EtcdCluster, wanted: Wanted) -> Iterator[Spec]:
+    python = wanted.mooncake_python
+    if not python or not {"mooncake-tcp", "mooncake-shm"} & set(wanted.names):
+        return
+    environment = mooncake_environment(python)
+    master, storage, pids = start_mooncake(servers, python, wanted.memory_bytes, environment)
     small: dict[str, Any] = {"staging_bytes": 64 * MIB}
     if "mooncake-tcp" in wanted.names:
         yield Spec(

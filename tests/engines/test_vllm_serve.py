@@ -8,7 +8,6 @@ import subprocess
 import sys
 import urllib.request
 from contextlib import ExitStack, contextmanager, suppress
-from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from vllm_forks import connector, stored
 from vllm_process import ENVIRONMENT, START_TIMEOUT_S
 
 from p2pkv.testing.cluster import Cluster, wait_for
+from p2pkv.testing.vllm_cpu import named_vllm
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 BLOCK = 32
@@ -57,16 +57,6 @@ class Server:
         with DIRECTLY.open(f"{self.url}/metrics", timeout=60) as response:
             lines = response.read().decode().splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(name + "{"))
-
-
-def named_vllm(folder):
-    """The command asks for the version of a distribution ``vllm``, but that for CPUs is named
-    ``vllm-cpu``. Returns a folder for the module path that answers."""
-    record = folder / "alias" / "vllm-0.dist-info" / "METADATA"
-    if not record.exists():
-        record.parent.mkdir(parents=True)
-        record.write_text(f"Name: vllm\nVersion: {metadata.version('vllm-cpu')}+cpu\n")
-    return str(folder / "alias")
 
 
 @contextmanager

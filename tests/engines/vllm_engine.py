@@ -14,7 +14,8 @@ import sys
 from typing import Any
 
 import msgspec
-import torch
+
+from p2pkv.testing.vllm_cpu import make_llvmlite_plain, stand_in_for_cuda_events
 
 MARK = "ANSWER "
 BLOCK_TOKENS = 32
@@ -44,21 +45,6 @@ def engine(options: dict[str, Any]) -> Any:
     return LLM(**arguments)
 
 
-def make_llvmlite_plain() -> None:
-    """vLLM 0.32 on a CPU asks whatever loaded modules hold for its ``__dict__``. That of llvmlite,
-    which comes with LMCache, takes it for a function of its library."""
-    from llvmlite.binding import ffi
-
-    of_library = ffi._lib_wrapper.__getattr__
-
-    def attribute(self: Any, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        return of_library(self, name)
-
-    ffi._lib_wrapper.__getattr__ = attribute
-
-
 def delete_before_loading() -> None:
     """From now on every block is deleted between its lookup and its load."""
     from p2pkv.adapters.vllm.working import Working
@@ -74,17 +60,6 @@ def delete_before_loading() -> None:
         start(self, plan)
 
     Working.start_loads = deleted
-
-
-class DoneEvent:
-    """Stands in for CUDA's, which Mooncake's connector wants on a CPU too: there a step has ended
-    when its call returns."""
-
-    def record(self) -> None:
-        """At once."""
-
-    def synchronize(self) -> None:
-        """At once."""
 
 
 def generate(llm: Any, order: dict[str, Any]) -> dict[str, Any]:
@@ -139,8 +114,7 @@ def main() -> None:
     options = json.loads(sys.argv[1])
     if options.get("ranks", 1) == 1:
         os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
-    if not torch.cuda.is_available():
-        torch.cuda.Event = DoneEvent  # type: ignore[assignment,misc]
+    stand_in_for_cuda_events()
     if "LMCache" in options.get("transfer", {}).get("kv_connector", ""):
         make_llvmlite_plain()
     llm = engine(options)

@@ -1,0 +1,153 @@
+"""The stores. The class of a store starts it, and leaves its end to an ExitStack."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from compare.processes import Servers, StoreFailed, connects, free_port
+from compare.servers import SHIPPED, mooncake_environment, start_mooncake
+
+from p2pkv.testing.cluster import Cluster
+
+from .conversations import BLOCK_TOKENS
+from .report import BASELINE
+
+NODES, COPIES = 3, 2
+
+
+class Connection(NamedTuple):
+    """How an engine is told of a store."""
+
+    connector: str = ""
+    options: dict[str, Any] | None = None
+    environment: dict[str, str] | None = None
+    stand_ins: tuple[str, ...] = ()
+    """The functions of ``p2pkv.testing.vllm_cpu`` without which the connector needs a GPU."""
+
+
+class Store(Protocol):
+    def connection(self) -> Connection:
+        """Is called once for each engine."""
+
+    def kill(self) -> None:
+        """Ends one process of the store by SIGKILL. Nothing starts it again."""
+
+
+class NoStore:
+    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
+        """There is nothing to start."""
+
+    def connection(self) -> Connection:
+        return Connection()
+
+    def kill(self) -> None:
+        """There is nothing to kill."""
+
+
+class P2PKV:
+    """Nodes and connector as they are shipped, except that generated tokens are not saved. The
+    other connectors do not save them either, and they are rounded unlike those of a prompt."""
+
+    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int, path: str) -> None:
+        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // NODES}
+        self._cluster = stack.enter_context(Cluster(NODES, replication_factor=COPIES, **settings))
+        self._path = path
+
+    def connection(self) -> Connection:
+        endpoints = ",".join(self._cluster.etcd.endpoints)
+        options = {"etcd_endpoints": endpoints, "cluster": self._cluster.name, "path": self._path}
+        return Connection("P2PKVConnector", options | {"save_generated": False})
+
+    def kill(self) -> None:
+        next(iter(self._cluster)).kill()
+
+
+class LMCache:
+    """LMCache's server, with its memory shared with the engines.
+
+    By default its engines notice a dead server after up to 300 s, and it evicts from 80 % on.
+    """
+
+    ENVIRONMENT = (("LMCACHE_TRACK_USAGE", "false"), ("LMCACHE_DISABLE_BANNER", "1"))
+
+    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
+        _need("lmcache")
+        self._port, web = free_port(), free_port()
+        segment = f"lmcache_l1_pool_contest_{os.getpid()}"
+        stack.callback(Path("/dev/shm", segment).unlink, missing_ok=True)
+        servers = stack.enter_context(Servers(folder))
+        command = [
+            sys.executable, "-m", "lmcache.cli.main", "server", "--host=127.0.0.1",
+            f"--port={self._port}", "--http-host=127.0.0.1", f"--http-port={web}",
+            f"--chunk-size={BLOCK_TOKENS}", f"--l1-size-gb={memory_bytes / (1 << 30)}",
+            "--eviction-policy=LRU", "--eviction-trigger-watermark=0.95", "--eviction-ratio=0.05",
+            "--supported-transfer-mode=auto", "--no-l1-use-lazy", f"--shm-name={segment}",
+        ]  # fmt: skip
+        servers.start(command, **dict(self.ENVIRONMENT))
+        servers.wait(lambda: connects(web), "lmcache server")
+        self._pid = servers.pid
+
+    def connection(self) -> Connection:
+        options = {
+            "lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": self._port,
+            "lmcache.mp.heartbeat_interval": 2.0, "lmcache.mp.mq_timeout": 10.0,
+        }  # fmt: skip
+        stand_ins = ("make_llvmlite_plain",)
+        return Connection("LMCacheMPConnector", options, dict(self.ENVIRONMENT), stand_ins)
+
+    def kill(self) -> None:
+        os.kill(self._pid, signal.SIGKILL)
+
+
+class Mooncake:
+    """A master, and a process that holds the memory, as in vLLM's mode ``standalone-store``.
+
+    Mooncake has no setting that keeps its transfer ports on loopback.
+    """
+
+    def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
+        _need("mooncake")
+        servers = stack.enter_context(Servers(folder))
+        self._environment = mooncake_environment(sys.executable)
+        started = start_mooncake(servers, sys.executable, memory_bytes, self._environment)
+        self._master_pid = started.pids[0]
+        settings = {
+            "mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": "128MB",
+            "protocol": "tcp", "metadata_server": "P2PHANDSHAKE",
+            "master_server_address": f"127.0.0.1:{started.master_port}",
+        }  # fmt: skip
+        self._settings = folder / "mooncake.json"
+        self._settings.write_text(json.dumps(settings))
+
+    def connection(self) -> Connection:
+        options = {"lookup_rpc_port": free_port()}  # the name of a socket file, one for each engine
+        environment = self._environment | {"MOONCAKE_CONFIG_PATH": str(self._settings)}
+        stand_ins = ("stand_in_for_cuda_events",)
+        return Connection("MooncakeStoreConnector", options, environment, stand_ins)
+
+    def kill(self) -> None:
+        os.kill(self._master_pid, signal.SIGKILL)
+
+
+def _need(module: str) -> None:
+    if importlib.util.find_spec(module) is None:
+        raise StoreFailed(f"{module} is not installed; see benchmarks/README.md")
+
+
+ARMS: dict[str, Callable[[ExitStack, Path, int], Store]] = {
+    BASELINE: NoStore,
+    "p2pkv": partial(P2PKV, path="auto"),
+    "lmcache": LMCache,
+    "mooncake": Mooncake,
+    "p2pkv-tcp": partial(P2PKV, path="tcp"),
+}
+USUAL_ARMS = (BASELINE, "p2pkv", "lmcache", "mooncake")

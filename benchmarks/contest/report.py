@@ -1,0 +1,104 @@
+"""Makes rows of the answers, and a table of the rows. Pure."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+Row = dict[str, Any]
+BASELINE = "none"
+"""The arm without a store."""
+FIGURES = (
+    "requests", "found_share", "ttft_median_s", "ttft_p99_s", "failed", "unequal", "ttft_p25_s",
+    "ttft_p75_s", "tokens_per_s", "ttft_ratio", "ttft_ratio_error", "tokens_per_s_ratio",
+    "tokens_per_s_ratio_error", "ttfts_s",
+)  # fmt: skip
+"""Every row has these fields, which are None where there is nothing to tell."""
+
+
+class Answer(NamedTuple):
+    """What became of one request."""
+
+    text: str | None
+    """None if the request has failed."""
+    ttft_s: float = 0.0
+    latency_s: float = 0.0
+    tokens: int = 0
+    """Those of prompt and answer together."""
+    found_tokens: int = 0
+    """So many tokens of the prompt were not computed."""
+
+
+def absent(arm: str, round_name: str, reason: str) -> Row:
+    """Returns the row of an arm that could not run."""
+    return {"arm": arm, "round": round_name, **dict.fromkeys(FIGURES), "reason": reason}
+
+
+def row(
+    arm: str, round_name: str, answers: Sequence[Answer], reusable_tokens: int,
+    baseline: Sequence[Answer] | None,
+) -> Row:  # fmt: skip
+    """``baseline`` has the answers to the same prompts without a store, if that arm has run."""
+    good = [answer for answer in answers if answer.text is not None]
+    made: Row = {"arm": arm, "round": round_name, **dict.fromkeys(FIGURES), "reason": None}
+    made |= {"requests": len(answers), "failed": len(answers) - len(good)}
+    made["ttfts_s"] = [None if a.text is None else round(a.ttft_s, 4) for a in answers]
+    if reusable_tokens:
+        made["found_share"] = sum(answer.found_tokens for answer in good) / reusable_tokens
+    if good:
+        times = sorted(answer.ttft_s for answer in good)
+        made |= {f"ttft_p{p}_s": percentile(times, p) for p in (25, 75, 99)}
+        made["ttft_median_s"] = statistics.median(times)
+        made["tokens_per_s"] = sum(a.tokens for a in good) / sum(a.latency_s for a in good)
+    if baseline is not None:
+        pairs = [p for p in zip(answers, baseline, strict=True) if None not in (a.text for a in p)]
+        made["unequal"] = sum(ours.text != plain.text for ours, plain in pairs)
+        made |= _ratio("ttft_ratio", [ours.ttft_s / plain.ttft_s for ours, plain in pairs])
+        made |= _ratio("tokens_per_s_ratio", [b.latency_s / a.latency_s for a, b in pairs])
+    return made
+
+
+def percentile(ordered: Sequence[float], percent: int) -> float:
+    """Takes the nearest rank, so the p99 of up to 99 values is the largest."""
+    return ordered[math.ceil(len(ordered) * percent / 100) - 1]
+
+
+def _ratio(name: str, ratios: Sequence[float]) -> Row:
+    """Returns the mean of the requests' ratios, and twice its standard error."""
+    if len(ratios) < 2:
+        return {}
+    error = 2 * statistics.stdev(ratios) / math.sqrt(len(ratios))
+    return {name: statistics.fmean(ratios), f"{name}_error": error}
+
+
+def _change(row: Row, name: str) -> str:
+    if row[name] is None or row["arm"] == BASELINE:
+        return ""
+    return f"{100 * (row[name] - 1):+.1f} ± {100 * row[f'{name}_error']:.1f} %"
+
+
+def _cells(row: Row) -> list[str]:
+    def shown(name: str, form: str, factor: int = 1) -> str:
+        return "" if row[name] is None else form.format(factor * row[name])
+
+    return [
+        row["round"], row["arm"], shown("found_share", "{:.1f} %", 100),
+        shown("ttft_median_s", "{:,.0f}", 1000),
+        shown("ttft_p25_s", "{:,.0f} to ", 1000) + shown("ttft_p75_s", "{:,.0f}", 1000),
+        shown("ttft_p99_s", "{:,.0f}", 1000), _change(row, "ttft_ratio"),
+        shown("tokens_per_s", "{:,.0f}"), _change(row, "tokens_per_s_ratio"),
+        f"{row['failed']} of {row['requests']}", shown("unequal", "{}"),
+    ]  # fmt: skip
+
+
+def table(rows: Sequence[Row]) -> str:
+    """Returns Markdown, followed by the reason of each arm that could not run."""
+    head = ["round", "arm", "found", "first token, median ms", "quartiles", "p99", "against none",
+            "tokens/s", "against none", "failed", "unequal"]  # fmt: skip
+    cells = [head, *(_cells(row) for row in rows if not row["reason"])]
+    lines = [f"| {' | '.join(line)} |" for line in cells]
+    lines.insert(1, "|---" * len(head) + "|")
+    reasons = (f"\n{row['arm']} could not run: {row['reason']}" for row in rows if row["reason"])
+    return "\n".join([*lines, *dict.fromkeys(reasons)])

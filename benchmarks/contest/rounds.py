@@ -1,0 +1,85 @@
+"""What each round sends to which engine, and what happens to the store meanwhile. Pure.
+
+A new round is a function that yields steps, and an entry in ``ROUNDS``. If it does something new to
+a store, that is a method of each store in ``arms``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from operator import methodcaller
+from typing import Any, NamedTuple
+
+from .conversations import Conversations, Request
+
+FILLER, READER = "filler", "reader"
+"""The two engines of an arm. The filler serves the first turn of a conversation."""
+
+
+class Scale(NamedTuple):
+    conversations: int
+    turns: int
+    """In a round, the reader serves so many turns of each conversation."""
+    memory_bytes: int
+    """Each store has so much in all, its copies included."""
+
+
+QUICK = Scale(conversations=8, turns=1, memory_bytes=3 << 29)
+FULL = Scale(conversations=24, turns=2, memory_bytes=9 << 29)
+
+
+class Step(NamedTuple):
+    """Requests that one arm after the other gets, each when the one before is answered."""
+
+    engine: str
+    requests: Sequence[Request]
+    disturb: Callable[[Any], None] | None = None
+    """Is called with the arm's store when the engine has accepted the first request."""
+    measured: bool = True
+
+
+def nothing_to_reuse(talks: Conversations, scale: Scale) -> Iterator[Step]:
+    """This round also fills the stores for those that follow."""
+    yield from (Step(FILLER, [request]) for request in talks.begin(scale.conversations))
+
+
+def _fill_if_empty(talks: Conversations, scale: Scale) -> Iterator[Step]:
+    if not talks.begun:
+        yield Step(FILLER, talks.begin(scale.conversations), measured=False)
+
+
+def healthy(talks: Conversations, scale: Scale) -> Iterator[Step]:
+    yield from _fill_if_empty(talks, scale)
+    yield from (Step(READER, [request]) for request in talks.go_on(scale.turns))
+
+
+def killed(talks: Conversations, scale: Scale) -> Iterator[Step]:
+    """The second half is one step, so that no store recovers while other arms have their turn."""
+    yield from _fill_if_empty(talks, scale)
+    requests = talks.go_on(scale.turns)
+    half = len(requests) // 2
+    yield from (Step(READER, [request]) for request in requests[:half])
+    yield Step(READER, requests[half:], methodcaller("kill"))
+
+
+class Round(NamedTuple):
+    steps: Callable[[Conversations, Scale], Iterator[Step]]
+    damages: bool = False
+    """True if stores and engines must be started anew for another round."""
+
+
+ROUNDS = {
+    "nothing_to_reuse": Round(nothing_to_reuse),
+    "healthy": Round(healthy),
+    "killed": Round(killed, damages=True),
+}
+
+
+def sittings(names: Sequence[str]) -> list[list[str]]:
+    """Groups the rounds, in their order, into those that can share their stores and engines."""
+    groups: list[list[str]] = [[]]
+    for name in names:
+        groups[-1].append(name)
+        if ROUNDS[name].damages:
+            groups.append([])
+    return [group for group in groups if group]

@@ -1,0 +1,136 @@
+"""Starts all arms side by side, and lets them take turns, so that a slow minute of the machine
+slows all of them alike."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from compare.processes import StoreFailed
+
+from p2pkv.errors import P2PKVError
+
+from . import report
+from .arms import ARMS, Store
+from .conversations import BLOCK_TOKENS, Conversations, Prompt, Request, Tokenize, conversation
+from .report import BASELINE, Answer, Row
+from .rounds import FILLER, READER, ROUNDS, Scale, Step, sittings
+from .serving import Engine
+
+Say = Callable[[str], None]
+TIMEOUT_S = 300.0
+"""A request that takes longer has failed."""
+DISTURBED_TIMEOUT_MIN_S = 30.0
+DISTURBED_TIMEOUT_PROMPTS = 4
+"""While a store is disturbed, a request has only the time of computing so many whole prompts, and
+at least the time above. An engine that is stuck would otherwise take most of the run."""
+
+
+class Arm(NamedTuple):
+    store: Store
+    engines: dict[str, Engine]
+    """Without a store, one engine has both roles."""
+
+
+class Contest(NamedTuple):
+    model: str
+    tokenize: Tokenize
+    scale: Scale
+    seed: int
+    say: Say
+
+    def run(self, arms: Sequence[str], rounds: Sequence[str], folder: Path) -> Iterator[Row]:
+        for sitting in sittings(rounds):
+            with self._started(arms, folder / sitting[0]) as (running, reasons):
+                self._play(self._warm_up(), running)
+                talks = Conversations(self.seed, self.tokenize)
+                for name in sitting:
+                    self.say(f"round {name}")
+                    yield from self._round(name, talks, running)
+                    yield from (report.absent(arm, name, why) for arm, why in reasons.items())
+
+    @contextmanager
+    def _started(
+        self, names: Sequence[str], folder: Path
+    ) -> Iterator[tuple[dict[str, Arm], dict[str, str]]]:
+        """Gives the arms that run, and the reason of each other one."""
+        arms: dict[str, Arm] = {}
+        reasons: dict[str, str] = {}
+
+        @contextmanager
+        def or_left_out(name: str) -> Iterator[None]:
+            try:
+                yield
+            except (StoreFailed, P2PKVError, OSError) as e:
+                reasons[name] = str(e)
+                self.say(f"{name} cannot run: {e}")
+                arms.pop(name, None)
+                stacks[name].close()
+
+        with ExitStack() as stack:
+            stacks = {name: stack.enter_context(ExitStack()) for name in names}
+            stores = {}
+            for name in names:  # Stores go first, since engines that start take all cores.
+                self.say(f"starting {name}")
+                (folder / name).mkdir(parents=True)
+                with or_left_out(name):
+                    stores[name] = ARMS[name](stacks[name], folder / name, self.scale.memory_bytes)
+            for name, store in stores.items():
+                arms[name] = Arm(store, {})
+                for role in (FILLER,) if name == BASELINE else (FILLER, READER):
+                    engine = Engine(self.model, store.connection(), folder / name / role)
+                    arms[name].engines[role] = stacks[name].enter_context(closing(engine))
+                arms[name].engines.setdefault(READER, engine)
+            for name in stores:
+                with or_left_out(name):
+                    for engine in arms[name].engines.values():
+                        engine.wait_until_up()
+            yield arms, reasons
+
+    def _warm_up(self) -> list[Step]:
+        """Each engine computes and saves, and the reader loads, before anything is measured."""
+        prompt = next(conversation("warm-up", self.tokenize))
+        lengths = {FILLER: BLOCK_TOKENS + 1, READER: 2 * BLOCK_TOKENS + 1}
+        return [Step(engine, [Request(prompt[:length])]) for engine, length in lengths.items()]
+
+    def _round(self, name: str, talks: Conversations, arms: dict[str, Arm]) -> list[Row]:
+        steps = list(ROUNDS[name].steps(talks, self.scale))
+        answers = self._play(steps, arms)
+        reusable = sum(r.reusable_tokens for step in steps if step.measured for r in step.requests)
+        baseline = answers.get(BASELINE)
+        return [report.row(arm, name, answers[arm], reusable, baseline) for arm in arms]
+
+    def _play(self, steps: Sequence[Step], arms: dict[str, Arm]) -> dict[str, list[Answer]]:
+        """Returns each arm's measured answers. Another arm goes first in each step."""
+        answers: dict[str, list[Answer]] = {name: [] for name in arms}
+        order = list(arms)
+        for step in steps:
+            for name in order:
+                if step.measured:
+                    answers[name] += self._send(step, name, arms[name])
+                elif name != BASELINE:
+                    self._send(step, name, arms[name])
+            order = order[1:] + order[:1]
+        return answers
+
+    def _send(self, step: Step, name: str, arm: Arm) -> list[Answer]:
+        disturb, answers = step.disturb and partial(step.disturb, arm.store), []
+        engine, prompt_s = arm.engines[step.engine], arm.engines[FILLER].slowest_s
+        short_s = max(DISTURBED_TIMEOUT_MIN_S, DISTURBED_TIMEOUT_PROMPTS * prompt_s)
+        for prompt, _ in step.requests:
+            timeout_s = short_s if disturb else TIMEOUT_S
+            answers.append(engine.ask(prompt, timeout_s, None if answers else disturb))
+            self.say(f"{name}, {step.engine}: {_described(prompt, answers[-1])}")
+        return answers
+
+
+def _described(prompt: Prompt, answer: Answer) -> str:
+    if answer.text is None:
+        return "the request has failed"
+    return (
+        f"found {answer.found_tokens} of {len(prompt)} tokens, first token after "
+        f"{answer.ttft_s:.3f} s, last after {answer.latency_s:.3f} s: {answer.text!r}"
+    )

@@ -1,0 +1,183 @@
+"""``vllm serve`` on a CPU, asked by the load generator of ``vllm bench serve``."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+import warnings
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, redirect_stdout, suppress
+from pathlib import Path
+
+from compare.processes import StoreFailed, free_port
+
+from p2pkv.testing.vllm_cpu import named_vllm
+
+from .arms import Connection
+from .conversations import BLOCK_TOKENS, Prompt, Tokenize
+from .report import Answer
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TOKEN_BYTES = 23_040
+"""The model's KV cache takes so much for each token, in bfloat16."""
+OWN_CACHE_TOKENS = 4096
+"""An engine's own cache holds so many tokens, which is less than two prompts."""
+ANSWER_TOKENS = 16
+START_TIMEOUT_S = 600.0
+METRICS_TIMEOUT_S = 30.0
+ENVIRONMENT = {
+    "HF_HUB_OFFLINE": "1",
+    "VLLM_NO_USAGE_STATS": "1",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "PYTHONHASHSEED": "0",  # The other stores' keys depend on it.
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # The scheduler runs the model, as with a single GPU.
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "OMP_NUM_THREADS": "1",  # Stores and the load generator get the other cores.
+}
+DIRECTLY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def fetch_model() -> tuple[str, Tokenize]:
+    """Returns the model's folder and its tokenizer. The first call downloads 270 MB."""
+    from huggingface_hub import snapshot_download
+    from transformers import AutoTokenizer
+
+    folder = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "merges.txt"])
+    template = AutoTokenizer.from_pretrained(folder).apply_chat_template
+    return folder, lambda chat: template(chat, add_generation_prompt=True, return_dict=False)
+
+
+class Engine:
+    """One server, which is started at once and ended by ``close``.
+
+    A step computes one block of one request. So every token is computed in a batch of the same
+    shape with and without a hit, and rounding cannot make answers differ.
+    """
+
+    def __init__(self, model: str, connection: Connection, folder: Path) -> None:
+        folder.mkdir()
+        self.slowest_s = 0.0
+        """The longest that a request has taken until its last token."""
+        port = free_port()
+        self._url, self._log = f"http://127.0.0.1:{port}", folder / "vllm.log"
+        self._deadline = time.monotonic() + START_TIMEOUT_S
+        command = [
+            sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", model,
+            f"--served-model-name={MODEL}", "--host=127.0.0.1", f"--port={port}",
+            "--dtype=bfloat16", "--enforce-eager", "--distributed-executor-backend=uni",
+            f"--block-size={BLOCK_TOKENS}", f"--max-num-batched-tokens={BLOCK_TOKENS}",
+            "--max-num-seqs=1", f"--max-model-len={OWN_CACHE_TOKENS - 2 * BLOCK_TOKENS}",
+            f"--kv-cache-memory-bytes={OWN_CACHE_TOKENS * TOKEN_BYTES}",
+        ]  # fmt: skip
+        if connection.connector:
+            transfer = {
+                "kv_connector": connection.connector, "kv_role": "kv_both",
+                "kv_load_failure_policy": "recompute",
+                "kv_connector_extra_config": connection.options,
+            }  # fmt: skip
+            command.append(f"--kv-transfer-config={json.dumps(transfer)}")
+        variables = os.environ | ENVIRONMENT | (connection.environment or {})
+        variables.pop("VLLM_CPU_KVCACHE_SPACE", None)
+        path = [named_vllm(folder, *connection.stand_ins), os.getenv("PYTHONPATH", "")]
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))
+        with self._log.open("w") as out:
+            self._process = subprocess.Popen(
+                command, env=variables, stdout=out, stderr=out, start_new_session=True
+            )
+
+    def wait_until_up(self) -> None:
+        """Raises StoreFailed, with the first error in the engine's log."""
+        while self._process.poll() is None and time.monotonic() < self._deadline:
+            with suppress(OSError), DIRECTLY.open(f"{self._url}/health", timeout=10):
+                return
+            time.sleep(0.5)
+        errors = re.findall(r"\b\w*(?:Error|Exception): .*", self._log_since(0))
+        raise StoreFailed(f"vllm serve did not start: {errors[0] if errors else 'no reason given'}")
+
+    def close(self) -> None:
+        """Gives the server no time for an orderly end, which a dead store would hold up."""
+        with suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+
+    def ask(
+        self, prompt: Prompt, timeout_s: float, when_accepted: Callable[[], None] | None = None
+    ) -> Answer:
+        logged = self._log.stat().st_size
+        try:
+            before = self._cached_tokens()
+            with self._calling(when_accepted, logged):
+                result = asyncio.run(asyncio.wait_for(self._bench(prompt), timeout_s))
+            cached = self._cached_tokens() - before
+        except OSError:  # The engine is dead or stuck: TimeoutError is an OSError too.
+            return Answer(None)
+        if result["failed"] or result["output_lens"] != [ANSWER_TOKENS]:
+            return Answer(None)
+        self.slowest_s = max(self.slowest_s, result["latencies"][0])
+        # vLLM counts a hit before it is loaded, and tells of a failed load only in its log.
+        lost = sum(map(int, re.findall(r"\((\d+) tokens affected\)", self._log_since(logged))))
+        return Answer(
+            result["generated_texts"][0], result["ttfts"][0], result["latencies"][0],
+            len(prompt) + ANSWER_TOKENS, max(0, cached - lost),
+        )  # fmt: skip
+
+    async def _bench(self, prompt: Prompt) -> dict:
+        """Calls the function behind ``vllm bench serve``. The command takes ten seconds to start,
+        which is too long for arms that take turns request by request."""
+        from vllm.benchmarks.datasets import SampleRequest
+        from vllm.benchmarks.serve import TaskType, benchmark
+
+        with redirect_stdout(io.StringIO()), warnings.catch_warnings(action="ignore"):
+            return await benchmark(
+                task_type=TaskType.GENERATION, endpoint_type="vllm", base_url=self._url,
+                api_url=f"{self._url}/v1/completions", model_id=MODEL, model_name=MODEL,
+                input_requests=[SampleRequest(list(prompt), len(prompt), ANSWER_TOKENS)],
+                extra_body={"temperature": 0}, ignore_eos=True, max_concurrency=1,
+                request_rate=float("inf"), burstiness=1.0, num_warmups=0, ready_check_timeout_sec=0,
+                tokenizer=None, logprobs=None, lora_modules=None, extra_headers=None, profile=False,
+                disable_tqdm=True, selected_percentile_metrics=[], selected_percentiles=[],
+                goodput_config_dict={},
+            )  # fmt: skip
+
+    @contextmanager
+    def _calling(self, call: Callable[[], None] | None, logged: int) -> Iterator[None]:
+        """Makes the call as soon as the log shows a new request, and at the end at the latest."""
+        if call is None:
+            yield
+            return
+        ended = threading.Event()
+
+        def watch() -> None:
+            while "POST /v1/completions" not in self._log_since(logged) and not ended.wait(0.001):
+                pass
+            call()
+
+        with ThreadPoolExecutor(1) as thread:
+            called = thread.submit(watch)
+            try:
+                yield
+            finally:
+                ended.set()
+                called.result()
+
+    def _cached_tokens(self) -> int:
+        with DIRECTLY.open(f"{self._url}/metrics", timeout=METRICS_TIMEOUT_S) as response:
+            text = response.read().decode()
+        counts = re.findall(r"^vllm:prompt_tokens_cached_total\{.*\} (\S+)$", text, re.MULTILINE)
+        return round(sum(map(float, counts)))
+
+    def _log_since(self, offset: int) -> str:
+        with self._log.open("rb") as log:
+            log.seek(offset)
+            return log.read().decode(errors="replace")

@@ -1,0 +1,109 @@
+"""The parts of ``benchmarks/engines.py`` that need no engine: prompts, rounds, rows, arguments."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
+
+import engines
+from contest import arms, report, rounds
+from contest.conversations import BLOCK_TOKENS, Conversations
+from contest.report import Answer
+from contest.running import Contest
+from contest.serving import OWN_CACHE_TOKENS
+
+
+def tokenize(messages):
+    """Makes a token of every three characters, and of a message's last ones."""
+    texts = [message["content"] for message in messages]
+    return [hash(text[at : at + 3]) for text in texts for at in range(0, len(text), 3)]
+
+
+def steps_of(*names):
+    talks = Conversations(0, tokenize)
+    return [list(rounds.ROUNDS[name].steps(talks, rounds.QUICK)) for name in names]
+
+
+def requests_of(steps):
+    return [request for step in steps for request in step.requests]
+
+
+def test_first_turns_share_nothing_and_later_ones_reuse_the_blocks_of_the_turn_before():
+    first, second, third = map(requests_of, steps_of(*rounds.ROUNDS))
+    assert {request.reusable_tokens for request in first} == {0}
+    assert min(len(request.prompt) for request in first) >= 2000
+    assert sum(len(request.prompt) for request in first) > 4 * OWN_CACHE_TOKENS
+    for before, after in zip(first + second, second + third, strict=True):
+        assert after.prompt[: len(before.prompt)] == before.prompt
+        assert after.reusable_tokens == len(before.prompt) // BLOCK_TOKENS * BLOCK_TOKENS
+
+
+def test_a_round_that_runs_alone_fills_the_store_without_measuring_that():
+    ((fill, *measured),) = steps_of("healthy")
+    assert (fill.engine, fill.measured) == (rounds.FILLER, False)
+    assert {(step.engine, step.measured) for step in measured} == {(rounds.READER, True)}
+    assert all(request.reusable_tokens for request in requests_of(measured))
+
+
+def test_the_kill_comes_once_and_midway():
+    _, (*before, last) = steps_of("nothing_to_reuse", "killed")
+    assert last.disturb
+    assert not any(step.disturb for step in before)
+    assert len(requests_of(before)) == len(last.requests)
+
+
+def test_a_round_after_the_kill_gets_new_stores():
+    assert rounds.sittings(["healthy", "killed"]) == [["healthy", "killed"]]
+    assert rounds.sittings(["killed", "healthy"]) == [["killed"], ["healthy"]]
+
+
+def test_a_row_counts_failed_and_unequal_answers_apart():
+    plain = [Answer(text, 4.0, 5.0, 100) for text in "abcd"]
+    ours = [Answer("a", 1.0, 2.0, 100, 80), Answer("x", 2.0, 3.0, 100, 80), Answer(None),
+            Answer("d", 3.0, 5.0, 100, 0)]  # fmt: skip
+    row = report.row("p2pkv", "killed", ours, 320, plain)
+    wanted = {
+        "arm": "p2pkv", "round": "killed", "found_share": 0.5, "ttft_median_s": 2.0,
+        "ttft_p99_s": 3.0, "failed": 1, "unequal": 1, "tokens_per_s": 30.0, "ttft_ratio": 0.5,
+    }  # fmt: skip
+    assert {name: row[name] for name in wanted} == wanted
+    assert "| killed | p2pkv | 50.0 % | 2,000 |" in report.table([row])
+    assert report.row("p2pkv", "killed", ours, 320, None)["unequal"] is None
+
+
+def test_a_row_of_an_arm_whose_requests_all_failed_has_no_times():
+    row = report.row("lmcache", "killed", [Answer(None)] * 2, 10, [Answer("a", 1, 1, 1)] * 2)
+    assert (row["failed"], row["found_share"], row["ttft_median_s"]) == (2, 0, None)
+    assert "2 of 2" in report.table([row])
+
+
+def test_an_arm_that_cannot_run_has_a_row_with_the_reason(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "mooncake", None)
+    contest = Contest("no model", tokenize, rounds.QUICK, 0, print)
+    rows = list(contest.run(["mooncake"], list(rounds.ROUNDS), tmp_path))
+    assert [row["round"] for row in rows] == list(rounds.ROUNDS)
+    assert rows[0].keys() == report.row("none", "healthy", [], 0, None).keys()
+    assert report.table(rows).count("mooncake could not run: mooncake is not installed") == 1
+
+
+def test_arguments_choose_arms_and_rounds_and_refuse_unknown_ones(capsys):
+    usual = engines.arguments(["--quick", "--json"])
+    assert usual.arms == ["none", "p2pkv", "lmcache", "mooncake"]
+    assert usual.rounds == list(rounds.ROUNDS)
+    chosen = engines.arguments(["--arms=p2pkv,none,p2pkv", "--rounds=killed"])
+    assert (chosen.arms, chosen.rounds) == (["p2pkv", "none"], ["killed"])
+    with pytest.raises(SystemExit):
+        engines.arguments(["--arms=redis"])
+    assert "'redis' is not one of none, p2pkv" in capsys.readouterr().err
+
+
+def test_the_plot_has_the_arms_that_ran(tmp_path):
+    pytest.importorskip("matplotlib")
+    import plot
+
+    ran = report.row("p2pkv", "killed", [Answer("a", 1, 2, 3), Answer(None)], 0, None)
+    rows = [ran, report.absent("mooncake", "killed", "it is not installed")]
+    assert [file.name for file in plot.write(rows, tmp_path)] == ["engines-first-token.png"]
+    assert plot.ARMS.keys() == arms.ARMS.keys()
