@@ -12,19 +12,21 @@ Keys consist of the fingerprint, which follows the engine's weights, and of the 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm import hinted
-from p2pkv.adapters.vllm.block_names import BlockNames, Origin
-from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups, Needed, Presence
+from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.lookups import Found, Lookups, Question
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.pins import Pins
 from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
+from p2pkv.adapters.vllm.save_planning import SavePlanner, TablesOf
 from p2pkv.adapters.vllm.saving import Saving
 from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.tracking import Request, State, Tables, Tracked, held
 from p2pkv.clock import SECOND_NS
 
 HANDOVER_FIRST_NS = 5_000_000
@@ -40,27 +42,6 @@ FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 """In a request's ``kv_transfer_params``: what a producer tells the consumer."""
 
 
-class Request(Protocol):
-    """vLLM's."""
-
-    request_id: str
-    num_tokens: int
-    num_prompt_tokens: int
-    num_computed_tokens: int
-    num_preemptions: int
-    block_hashes: Sequence[bytes]
-    """Of its full blocks, chained."""
-    kv_transfer_params: dict[str, Any] | None
-    shared_prefix_boundary: int
-    """vLLM keeps the recurrent states after so many tokens, beside those at the prompt's end."""
-
-
-Tables = Sequence[Sequence[int]]
-"""The engine's blocks of a request from its first on, by the number of the group of layers."""
-State = tuple[int, int, int]
-"""A recurrent state that vLLM keeps: the number of its group, its block, the tokens before it."""
-
-
 class Stored(NamedTuple):
     """Blocks of a request, from ``start`` on, that were found or saved."""
 
@@ -68,32 +49,6 @@ class Stored(NamedTuple):
     start: int
     keys: list[tuple[bytes, ...]]
     """For each block those of all shards, in the first group of layers."""
-
-
-class Tracked:
-    """What is known of a request that was scheduled."""
-
-    __slots__ = (
-        "gap", "last_state", "load_blocks", "load_start", "loaded_at", "origin", "request", "saved",
-        "there",
-    )  # fmt: skip
-
-    def __init__(self, request: Request) -> None:
-        self.request = request
-        self.origin: Origin | None = None
-        """What began to compute it; None: its blocks must not be saved."""
-        self.saved = 0
-        """Blocks from the start that are in the store, on their way to it, or dropped."""
-        self.gap: int | None = None
-        """The first that was dropped: a consumer would wait for it in vain."""
-        self.there: Presence = ()
-        """What its lookup has found, which need not be saved."""
-        self.last_state = 0
-        """The tokens before the last recurrent states of its prompt that were found or saved."""
-        self.loaded_at = -1
-        """How often it had been preempted when it was loaded; -1: never."""
-        self.load_start = 0
-        self.load_blocks: list[int] = []
 
 
 class Handover:
@@ -109,17 +64,6 @@ class Handover:
     def again(self, now: int) -> None:
         self.pause = min(2 * self.pause, HANDOVER_LAST_NS)
         self.next_at = now + self.pause
-
-
-def _is_certain(request: Request, step_tokens: int, end: int, block_tokens: int) -> bool:
-    """Returns True if the state that vLLM names by ``end`` tokens is in its block after the step.
-
-    With draft tokens and pipeline stages, a state behind the prompt gets there some steps later. A
-    step that begins within a block and runs past its end may leave its first state there.
-    """
-    start = request.num_computed_tokens
-    runs_past = start % block_tokens and end == start - start % block_tokens + block_tokens
-    return end < request.num_prompt_tokens and not (runs_past and start + step_tokens > end)
 
 
 class Scheduling:
@@ -176,13 +120,12 @@ class Scheduling:
         self._handovers: dict[str, Handover] = {}
         self._loads: list[Transfer] = []
         self._in_store: list[tuple[Request, int, int]] = []
-        self.saves_dropped_blocks = 0
-        """Not saved for want of room, since ``take_dropped``."""
+        self._planner = SavePlanner(options, layers, self._keys, names, self._saving, self.pace)
         self._refused = refused
 
     def move_to(self, fingerprint: Fingerprint) -> None:
         """Keys have this fingerprint from now on. What is known of other keys is forgotten."""
-        self._keys = self._keys_of(fingerprint)
+        self._keys = self._planner.keys = self._keys_of(fingerprint)
         self.forget_stored()
 
     def forget_stored(self) -> None:
@@ -333,18 +276,15 @@ class Scheduling:
         runs: list[Run] = []
         for group in layers.groups:
             every = layers.needed(group._replace(skipped=lambda tokens: 0), start, end)
-            runs += self._keys.runs(group, chain, self._held(every, tables[group.number]))
+            runs += self._keys.runs(
+                group, chain, held(every, tables[group.number], self._pins.null_block)
+            )
         length = self._blocks(end - start)
         budget = self._budget_s(request, length) if self._recomputes else None
         within_s = budget and max(budget, LOAD_MIN_S)
         load = Transfer(self._saving.job(), request.request_id, runs, within_s, length=length)
         tracked.load_start, tracked.load_blocks = start // self._block, load.blocks
         self._loads.append(load)
-
-    def _held(self, blocks: Iterable[Needed], table: Sequence[int]) -> list[tuple[Needed, int]]:
-        """Returns those of the blocks that the engine has in a table, each with its id."""
-        ids = ((block, table[block.position]) for block in blocks if block.position < len(table))
-        return [pair for pair in ids if pair[1] != self._pins.null_block]
 
     # -- a step
 
@@ -365,7 +305,7 @@ class Scheduling:
     def plan(
         self,
         scheduled: Mapping[str, int],
-        tables_of: Callable[[str], Tables | None],
+        tables_of: TablesOf,
         states: Mapping[str, Sequence[State]] | None = None,
     ) -> StepPlan:
         """What is to be done in a step that computes so many tokens of each request, and at whose
@@ -375,9 +315,11 @@ class Scheduling:
         self._saving.begin_step()
         if self._writes:
             for name, offered in (states or {}).items():
-                self._save_states(name, offered, scheduled.get(name, 0), tables_of)
+                if tracked := self._tracked.get(name):
+                    self._planner.save_states(tracked, offered, scheduled.get(name, 0), tables_of)
             for name, tokens in scheduled.items():
-                self._save_blocks(name, tokens, tables_of)
+                if tracked := self._tracked.get(name):
+                    self._planner.save_blocks(tracked, tokens, tables_of)
         return StepPlan(self._keys.fingerprint, loads, self._saving.of_step())
 
     def _distrust_foreign_blocks(self) -> None:
@@ -396,118 +338,13 @@ class Scheduling:
             if self._names.builds_on_foreign(tracked.request, (own + unseen) * hashes):
                 tracked.origin = None
 
-    def _savable(self, tracked: Tracked) -> tuple[Sequence[bytes], int]:
-        """Returns the request's hashes, and the tokens up to which its blocks may be saved."""
-        request = tracked.request
-        if tracked.origin != self._names.origin(request):
-            tracked.origin = None
-            return (), 0
-        chain = self._names.of(request)
-        tokens = len(chain) * self._layers.hash_tokens
-        if not self._options.save_generated:
-            tokens = min(tokens, request.num_prompt_tokens)
-        return chain, tokens
-
-    def _unsaved(
-        self, tracked: Tracked, group: LayerGroup, blocks: Iterable[tuple[Needed, int]]
-    ) -> list[tuple[Needed, int]]:
-        """Leaves out the blocks that the request's lookup has found."""
-        there = tracked.there[self._layers.groups.index(group)] if tracked.there else ()
-        return [pair for pair in blocks if pair[0].name >= len(there) or not there[pair[0].name]]
-
-    def _save_blocks(
-        self, name: str, tokens: int, tables_of: Callable[[str], Tables | None]
-    ) -> None:
-        """Saves the blocks of attention that are full after this step and were not before."""
-        tracked = self._tracked.get(name)
-        if tracked is None:
-            return
-        start, full = tracked.saved, (tracked.request.num_computed_tokens + tokens) // self._block
-        if full <= start:
-            return
-        (chain, savable), tables = self._savable(tracked), tables_of(name)
-        full = min(full, savable // self._block)
-        if full <= start or not tables:
-            return
-        tracked.saved = full
-        wanted = {}
-        for group in self._layers.groups:
-            if group.kind is not Kind.RECURRENT:
-                useful = self._layers.useful(group, start * self._block, full * self._block)
-                blocks = self._unsaved(tracked, group, self._held(useful, tables[group.number]))
-                # A block that is held is being saved for another request that begins alike.
-                wanted[group] = [pair for pair in blocks if pair[1] not in self._pins]
-        stop = self._room_for(wanted, full)
-        self.saves_dropped_blocks += full - stop
-        if stop < full and tracked.gap is None:
-            tracked.gap = stop
-        runs: list[Run] = []
-        for group, blocks in wanted.items():
-            end = stop * self._block // group.block_tokens
-            runs += self._keys.runs(group, chain, [b for b in blocks if b[0].position < end])
-        if runs:
-            save = Transfer(self._saving.job(), name, runs, cost_s=self.pace.cost_s(0))
-            self._saving.add(save, (tracked.request, start, stop))
-
-    def _room_for(
-        self, wanted: Mapping[LayerGroup, Sequence[tuple[Needed, int]]], full: int
-    ) -> int:
-        """Returns up to which block of the sequence the wanted blocks may be held."""
-        if sum(map(len, wanted.values())) <= self._pins.room:
-            return full
-        places = sorted(
-            block.position * group.block_tokens // self._block
-            for group, blocks in wanted.items()
-            for block, _ in blocks
-        )
-        return places[self._pins.room]
-
-    def _save_states(
-        self,
-        name: str,
-        states: Sequence[State],
-        step_tokens: int,
-        tables_of: Callable[[str], Tables | None],
-    ) -> None:
-        """Saves recurrent states. Where they lie within a block, a hit that ends there needs the
-        start of that block in the groups of attention too."""
-        tracked, layers = self._tracked.get(name), self._layers
-        if tracked is None:
-            return
-        (chain, savable), tables = self._savable(tracked), tables_of(name)
-        for end in sorted({tokens for _, _, tokens in states}):
-            if end > savable or end % layers.hit_tokens or not tables:
-                continue
-            offered = {number: block for number, block, tokens in states if tokens == end}
-            sizes = (group.block_tokens for group in layers.groups if group.number in offered)
-            if not all(_is_certain(tracked.request, step_tokens, end, size) for size in sizes):
-                continue
-            runs: list[Run] = []
-            for group in layers.groups:
-                if group.kind is not Kind.RECURRENT:
-                    begun = layers.needed(group, end - end % self._block, end)
-                    blocks = self._held(begun, tables[group.number])
-                elif group.number in offered:
-                    blocks = [(layers.needed(group, 0, end)[-1], offered[group.number])]
-                else:
-                    continue
-                runs += self._keys.runs(group, chain, self._unsaved(tracked, group, blocks))
-            save = Transfer(self._saving.job(), name, runs, cost_s=self.pace.cost_s(0))
-            if len(save.blocks) > self._pins.room:
-                self.saves_dropped_blocks += 1
-                continue
-            if runs:
-                self._saving.add_after_step(save)
-            tracked.last_state = max(tracked.last_state, end)
-
     def take_declined(self) -> int:
         """Blocks that were found and not worth loading, since the last call."""
         declined, self._declined_blocks = self._declined_blocks, 0
         return declined
 
     def take_dropped(self) -> int:
-        dropped, self.saves_dropped_blocks = self.saves_dropped_blocks, 0
-        return dropped
+        return self._planner.take_dropped()
 
     # -- what became of it
 

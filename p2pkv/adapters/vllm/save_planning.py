@@ -1,0 +1,152 @@
+"""Which blocks and recurrent states of a request are saved in a step. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from p2pkv.adapters.pace import Pace
+from p2pkv.adapters.vllm.block_names import BlockNames
+from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups, Needed
+from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.plans import Run, Transfer
+from p2pkv.adapters.vllm.saving import Saving
+from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.tracking import Request, State, Tables, Tracked, held
+
+TablesOf = Callable[[str], Tables | None]
+"""Gives the tables of a request. vLLM copies them for that, so they are asked for only at need."""
+
+
+class SavePlanner:
+    """Adds saves to ``saving``, each noted with its request and from which block to which."""
+
+    def __init__(
+        self,
+        options: Options,
+        layers: LayerGroups,
+        keys: SequenceKeys,
+        names: BlockNames,
+        saving: Saving[tuple[Request, int, int]],
+        pace: Pace,
+    ) -> None:
+        self.keys = keys
+        self._options = options
+        self._layers = layers
+        self._block = layers.block_tokens
+        self._names = names
+        self._saving = saving
+        self._pins = saving.pins
+        self._pace = pace
+        self._dropped = 0
+
+    def take_dropped(self) -> int:
+        """Returns how many blocks were not saved for want of room, since the last call."""
+        dropped, self._dropped = self._dropped, 0
+        return dropped
+
+    def _savable(self, tracked: Tracked) -> tuple[Sequence[bytes], int]:
+        """Returns the request's hashes, and the tokens up to which its blocks may be saved."""
+        request = tracked.request
+        if tracked.origin != self._names.origin(request):
+            tracked.origin = None
+            return (), 0
+        chain = self._names.of(request)
+        tokens = len(chain) * self._layers.hash_tokens
+        if not self._options.save_generated:
+            tokens = min(tokens, request.num_prompt_tokens)
+        return chain, tokens
+
+    def _unsaved(
+        self, tracked: Tracked, group: LayerGroup, blocks: Iterable[tuple[Needed, int]]
+    ) -> list[tuple[Needed, int]]:
+        """Leaves out the blocks that the request's lookup has found."""
+        there = tracked.there[self._layers.groups.index(group)] if tracked.there else ()
+        return [pair for pair in blocks if pair[0].name >= len(there) or not there[pair[0].name]]
+
+    def save_blocks(self, tracked: Tracked, tokens: int, tables_of: TablesOf) -> None:
+        """Saves the blocks of attention that are full after this step and were not before."""
+        name = tracked.request.request_id
+        start, full = tracked.saved, (tracked.request.num_computed_tokens + tokens) // self._block
+        if full <= start:
+            return
+        (chain, savable), tables = self._savable(tracked), tables_of(name)
+        full = min(full, savable // self._block)
+        if full <= start or not tables:
+            return
+        tracked.saved = full
+        wanted = {}
+        for group in self._layers.groups:
+            if group.kind is not Kind.RECURRENT:
+                useful = self._layers.useful(group, start * self._block, full * self._block)
+                blocks = self._unsaved(
+                    tracked, group, held(useful, tables[group.number], self._pins.null_block)
+                )
+                # A block that is held is being saved for another request that begins alike.
+                wanted[group] = [pair for pair in blocks if pair[1] not in self._pins]
+        stop = self._room_for(wanted, full)
+        self._dropped += full - stop
+        if stop < full and tracked.gap is None:
+            tracked.gap = stop
+        runs: list[Run] = []
+        for group, blocks in wanted.items():
+            end = stop * self._block // group.block_tokens
+            runs += self.keys.runs(group, chain, [b for b in blocks if b[0].position < end])
+        if runs:
+            save = Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
+            self._saving.add(save, (tracked.request, start, stop))
+
+    def _room_for(
+        self, wanted: Mapping[LayerGroup, Sequence[tuple[Needed, int]]], full: int
+    ) -> int:
+        """Returns up to which block of the sequence the wanted blocks may be held."""
+        if sum(map(len, wanted.values())) <= self._pins.room:
+            return full
+        places = sorted(
+            block.position * group.block_tokens // self._block
+            for group, blocks in wanted.items()
+            for block, _ in blocks
+        )
+        return places[self._pins.room]
+
+    def save_states(
+        self, tracked: Tracked, states: Sequence[State], step_tokens: int, tables_of: TablesOf
+    ) -> None:
+        """Saves recurrent states. Where they lie within a block, a hit that ends there needs the
+        start of that block in the groups of attention too."""
+        name, layers = tracked.request.request_id, self._layers
+        (chain, savable), tables = self._savable(tracked), tables_of(name)
+        for end in sorted({tokens for _, _, tokens in states}):
+            if end > savable or end % layers.hit_tokens or not tables:
+                continue
+            offered = {number: block for number, block, tokens in states if tokens == end}
+            sizes = (group.block_tokens for group in layers.groups if group.number in offered)
+            if not all(_is_certain(tracked.request, step_tokens, end, size) for size in sizes):
+                continue
+            runs: list[Run] = []
+            for group in layers.groups:
+                if group.kind is not Kind.RECURRENT:
+                    begun = layers.needed(group, end - end % self._block, end)
+                    blocks = held(begun, tables[group.number], self._pins.null_block)
+                elif group.number in offered:
+                    blocks = [(layers.needed(group, 0, end)[-1], offered[group.number])]
+                else:
+                    continue
+                runs += self.keys.runs(group, chain, self._unsaved(tracked, group, blocks))
+            save = Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
+            if len(save.blocks) > self._pins.room:
+                self._dropped += 1
+                continue
+            if runs:
+                self._saving.add_after_step(save)
+            tracked.last_state = max(tracked.last_state, end)
+
+
+def _is_certain(request: Request, step_tokens: int, end: int, block_tokens: int) -> bool:
+    """Returns True if the state that vLLM names by ``end`` tokens is in its block after the step.
+
+    With draft tokens and pipeline stages, a state behind the prompt gets there some steps later. A
+    step that begins within a block and runs past its end may leave its first state there.
+    """
+    start = request.num_computed_tokens
+    runs_past = start % block_tokens and end == start - start % block_tokens + block_tokens
+    return end < request.num_prompt_tokens and not (runs_past and start + step_tokens > end)

@@ -1,0 +1,62 @@
+"""What the scheduler's half knows of a request, for its loads and its saves. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Protocol
+
+from p2pkv.adapters.vllm.block_names import Origin
+from p2pkv.adapters.vllm.layer_groups import Needed, Presence
+
+
+class Request(Protocol):
+    """vLLM's."""
+
+    request_id: str
+    num_tokens: int
+    num_prompt_tokens: int
+    num_computed_tokens: int
+    num_preemptions: int
+    block_hashes: Sequence[bytes]
+    """Of its full blocks, chained."""
+    kv_transfer_params: dict[str, Any] | None
+    shared_prefix_boundary: int
+    """vLLM keeps the recurrent states after so many tokens, beside those at the prompt's end."""
+
+
+Tables = Sequence[Sequence[int]]
+"""The engine's blocks of a request from its first on, by the number of the group of layers."""
+State = tuple[int, int, int]
+"""A recurrent state that vLLM keeps: the number of its group, its block, the tokens before it."""
+
+
+class Tracked:
+    """What is known of a request that was scheduled."""
+
+    __slots__ = (
+        "gap", "last_state", "load_blocks", "load_start", "loaded_at", "origin", "request", "saved",
+        "there",
+    )  # fmt: skip
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.origin: Origin | None = None
+        """What began to compute it; None: its blocks must not be saved."""
+        self.saved = 0
+        """Blocks from the start that are in the store, on their way to it, or dropped."""
+        self.gap: int | None = None
+        """The first that was dropped: a consumer would wait for it in vain."""
+        self.there: Presence = ()
+        """What its lookup has found, which need not be saved."""
+        self.last_state = 0
+        """The tokens before the last recurrent states of its prompt that were found or saved."""
+        self.loaded_at = -1
+        """How often it had been preempted when it was loaded; -1: never."""
+        self.load_start = 0
+        self.load_blocks: list[int] = []
+
+
+def held(blocks: Iterable[Needed], table: Sequence[int], null: int) -> list[tuple[Needed, int]]:
+    """Returns those of the blocks that the engine has in a table, each with its id."""
+    ids = ((block, table[block.position]) for block in blocks if block.position < len(table))
+    return [pair for pair in ids if pair[1] != null]
