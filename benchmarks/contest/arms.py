@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from compare.processes import Servers, StoreFailed, connects, free_port
 from compare.servers import SHIPPED, mooncake_environment, start_mooncake
+from compare.work import MIB
 
 from p2pkv.testing.cluster import Cluster
 
@@ -54,11 +55,15 @@ class NoStore:
 
 
 class P2PKV:
-    """Nodes and connector as they are shipped, except that generated tokens are not saved. The
-    other connectors do not save them either, and they are rounded unlike those of a prompt."""
+    """Nodes and connector as they are shipped, with two exceptions.
+
+    The nodes take their memory at the start, as a cache has after its first minutes. Generated
+    tokens are not saved, since the other connectors do not save them, and they are rounded unlike
+    those of a prompt.
+    """
 
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int, path: str) -> None:
-        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // NODES}
+        settings = SHIPPED | {"memory_limit_bytes": memory_bytes // NODES, "prefault": True}
         self._cluster = stack.enter_context(Cluster(NODES, replication_factor=COPIES, **settings))
         self._path = path
 
@@ -82,19 +87,21 @@ class LMCache:
     def __init__(self, stack: ExitStack, folder: Path, memory_bytes: int) -> None:
         _need("lmcache")
         self._port, web = free_port(), free_port()
-        segment = f"lmcache_l1_pool_contest_{os.getpid()}"
-        stack.callback(Path("/dev/shm", segment).unlink, missing_ok=True)
+        segment = Path(f"/dev/shm/lmcache_l1_pool_contest_{os.getpid()}")
+        stack.callback(segment.unlink, missing_ok=True)
         servers = stack.enter_context(Servers(folder))
         command = [
             sys.executable, "-m", "lmcache.cli.main", "server", "--host=127.0.0.1",
             f"--port={self._port}", "--http-host=127.0.0.1", f"--http-port={web}",
             f"--chunk-size={BLOCK_TOKENS}", f"--l1-size-gb={memory_bytes / (1 << 30)}",
             "--eviction-policy=LRU", "--eviction-trigger-watermark=0.95", "--eviction-ratio=0.05",
-            "--supported-transfer-mode=auto", "--no-l1-use-lazy", f"--shm-name={segment}",
+            "--supported-transfer-mode=auto", "--no-l1-use-lazy", f"--shm-name={segment.name}",
         ]  # fmt: skip
         servers.start(command, **dict(self.ENVIRONMENT))
         servers.wait(lambda: connects(web), "lmcache server")
         self._pid = servers.pid
+        with segment.open("r+b") as pool:  # It gets its memory at the start, as p2pkv's nodes do.
+            pool.writelines(bytes(MIB) for _ in range(memory_bytes // MIB))
 
     def connection(self) -> Connection:
         options = {

@@ -24,7 +24,7 @@ class Scale(NamedTuple):
     """Each store has so much in all, its copies included."""
 
 
-QUICK = Scale(conversations=8, turns=1, memory_bytes=3 << 29)
+QUICK = Scale(conversations=6, turns=1, memory_bytes=3 << 29)
 FULL = Scale(conversations=24, turns=2, memory_bytes=9 << 29)
 
 

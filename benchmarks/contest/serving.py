@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import logging
 import os
 import re
 import signal
@@ -30,7 +31,7 @@ from .report import Answer
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TOKEN_BYTES = 23_040
 """The model's KV cache takes so much for each token, in bfloat16."""
-OWN_CACHE_TOKENS = 4096
+OWN_CACHE_TOKENS = 3072
 """An engine's own cache holds so many tokens, which is less than two prompts."""
 ANSWER_TOKENS = 16
 START_TIMEOUT_S = 600.0
@@ -138,6 +139,8 @@ class Engine:
         from vllm.benchmarks.datasets import SampleRequest
         from vllm.benchmarks.serve import TaskType, benchmark
 
+        # A request that is given up leaves its HTTP session open, which asyncio would report.
+        logging.getLogger("asyncio").setLevel(logging.CRITICAL)
         with redirect_stdout(io.StringIO()), warnings.catch_warnings(action="ignore"):
             return await benchmark(
                 task_type=TaskType.GENERATION, endpoint_type="vllm", base_url=self._url,
