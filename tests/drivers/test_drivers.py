@@ -468,9 +468,11 @@ async def test_a_member_that_leaves_the_ring_and_comes_back_gets_no_number_twice
         driver.ring(peer.endpoint, other.endpoint, revision=3)
         await driver.ask(put(), ping(second))
         await driver.ask(put())
-        numbers = [h.request for h in peer.heads if h.kind != Kind.BYE]
-        assert len(numbers) == len(set(numbers)) == 3
-        assert len(set(peer.from_)) == 1
+        # ZeroMQ renames the old connection once the new one is there, and with it a late good-bye.
+        rows = zip(peer.heads, peer.from_, strict=False)
+        asked = [(head.request, session) for head, session in rows if head.kind != Kind.BYE]
+        assert len(asked) == len({number for number, _ in asked}) == 3
+        assert len({session for _, session in asked}) == 1
 
 
 def test_on_another_event_loop_no_number_is_given_twice() -> None:
