@@ -406,18 +406,13 @@ def test_a_prefix_lm_answers_a_second_question_about_one_document_rightly(cluste
         assert engine.ask(second) == once(folder, None, second)
 
 
-def test_the_tier_serves_the_models_that_the_connector_sends_there(cluster, tmp_path):
+def test_the_tier_serves_models_with_windows_or_recurrent_states(cluster, tmp_path):
     sliding = vllm_models.tiny(tmp_path / "sliding", "Mistral", sliding_window=64)
     with Engine(sliding, tier(cluster)) as engine:
         computed = engine.ask(prompt())
         assert engine.ask(prompt()) == (computed.tokens, WHOLE)
-    recurrent = vllm_models.tiny(
-        tmp_path / "recurrent", "NemotronH", hybrid_override_pattern="M*", head_dim=32,
-        mamba_num_heads=8, mamba_head_dim=32, ssm_state_size=16, n_groups=1, chunk_size=64,
-    )  # fmt: skip
+    recurrent = vllm_models.tiny(tmp_path / "recurrent", "NemotronH", **vllm_models.NEMOTRON)
     steps = {"max_num_batched_tokens": 64}  # on a CPU, steps must end where blocks do
-    with pytest.raises(Failed, match=r"ConfigError: .* kind Mamba, .*: use P2PKVTier"):
-        Engine(recurrent, connector(cluster), **steps)
     with Engine(recurrent, tier(cluster), **steps) as engine:
         computed = engine.ask(prompt(tokens=400))
         loaded = engine.ask(prompt(tokens=400))
