@@ -33,7 +33,7 @@ from p2pkv.protocol.replica_messages import (
     Talk,
 )
 from p2pkv.protocol.wire import Status
-from p2pkv.replicas.ties import Ties
+from p2pkv.replicas.buckets_by_peer import BucketsByPeer
 from p2pkv.replication import (
     Changed,
     Copy,
@@ -119,7 +119,7 @@ class Replicas:
         self._doubtful: dict[Member, dict[int, int]] = {}
         """By member and bucket since when it is being told so; until it answers a beacon."""
         self._heard: dict[Member, int] = {}
-        self._ties = Ties()
+        self._buckets_by_peer = BucketsByPeer()
         self._committed: Sequence[int] = ()
         self._informed: set[Member] = set()
         """Followers that know all that is committed, and grant all that we claim."""
@@ -173,7 +173,7 @@ class Replicas:
 
     def _leased(self, alone_ns: int) -> Iterator[tuple[Collection[int], int]]:
         """The served buckets with their ``serve_until``, in groups where that is the same."""
-        for grantors, buckets in self._ties.served.items():
+        for grantors, buckets in self._buckets_by_peer.served.items():
             until = min(map(self._grants_all_until, grantors), default=alone_ns)
             if until or not grantors:
                 yield buckets, until
@@ -181,7 +181,7 @@ class Replicas:
                 yield from (((b,), self.by_bucket[b].serve_until()) for b in buckets)
 
     def _grants_all_until(self, member: Member) -> int:
-        return self.leases.all_held_until(member, self._ties.claims(member))
+        return self.leases.all_held_until(member, self._buckets_by_peer.claims(member))
 
     @property
     def calm(self) -> bool:
@@ -268,7 +268,7 @@ class Replicas:
     @property
     def due(self) -> list[Member]:
         """Who may have operations to be sent."""
-        return self.logs.due(self._ties.claimed)
+        return self.logs.due(self._buckets_by_peer.claimed)
 
     def follows(self, sender: Member, bucket: int, epoch: int) -> bool:
         """Whether operations of ``sender`` are taken here."""
@@ -282,7 +282,7 @@ class Replicas:
 
     def note_arrival(self, to: Member, now: int) -> None:
         """More of a batch that is long on its way has reached ``to``."""
-        for bucket in self._ties.claimed.get(to, ()):
+        for bucket in self._buckets_by_peer.claimed.get(to, ()):
             self.by_bucket[bucket].note_arrival(to, now)
 
     def take_prepare_acks(self, sender: Member, acks: Sequence[PrepareAck], now: int) -> None:
@@ -394,7 +394,7 @@ class Replicas:
         grants nothing can be read, and no write would begin that finds it silent."""
         slow_ns = self._settings.timing.slow_ns
         self._unheard.clear()
-        for member, claims in self._ties.claimed.items():
+        for member, claims in self._buckets_by_peer.claimed.items():
             overdue = member in self.dead or now - self.leases.heard_ns(member) > slow_ns
             if goes_on_without(self._verdicts.get(member), primary=True, overdue=overdue):
                 self._unheard.update(claims)
@@ -415,11 +415,11 @@ class Replicas:
 
     def _send_beacons(self, now: int, to_all: bool) -> None:
         self.unanswered.clear()
-        if self._ties.claimed and (committed := self.logs.applied()) != self._committed:
+        if self._buckets_by_peer.claimed and (committed := self.logs.applied()) != self._committed:
             self._committed = committed
             self._informed.clear()
-        for member in self._ties.claimed:
-            claims = self._ties.claims(member)
+        for member in self._buckets_by_peer.claimed:
+            claims = self._buckets_by_peer.claims(member)
             if to_all or member not in self._informed:
                 self.unanswered.add(member)
                 self.talks.setdefault(member, []).append(self.leases.beacon(member, claims, now))
@@ -460,7 +460,7 @@ class Replicas:
 
     def _orphans(self, now: int) -> Iterator[Replica]:
         """Those whose primary has no lease from us, or a link to us that is in question."""
-        for primary, buckets in self._ties.backed.items():
+        for primary, buckets in self._buckets_by_peer.backed.items():
             leased = {} if primary in self._verdicts else self.leases.granted_to(primary, now)
             if self._covering.get(primary) is leased:
                 continue
@@ -525,17 +525,19 @@ class Replicas:
     @property
     def partners(self) -> set[Member]:
         """Those who follow us, and the primaries that we follow."""
-        return {*self._ties.claimed, *self._ties.backed} - {self.me}
+        return {*self._buckets_by_peer.claimed, *self._buckets_by_peer.backed} - {self.me}
 
     def late(self, now: int, limit_ns: int) -> set[Member]:
         """Partners that were silent for so long, or have granted nothing."""
-        stingy = (m for m in self._ties.claimed if now - self.leases.heard_ns(m) > limit_ns)
+        stingy = (
+            m for m in self._buckets_by_peer.claimed if now - self.leases.heard_ns(m) > limit_ns
+        )
         return {*stingy, *self.silent(now, limit_ns)}
 
     def probe(self, member: Member, now: int) -> None:
         """See to it that it gets a beacon, if only one that claims nothing."""
         self._informed.discard(member)
-        if member not in self._ties.claimed:
+        if member not in self._buckets_by_peer.claimed:
             self.talks.setdefault(member, []).append(self.leases.beacon(member, {}, now))
 
     def suspect(self, member: Member) -> None:
@@ -588,7 +590,7 @@ class Replicas:
         elif isinstance(instruction, Copy):
             self.copies.append(instruction)
         else:
-            self._ties.follow(self.by_bucket[instruction.bucket])
+            self._buckets_by_peer.follow(self.by_bucket[instruction.bucket])
             self.lost_buckets += instruction.lost
 
     def _changed(self, bucket: BucketId) -> None:
@@ -610,7 +612,7 @@ class Replicas:
         """Whose grants it takes to read it has changed: what was known before counts no more."""
         self.reads_until = 0
         self._objects.store.close_gate(bucket)
-        self._ties.follow(self.by_bucket[bucket])
+        self._buckets_by_peer.follow(self.by_bucket[bucket])
 
     def read_limit(self, now: int) -> int:
         """Until when all served buckets may be read: worth asking when ``reads_until`` is over."""
@@ -623,7 +625,7 @@ class Replicas:
         for bucket, replica in self.by_bucket.items():
             replica.validate()
             assert (bucket in self.served) == replica.serving, f"bucket {bucket}: served"
-            assert self._ties.is_current(replica), f"bucket {bucket}: ties"
+            assert self._buckets_by_peer.is_current(replica), f"bucket {bucket}: ties"
         for buckets, until in self._leased(1 << 62):
             assert {self.serve_until(b) for b in buckets} == {until}, f"{buckets}: leases (I7)"
 

@@ -11,8 +11,8 @@ from p2pkv.replication import Replica
 from p2pkv.types import Member
 
 
-class _Tie(Struct, frozen=True, gc=False):
-    """Under which keys a bucket stands in ``Ties``."""
+class _SharedBuckets(Struct, frozen=True, gc=False):
+    """Under which keys a bucket stands in ``BucketsByPeer``."""
 
     tenure: int = 0
     claimed: frozenset[Member] = frozenset()
@@ -20,7 +20,7 @@ class _Tie(Struct, frozen=True, gc=False):
     served: tuple[frozenset[Member], ...] = ()
 
     @classmethod
-    def of(cls, replica: Replica) -> _Tie:
+    def of(cls, replica: Replica) -> _SharedBuckets:
         record = replica.record
         if record is None or not replica.synced:
             return cls()
@@ -30,7 +30,7 @@ class _Tie(Struct, frozen=True, gc=False):
         return cls(replica.tenure, frozenset((*replica.followers, *replica.eligible)), (), served)
 
 
-class Ties:
+class BucketsByPeer:
     """``follow`` is to be called for each replica that has changed."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Ties:
         """The peer's buckets that we have a copy of."""
         self.served: dict[frozenset[Member], set[int]] = {}
         """By the peers whose grants it takes to read them."""
-        self._ties: dict[int, _Tie] = {}
+        self._buckets_by_peer: dict[int, _SharedBuckets] = {}
         self._claims: dict[Member, Mapping[int, int]] = {}
 
     def claims(self, peer: Member) -> Mapping[int, int]:
@@ -51,10 +51,10 @@ class Ties:
 
     def follow(self, replica: Replica) -> None:
         bucket = replica.bucket
-        old, new = self._ties.get(bucket, _Tie()), _Tie.of(replica)
+        old, new = self._buckets_by_peer.get(bucket, _SharedBuckets()), _SharedBuckets.of(replica)
         if old == new:
             return
-        self._ties[bucket] = new
+        self._buckets_by_peer[bucket] = new
         strike(self.backed, old.backed, bucket)
         enter(self.backed, new.backed, bucket)
         strike(self.served, old.served, bucket)
@@ -70,4 +70,6 @@ class Ties:
             self.claimed.setdefault(peer, {})[bucket] = new.tenure
 
     def is_current(self, replica: Replica) -> bool:
-        return self._ties.get(replica.bucket, _Tie()) == _Tie.of(replica)
+        return self._buckets_by_peer.get(replica.bucket, _SharedBuckets()) == _SharedBuckets.of(
+            replica
+        )
