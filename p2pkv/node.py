@@ -57,7 +57,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
-from p2pkv.replicas.promises import WORDS_PER_TERM, Promises
+from p2pkv.replicas.quorum_leases import WORDS_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
@@ -393,7 +393,7 @@ class Node:
             wake=lambda: self._replicator.wake(),
         )
         self._replicas: Replicas = self._journal.replicas
-        self._promises = Promises(
+        self._quorum_leases = QuorumLeases(
             self._replicas,
             self._contact_ns,
             self._may_serve,
@@ -438,7 +438,7 @@ class Node:
             view_quota_bytes=config.view_quota_bytes,
             quarantine_ns=clock.seconds(config.ucx_quarantine_s),
             one_sided=self._fabric is not None,
-            promised=self._promises.covers,
+            quorum_leased=self._quorum_leases.covers,
         )
         self._frontend = Frontend(
             config, self._handlers, self._sessions, self._cluster_view, listeners.server,
@@ -479,7 +479,7 @@ class Node:
         self._replicator: Replicator = Replicator(
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
             self._listeners.talks, self._copier, self._link_prober, authority, self._random,
-            self._rhythm, self._open_gates, self._promises,
+            self._rhythm, self._open_gates, self._quorum_leases,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk

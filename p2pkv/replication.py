@@ -226,7 +226,7 @@ class Replica:
         self.patient_ns = 0
         """Until then nobody is left behind, as the record may have been written back to an etcd
         that lost it, and others may know a newer one."""
-        self.promised = False
+        self.quorum_leased = False
         """To propose nothing, and not to begin to serve (``replicas.promises``)."""
 
     @property
@@ -552,7 +552,7 @@ class Replica:
 
     def activate(self, now: int) -> None:
         """Serve, once everything of before is committed and nobody else can be serving."""
-        if self.active or not self.tenure or self.promised or self._unconfirmed():
+        if self.active or not self.tenure or self.quorum_leased or self._unconfirmed():
             return
         if self.provisional:
             return  # invariant I17
@@ -787,7 +787,7 @@ class Replica:
             if m in record.in_sync
             and goes_on_without(verdicts.get(m), primary=True, overdue=m in failed)
         }
-        if self.promised:
+        if self.quorum_leased:
             self._hand_to(None, now)
         elif out_of_sync:
             self._hand_to(None, now)
@@ -903,7 +903,7 @@ class Replica:
         record = self.record
         if record is None or self.tenure or self.proposing is not None or not self.synced:
             return False
-        if now < self.patient_ns or self.promised:
+        if now < self.patient_ns or self.quorum_leased:
             return False
         if record.primary == self.me or not self._named(record):
             return False
@@ -971,7 +971,7 @@ class Replica:
     def _ratify_or_reset(self, now: int) -> None:
         record, provisional = self.record, self._provisional
         assert record is not None
-        if self.promised or self.revision <= provisional.base:
+        if self.quorum_leased or self.revision <= provisional.base:
             return
         accepted = all(f.confirmed for f in self.followers.values()) and all(
             self._grants(member, now) for member in self.eligible

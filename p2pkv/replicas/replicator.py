@@ -25,7 +25,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.promises import Promises
+from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replicas.senders import Sender, Threads
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE
 from p2pkv.replicas.ticker import Ticker
@@ -73,7 +73,7 @@ class Replicator:
         random: Random,
         rhythm: Rhythm,
         on_granted: Callable[[], None],
-        promises: Promises,
+        quorum_leases: QuorumLeases,
     ) -> None:
         self._config = config
         self._replicas = replicas
@@ -88,7 +88,7 @@ class Replicator:
         self._random = random
         self._rhythm = rhythm
         self._on_granted = on_granted
-        self._promises = promises
+        self._quorum_leases = quorum_leases
         self._proposing = self._decided_ns = 0
         self._senders: dict[Member, Sender] = {}
         self._knocking: set[Member] = set()
@@ -111,7 +111,7 @@ class Replicator:
 
     def _tick(self, now: int) -> None:
         rhythm, beacon_s = self._rhythm, self._config.beacon_s
-        self._say(self._promises.tick(self._cluster_view.view, now))
+        self._say(self._quorum_leases.tick(self._cluster_view.view, now))
         if self._ticker.tick(now, self._etcd_answers(now)):
             self._knock(now, (rhythm.beat_s if rhythm.idle else beacon_s) + LATE_BEACONS * beacon_s)
         self._learning.reap(now)
@@ -162,12 +162,12 @@ class Replicator:
         """The same for a word about promises."""
         word = decode_word(frame)
         if self._cluster_view.is_newest(word.sender):
-            self._say(self._promises.take(word, self._cluster_view.view, clock.monotonic()))
+            self._say(self._quorum_leases.take(word, self._cluster_view.view, clock.monotonic()))
 
     def _say(self, words: list[Word]) -> None:
         for word in words:
             self._sockets.send(word.to, WORD, encode(word))
-        if self._promises.bound:
+        if self._quorum_leases.bound:
             self._rhythm.stir()
 
     def broke(self, member: Member) -> None:

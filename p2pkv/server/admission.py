@@ -15,13 +15,13 @@ from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.server import answers
 from p2pkv.types import KEY_BYTES_MAX
 
-PROMISED = 0x80
+QUORUM_LEASED = 0x80
 """Beside a refusal, for ``_native/server/reads.c``: this copy's settled values are current."""
 
 
 class Admission:
-    """Asked at every request. ``may_serve(now)`` is the self-fence rule, ``promised(bucket, now)``
-    is ``Promises.covers``."""
+    """Asked at every request. ``may_serve(now)`` is the self-fence rule, ``quorum_leased(bucket, now)``
+    is ``QuorumLeases.covers``."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class Admission:
         limits: Limits,
         bucket_count: int,
         may_serve: Callable[[int], bool],
-        promised: Callable[[int, int], bool],
+        quorum_leased: Callable[[int, int], bool],
     ) -> None:
         self.limits = limits
         self.bucket_count = bucket_count
@@ -39,7 +39,7 @@ class Admission:
         """Requests that were refused as a whole."""
         self._replicas = replicas
         self._may_serve = may_serve
-        self._promised = promised
+        self._quorum_leased = quorum_leased
 
     def refuse(self, fault: Fault, message: str) -> Response:
         """The answer to a request that is not run."""
@@ -66,8 +66,8 @@ class Admission:
         instead: dict[int, int] = {}
         for bucket, status in dict(zip(buckets, refused, strict=False)).items():
             serving = bucket in self.primary
-            if status and (serving or of_copies) and self._promised(bucket, now):
-                instead[bucket] = Status.OK if serving else status | PROMISED
+            if status and (serving or of_copies) and self._quorum_leased(bucket, now):
+                instead[bucket] = Status.OK if serving else status | QUORUM_LEASED
         return buckets, bytes(map(instead.get, buckets, refused))
 
     def refusals(self, buckets: Sequence[int], now: int) -> bytes:

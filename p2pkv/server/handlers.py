@@ -52,7 +52,7 @@ class Handlers:
     ``view_quota_bytes``: what one client may look at in the arena (0: a quarter of it).
     ``quarantine_ns``: how long memory waits that a client on another host may still write to.
     ``one_sided``: whether such clients can write to the arena at all.
-    ``promised``: see ``Admission``.
+    ``quorum_leased``: see ``Admission``.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Handlers:
         view_quota_bytes: int = 0,
         quarantine_ns: int = seconds(default(NodeConfig, "ucx_quarantine_s")),
         one_sided: bool = True,
-        promised: Callable[[int, int], bool] = lambda bucket, now: False,
+        quorum_leased: Callable[[int, int], bool] = lambda bucket, now: False,
     ) -> None:
         store = journal.store
         self.sessions = sessions
@@ -76,7 +76,7 @@ class Handlers:
         self.requests: dict[int, int] = {}
         """How many came here, by kind."""
         self.traffic = Traffic()
-        self.admission = Admission(journal.replicas, limits, bucket_count, may_serve, promised)
+        self.admission = Admission(journal.replicas, limits, bucket_count, may_serve, quorum_leased)
         self.arrivals = Arrivals(store, arriving)
         self.sharing = Sharing(
             self.admission, store, sessions, Quarantine(store, quarantine_ns), view_quota_bytes

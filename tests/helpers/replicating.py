@@ -19,7 +19,7 @@ from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.local_replicas import Pace, Replicas
-from p2pkv.replicas.promises import Promises
+from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replicas.snapshots import Cut, Failed, Outgoing
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
 from p2pkv.replicas.state_machine import Journal
@@ -80,12 +80,12 @@ class Node:
         self.learning = Learning(self.store, self.replicas)
         self.contact_ns = cluster.now
         """With etcd, as far as promises go."""
-        self.promises = Promises(
+        self.quorum_leases = QuorumLeases(
             self.replicas, lambda: self.contact_ns, lambda now: not self.fenced, AWAY_NS, TERM_NS
         )
         self.handlers = Handlers(
             self.journal, self.sessions, LIMITS, BUCKETS, lambda now: not self.fenced,
-            {Kind.SNAPSHOT: self._snapshot}, promised=self.promises.covers,
+            {Kind.SNAPSHOT: self._snapshot}, quorum_leased=self.quorum_leases.covers,
         )  # fmt: skip
         self.client = self.session(b"client")
         self._requests = 0

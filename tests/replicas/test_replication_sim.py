@@ -110,7 +110,7 @@ def test_no_race_violates_an_invariant(pool: Pool) -> None:
 
 @pytest.mark.slow
 def test_no_promise_is_broken(pool: Pool) -> None:
-    assert sum(v.promised for v in passed(pool, "outages", 0, 20)) > 20
+    assert sum(v.quorum_leased for v in passed(pool, "outages", 0, 20)) > 20
 
 
 @pytest.mark.slow

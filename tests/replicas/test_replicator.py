@@ -100,7 +100,7 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     yield Replicator(
         NodeConfig(), node.replicas, node.learning, ClusterView(A, view, "f"), driver,
         DataServer(0, 1, 1), sockets, copier, link_prober, silent, random.Random(1),
-        Rhythm(1, object), lambda: None, node.promises,
+        Rhythm(1, object), lambda: None, node.quorum_leases,
     )  # fmt: skip
     driver.close()
     sockets.close()

@@ -4,13 +4,13 @@
 #include "request.h"
 
 enum { LOCATE_MIN = 8 << 10 }; /* smaller values are sent even to who can reach the arena */
-enum { PROMISED = 0x80 };      /* beside a refusal: as in server/admission.py */
+enum { QUORUM_LEASED = 0x80 };      /* beside a refusal: as in server/admission.py */
 
 /* No copy that is promised, or of what is written once, can be old, unless its log says so. */
 static bool copy_will_do(const struct p2pkv_service *service, const struct p2pkv_request *request,
-                         const struct p2pkv_key *key, bool promised, uint64_t now) {
+                         const struct p2pkv_key *key, bool quorum_leased, uint64_t now) {
     p2pkv_ref ref = request->any_copy ? p2pkv_find(service->store, key, now) : 0;
-    return ref && (promised || p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE) &&
+    return ref && (quorum_leased || p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE) &&
            !(service->logs && p2pkv_is_under_way(service->logs, key));
 }
 
@@ -42,9 +42,9 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
         }
         p2pkv_ref ref = p2pkv_find(store, &item->key, now);
         decided &= ref || !p2pkv_find(store, &item->key, 0);
-        bool promised = item->status & PROMISED;
-        item->status &= (uint8_t)~PROMISED;
-        if (item->status && copy_will_do(service, request, &item->key, promised, now))
+        bool quorum_leased = item->status & QUORUM_LEASED;
+        item->status &= (uint8_t)~QUORUM_LEASED;
+        if (item->status && copy_will_do(service, request, &item->key, quorum_leased, now))
             item->status = P2PKV_OK;
         if (item->status)
             continue;

@@ -32,7 +32,7 @@ class Audited(Protocol):
 
     def may_read(self, bucket: int) -> bool: ...
 
-    def is_promised(self, bucket: int) -> bool: ...
+    def has_quorum_lease(self, bucket: int) -> bool: ...
 
 
 class Violation(Exception):
@@ -190,7 +190,7 @@ class Auditor:
         """After anything that may have changed who serves."""
         life.replicas.validate()
         for bucket, replica in life.replicas.by_bucket.items():
-            self._check_promises(replica)
+            self._check_quorum_leases(replica)
             if replica.tenure:
                 owner = self._tenures.setdefault((bucket, replica.tenure), life.me)
                 if owner != life.me:
@@ -200,15 +200,15 @@ class Auditor:
                 if life.may_read(bucket):
                     self.may_read(life, bucket)
 
-    def _check_promises(self, replica: Replica) -> None:
+    def _check_quorum_leases(self, replica: Replica) -> None:
         """It keeps what others read by, and as primary can write nothing without them."""
         bucket, me = replica.bucket, replica.me
         for life in self.lives.values():
-            if life.me == me or not life.is_promised(bucket):
+            if life.me == me or not life.has_quorum_lease(bucket):
                 continue
             record = life.replicas.by_bucket[bucket].record
             assert record is not None
-            if me in copies(record) and not replica.promised:
+            if me in copies(record) and not replica.quorum_leased:
                 raise Violation(f"promise: {me} is free while {life.me} reads {bucket}")
             waits = replica.tenure == record.epoch and life.me in replica.followers
             if replica.active and replica.tenure >= record.epoch and not waits:

@@ -78,5 +78,5 @@ class Beliefs:
 
     def _is_stuck(self, replica: Replica, progress: Progress) -> bool:
         overdue = self._life.now > max(progress.at_ns + 2 * measures.SLOW_NS, replica.patient_ns)
-        held_up = replica.proposing or replica.promised or replica.provisional
+        held_up = replica.proposing or replica.quorum_leased or replica.provisional
         return overdue and progress.acked < progress.tried and not held_up

@@ -39,7 +39,7 @@ class Records:
     def __init__(self) -> None:
         self.histories: dict[tuple[int, int, bytes], list[list[Any]]] = {}
         self.acknowledged = 0
-        self.promised = 0
+        self.quorum_leased = 0
         """Reads that only a promise allowed."""
         self.values = itertools.count(1)
 
@@ -176,8 +176,10 @@ class Served:
     def _get(self) -> None:
         if self.life.may_read(self.bucket):
             self.life.auditor.may_read(self.life, self.bucket)
-        elif self.life.is_promised(self.bucket) and (self.replica.serving or self._is_settled()):
-            self.records.promised += 1
+        elif self.life.has_quorum_lease(self.bucket) and (
+            self.replica.serving or self._is_settled()
+        ):
+            self.records.quorum_leased += 1
         else:
             self.reply(NOT_HERE)
             return

@@ -24,9 +24,9 @@ from p2pkv.placement.links import Links, Verdict
 from p2pkv.placement.planner import Planner
 from p2pkv.placement.provisional import Provisional
 from p2pkv.protocol.replica_messages import SyncSession
-from p2pkv.replicas import promises
+from p2pkv.replicas import quorum_leases
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.promises import Promises
+from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replication import (
     Copying,
     Follower,
@@ -459,11 +459,11 @@ def _unbound(name: str) -> list[Patch]:
     method = getattr(Replica, name)
 
     def heedless(self: Any, *arguments: Any) -> Any:
-        promised, self.promised = self.promised, False
+        quorum_leased, self.quorum_leased = self.quorum_leased, False
         try:
             return method(self, *arguments)
         finally:
-            self.promised = promised
+            self.quorum_leased = quorum_leased
 
     return [(Replica, name, heedless)]
 
@@ -483,40 +483,40 @@ def rashpromise() -> list[Patch]:
     def everybody(replica: Any, witnesses: Any) -> Any:
         return replica.record.in_sync if replica.record else ()
 
-    return [(promises, "_promisees", everybody)]
+    return [(quorum_leases, "_lease_holders", everybody)]
 
 
 @mutant("a promise counts whatever record it is of")
 def anyrecord() -> list[Patch]:
-    promised = Promises._promised
+    quorum_leased = QuorumLeases._quorum_leased
 
     def of_ours(self: Any, member: Any, bucket: int, bond: Any) -> Any:
         heard = self._word_of(member, bond.circle)
-        return promised(self, self._me if heard else member, bucket, bond)
+        return quorum_leased(self, self._me if heard else member, bucket, bond)
 
-    return [(Promises, "_promised", of_ours)]
+    return [(QuorumLeases, "_quorum_leased", of_ours)]
 
 
 @mutant("a promise is used without a majority")
 def nomajority() -> list[Patch]:
-    return [(Promises, "_is_upheld", lambda self, bond, now: self._round == bond.round)]
+    return [(QuorumLeases, "_is_upheld", lambda self, bond, now: self._round == bond.round)]
 
 
 @mutant("a promiser is free without half of its witnesses")
 def nohalf() -> list[Patch]:
-    work_off = Promises._work_off
+    work_off = QuorumLeases._work_off
 
     def hasty(self: Any, bond: Any, view: Any, now: int) -> None:
         if self._round > bond.round and bond.free_ns is None:
             bond.free_ns = now + self._term_ns
         work_off(self, bond, view, now)
 
-    return [(Promises, "_work_off", hasty)]
+    return [(QuorumLeases, "_work_off", hasty)]
 
 
 @mutant("a promiser does not wait for the term to end")
 def noterm() -> list[Patch]:
-    return [(promises, "grace_ns", lambda term_ns: 0)]
+    return [(quorum_leases, "grace_ns", lambda term_ns: 0)]
 
 
 @mutant("a backup reads by promise what is being changed")

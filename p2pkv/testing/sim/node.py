@@ -27,7 +27,7 @@ from p2pkv.placement.records import (
 from p2pkv.protocol.replica_messages import PrepareAck, Talk, Word, decode, decode_word, encode
 from p2pkv.protocol.wire import Replicate, Status
 from p2pkv.replicas.local_replicas import Pace, Replicas
-from p2pkv.replicas.promises import Promises
+from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replicas.ticker import Ticker
 from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.replication_log import Arrival, Batch, LogOptions
@@ -235,7 +235,7 @@ class Life:
         )
         self._rhythm = Rhythm(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
         self._ticker = Ticker(self.replicas, Prober(self), self._rhythm, measures.BEACON_NS / 1e9)
-        self.promises = Promises(
+        self.quorum_leases = QuorumLeases(
             self.replicas, lambda: self.contact_ns, lambda now: not self.fenced(now),
             measures.AWAY_NS, measures.TERM_NS,
         )  # fmt: skip
@@ -324,7 +324,7 @@ class Life:
             self._evict()
         self.objects.top_up(now)
         if not self.is_older:
-            self._say(self.promises.tick(self.view, now))
+            self._say(self.quorum_leases.tick(self.view, now))
         self._ticker.tick(now, now - self.contact_ns < measures.AWAY_NS)
         for copier in list(self.copiers.values()):
             copier.tick(now)
@@ -444,12 +444,12 @@ class Life:
 
     def take_word(self, word: Word) -> None:
         if not self.is_older and self.cluster_view.is_newest(word.sender):
-            self._say(self.promises.take(word, self.view, self.now))
+            self._say(self.quorum_leases.take(word, self.view, self.now))
 
     def _say(self, words: list[Word]) -> None:
         for word in words:
             self.send(word.to, "take_word", decode_word(encode(word)))
-        if self.promises.bound:
+        if self.quorum_leases.bound:
             self._rhythm.stir()
 
     def _send_batch(self, batch: Batch) -> None:
@@ -664,8 +664,8 @@ class Life:
             return False
         return now < replicas.read_limit(now) or replicas.status(bucket, now) == Status.OK
 
-    def is_promised(self, bucket: int) -> bool:
-        return self.promises.covers(bucket, self.now)
+    def has_quorum_lease(self, bucket: int) -> bool:
+        return self.quorum_leases.covers(bucket, self.now)
 
     def prospect(self, bucket: int) -> Content:
         """What a bucket will hold when all that is prepared is committed."""

@@ -47,7 +47,7 @@ class Outages(Simulation):
         self._wait(measures.AWAY_NS)  # until all know the same nodes
 
     def _unbound(self) -> str:
-        return ", ".join(str(life.me) for life in self.lives() if not life.promises.bound)
+        return ", ".join(str(life.me) for life in self.lives() if not life.quorum_leases.bound)
 
     def _plain_death(self) -> None:
         """Every bucket is read without etcd, and has a living primary soon after it is back."""
@@ -62,7 +62,7 @@ class Outages(Simulation):
 
     def _unread(self) -> str:
         lives = self.lives()
-        return " ".join(str(b) for b in BUCKETS if not any(x.is_promised(b) for x in lives))
+        return " ".join(str(b) for b in BUCKETS if not any(x.has_quorum_lease(b) for x in lives))
 
     def _unserved(self) -> str:
         records = ((b, self.etcd.view.buckets[b].record) for b in BUCKETS)

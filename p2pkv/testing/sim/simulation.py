@@ -36,7 +36,7 @@ class Verdict:
     evicted: int
     rests: int
     """Ticks after which a node rested."""
-    promised: int
+    quorum_leased: int
     """Reads that only a promise allowed."""
     recovered: int = 0
     """Blocks that counted again on a disk."""
@@ -197,7 +197,7 @@ class Simulation:
             sum(v.record.epoch for v in self.etcd.view.buckets.values()),
             sum(life.replicas.promotions for life in self.lives()), generations, self.healed_ns,
             len(self.auditor.evicted), sum(node.rests for node in self.nodes),
-            self.records.promised,
+            self.records.quorum_leased,
         )  # fmt: skip
 
 

@@ -48,10 +48,12 @@ class Outage:
             for member in self.with_etcd:
                 cluster[member].contact_ns = cluster.now
             speaking = [node for node in cluster.nodes.values() if node.me not in self.older]
-            words = [w for node in speaking for w in node.promises.tick(self.view, cluster.now)]
+            words = [
+                w for node in speaking for w in node.quorum_leases.tick(self.view, cluster.now)
+            ]
             for word in words:
                 if cluster.connected(word.sender, word.to) and word.to not in self.older:
-                    words += cluster[word.to].promises.take(word, self.view, cluster.now)
+                    words += cluster[word.to].quorum_leases.take(word, self.view, cluster.now)
             for node in cluster.nodes.values():
                 node.replicas.tick(cluster.now)
             cluster.talk()
@@ -132,10 +134,10 @@ def test_nobody_is_bound_while_one_node_has_etcd(cluster: Cluster, outage: Outag
 
 def test_all_are_free_at_once_if_none_is_missing(cluster: Cluster, outage: Outage) -> None:
     outage.lose()
-    assert all(node.promises.bound for node in cluster.nodes.values())
+    assert all(node.quorum_leases.bound for node in cluster.nodes.values())
     outage.with_etcd.update(cluster.members)
     outage.wait(BEACON_NS)
-    assert not any(node.promises.bound for node in cluster.nodes.values())
+    assert not any(node.quorum_leases.bound for node in cluster.nodes.values())
 
 
 def test_a_backup_takes_over_a_term_after_etcd_is_back(cluster: Cluster, outage: Outage) -> None:

@@ -7,7 +7,7 @@ renews, as in I. Moraru et al., "Paxos quorum leases" (SoCC 2014):
 Promise
     A node that lacks etcd, and hears the same of all registered members, its *witnesses*, is
     *bound*: it proposes nothing, and begins to serve no bucket. It tells the copies of each bucket
-    which revision of the record it has, but for the exceptions in ``_promisees``. Older versions
+    which revision of the record it has, but for the exceptions in ``_lease_holders``. Older versions
     tell nothing, so nobody is bound in a cluster that has one.
 Round
     Every word carries the highest round that its sender has heard of. A promise is of one round. A
@@ -72,7 +72,7 @@ class Bond(msgspec.Struct):
     warn_ns: int | None = None
 
 
-class Promises:
+class QuorumLeases:
     """See the module. A node lacks etcd ``after_ns`` after ``contact_ns()``; that and ``may_serve``
     are as in ``fencing``."""
 
@@ -165,15 +165,15 @@ class Promises:
     def _bind(self, witnesses: set[Member], circle: int) -> None:
         records: dict[Member, dict[int, int]] = {}
         for bucket, replica in self._replicas.by_bucket.items():
-            for member in _promisees(replica, witnesses):
-                replica.promised = True
+            for member in _lease_holders(replica, witnesses):
+                replica.quorum_leased = True
                 records.setdefault(member, {})[bucket] = replica.revision
         self._bond = Bond(self._round, witnesses, circle, self._contact_ns(), records)
 
     def _unbind(self) -> None:
         self._bond = None
         for replica in self._replicas.by_bucket.values():
-            replica.promised = False
+            replica.quorum_leased = False
 
     def _work_off(self, bond: Bond, view: View, now: int) -> None:
         if self._contact_ns() > bond.contact_ns:
@@ -211,11 +211,11 @@ class Promises:
         parties = _parties(record, bond.witnesses)
         return (
             replica.synced == record.epoch
-            and all(self._promised(m, bucket, bond) == replica.revision for m in parties)
+            and all(self._quorum_leased(m, bucket, bond) == replica.revision for m in parties)
             and self._is_upheld(bond, now)
         )
 
-    def _promised(self, member: Member, bucket: int, bond: Bond) -> int | None:
+    def _quorum_leased(self, member: Member, bucket: int, bond: Bond) -> int | None:
         """The revision of the record that it leaves as it is."""
         if member == self._me:
             return bond.records.get(member, {}).get(bucket)
@@ -234,7 +234,7 @@ def _parties(record: BucketRecord, witnesses: set[Member]) -> set[Member]:
     return copies(record).union(m for m in witnesses if m.node in record.assigned)
 
 
-def _promisees(replica: Replica, witnesses: set[Member]) -> Collection[Member]:
+def _lease_holders(replica: Replica, witnesses: set[Member]) -> Collection[Member]:
     """Those in sync; but nobody where an older primary may still serve, or an unanswered proposal
     names a stranger, and not whom that would let this primary do without."""
     record, change = replica.record, replica.proposing
