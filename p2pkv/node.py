@@ -68,7 +68,7 @@ from p2pkv.server.draining import Draining, LeftBehind
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
-from p2pkv.server.hot_lender import HotLender
+from p2pkv.server.hot_primary import HotPrimary
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import Load, LoadReporter
 from p2pkv.server.metrics import Metrics
@@ -309,7 +309,7 @@ class Node:
                     self._close_gates()
                     self._last_stats = self.stats()
                     await self._driver.aclose()
-                    await self._hot_lender.close()
+                    await self._hot_primary.close()
                     if self._disk_witness:
                         await _quietly(self._disk_witness.take_receipt())
             finally:
@@ -514,7 +514,7 @@ class Node:
 
     def _compose_hot_copies(self) -> None:
         self._hot_holder = HotHolder(self._store, self._router, self._driver, self._reporter.ratio)
-        self._hot_lender = HotLender(
+        self._hot_primary = HotPrimary(
             self.config, self._replicas, self._cluster_view, self._router, self._driver,
             self._reporter, self._contact_ns, self._random,
         )  # fmt: skip
@@ -526,7 +526,7 @@ class Node:
             self._scrub.handlers,
             self._draining.handlers,
             self._reach.handlers,
-            self._hot_lender.handlers,
+            self._hot_primary.handlers,
             self._hot_holder.handlers,
             self._monitor.handlers,
             self._used_values.handlers,
@@ -556,7 +556,7 @@ class Node:
             reach=self._reach,
             planner=self._planner,
             reporter=self._reporter,
-            hot_lender=self._hot_lender,
+            hot_primary=self._hot_primary,
             hot_holder=self._hot_holder,
             fabric=self._fabric,
             started_ns=clock.monotonic(),
@@ -605,7 +605,7 @@ class Node:
                 self._reporter.run(),
                 self._write_back.run(),
                 self._draining.run(),
-                self._hot_lender.run(at_rest(60)),
+                self._hot_primary.run(at_rest(60)),
                 self._hot_holder.run(),
                 self._reach.run(at_rest(4)),
                 self._replicator.run(),
@@ -745,7 +745,7 @@ class Node:
 
     def _usage(self) -> object:
         stats = self._store.stats()
-        asked = self._handlers.admission.refused + self._hot_lender.renewals
+        asked = self._handlers.admission.refused + self._hot_primary.renewals
         return stats.counters, stats.readers, stats.allocated, asked
 
     def _digest(self) -> Digest:

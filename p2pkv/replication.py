@@ -23,7 +23,7 @@ from msgspec.structs import astuple
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
 from p2pkv.config import NodeConfig, default
-from p2pkv.membership.loans import Loans
+from p2pkv.membership.hot_leases import HotLeases
 from p2pkv.membership.read_leases import Leases
 from p2pkv.placement.links import ALL_WELL, Verdict, Verdicts, goes_on_without
 from p2pkv.placement.provisional import Provisional
@@ -64,7 +64,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     me: Member
     min_in_sync: int = default(NodeConfig, "min_in_sync")
     timing: Timing = Timing()
-    loans: Loans = msgspec.field(default_factory=Loans)
+    hot_leases: HotLeases = msgspec.field(default_factory=HotLeases)
     provisional: Provisional = msgspec.field(default_factory=Provisional)
 
 
@@ -177,7 +177,7 @@ class Replica:
         self.min_in_sync = settings.min_in_sync
         self.timing = settings.timing
         self.leases = leases
-        self.loans = settings.loans
+        self.hot_leases = settings.hot_leases
         self._provisional = settings.provisional
         self._member_of = member_of
         self.out = out
@@ -844,7 +844,7 @@ class Replica:
         stays = waits or not etcd_answers or now < self.stays_until_ns
         target = None if stays else self._successor(record, ready, now)
         new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
-        if (target or new) and self.loans.recall_range(self.bucket, b"", now):
+        if (target or new) and self.hot_leases.recall_range(self.bucket, b"", now):
             return  # they could write while hot copies still serve
         self._hand_to(target, now)
         if target is not None:

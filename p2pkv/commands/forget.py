@@ -41,7 +41,7 @@ def forget(
     With --json: {"node", "boot", "buckets"}. Asks first, unless --yes is given.
     """
     from p2pkv.commands import survey
-    from p2pkv.membership.loans import LOAN_NS
+    from p2pkv.membership.hot_leases import HOT_LEASE_NS
     from p2pkv.membership.read_leases import grace_ns
 
     view = survey.read_view(config)
@@ -58,7 +58,7 @@ def forget(
             say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
         _confirm(f"Forget {node!r}?")
     if node in view.nodes:
-        time.sleep(grace_ns(LOAN_NS) / SECOND_NS)  # hot copies of its values may still serve
+        time.sleep(grace_ns(HOT_LEASE_NS) / SECOND_NS)  # hot copies of its values may still serve
     boot = survey.change(config, lambda authority: authority.forget(NodeId(node)))
     if as_json:
         print_json({"node": node, "boot": boot, "buckets": owned})

@@ -16,7 +16,7 @@ from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import Direct, Outcome
-from p2pkv.drivers.pool import Loan, Pool
+from p2pkv.drivers.pool import Checkout, Pool
 from p2pkv.drivers.reactor import Reactor
 from p2pkv.drivers.shared_index import Published
 from p2pkv.drivers.upkeep import Upkeep
@@ -139,18 +139,18 @@ class SocketDriver:
         if channels.lost:  # with writes, maybe, that have to be cancelled first
             return None
         try:
-            loan = channels.idle.pop()
+            checkout = channels.idle.pop()
         except IndexError:
             return None
         try:
-            outcome = loan.thing.call_directly(kind, keys, buffers, options, wait_ns)
+            outcome = checkout.thing.call_directly(kind, keys, buffers, options, wait_ns)
         except BaseException:
-            channels.discard(loan)
+            channels.discard(checkout)
             raise
         if type(outcome) is Begun and outcome.sent:
-            outcome.run = partial(self._run_on, loan)
+            outcome.run = partial(self._run_on, checkout)
         else:
-            channels.give(loan)
+            channels.give(checkout)
         return outcome
 
     def run(self, operation: Operation[T]) -> T:
@@ -180,9 +180,12 @@ class SocketDriver:
         )
 
     def _run_on(
-        self, loan: Loan[BlockingChannel], operation: Operation[T], first: Effect | None = None
+        self,
+        checkout: Checkout[BlockingChannel],
+        operation: Operation[T],
+        first: Effect | None = None,
     ) -> T:
-        channel, sound = loan.thing, True
+        channel, sound = checkout.thing, True
         operation = in_order(operation, channel.session.id, self._shared.abandoned, first)
         try:
             effect = operation.send(None)
@@ -199,12 +202,12 @@ class SocketDriver:
             raise
         except BaseException:
             sound, self._interrupted = False, True
-            self._channels.discard(loan)
+            self._channels.discard(checkout)
             raise
         finally:
             operation.close()
             if sound:
-                self._channels.give(loan)
+                self._channels.give(checkout)
             if self._table is not self._shared.router.table:
                 self._table = self._shared.router.table
                 self._tell_idle_channels()
@@ -214,11 +217,11 @@ class SocketDriver:
     def _give_back(self) -> None:
         """Unmaps the memory of nodes that have ended, and closes the channels that nobody uses."""
         channels, now = self._channels, monotonic()
-        for loan in channels.idle[:]:
-            if loan.thing.hung_up() and channels.take_if_idle(loan):
-                for connection in loan.thing.hung_up():
+        for checkout in channels.idle[:]:
+            if checkout.thing.hung_up() and channels.take_if_idle(checkout):
+                for connection in checkout.thing.hung_up():
                     connection.lose("the node closed the connection")
-                channels.give(loan)
+                channels.give(checkout)
         self._shared.published.prune()
         if now - self._swept_ns >= UNUSED_S * SECOND_NS:
             self._swept_ns = now
@@ -229,15 +232,15 @@ class SocketDriver:
         idle = self._channels.idle
         for _ in range(len(idle)):
             try:
-                loan = idle.pop(0)
+                checkout = idle.pop(0)
             except IndexError:
                 return
             try:
-                loan.thing.leave_strangers(self._config.seeds)
+                checkout.thing.leave_strangers(self._config.seeds)
             except BaseException:
-                self._channels.discard(loan)
+                self._channels.discard(checkout)
                 raise
-            self._channels.give(loan)
+            self._channels.give(checkout)
 
     def _carry_out(self, channel: BlockingChannel, effect: Effect) -> Any:
         if isinstance(effect, Exchange):

@@ -1,7 +1,7 @@
 """Things that one thread at a time uses, kept for the next one.
 
 An interrupt may come between any two steps, also of the code that handles one. So nothing is
-counted in or out: a thing is in use for as long as somebody has its ``Loan``. ``Condition`` is
+counted in or out: a thing is in use for as long as somebody has its ``Checkout``. ``Condition`` is
 avoided, as an interrupt can leave it locked.
 """
 
@@ -24,12 +24,12 @@ LOOK_S: Final = 0.1
 """So often who waits looks by itself: nobody wakes it for a loan that is dropped."""
 
 
-class Loan(Generic[T]):
+class Checkout(Generic[T]):
     """The right to use a thing. If this is dropped, the thing is closed and its place is free."""
 
     __slots__ = ("__weakref__", "key", "thing", "used")
 
-    def __init__(self, thing: T, dropped: Callable[[ref[Loan[T]]], object]) -> None:
+    def __init__(self, thing: T, dropped: Callable[[ref[Checkout[T]]], object]) -> None:
         self.thing = thing
         self.used = True
         """Whether it was given back since ``Pool.close_unused`` last ran."""
@@ -58,12 +58,12 @@ class Pool(Generic[T]):
         ``shortage`` is given those that there are, and returns why no other is to be made now. The
         first is always made.
         """
-        self.idle: list[Loan[T]] = []
-        self.lost: set[ref[Loan[T]]] = set()
+        self.idle: list[Checkout[T]] = []
+        self.lost: set[ref[Checkout[T]]] = set()
         """Those that the next ``take`` closes."""
         self.waiting = 0
         self.closed = False
-        self._made: dict[ref[Loan[T]], T] = {}
+        self._made: dict[ref[Checkout[T]], T] = {}
         self._lock = threading.RLock()
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._most = most
@@ -77,7 +77,7 @@ class Pool(Generic[T]):
         """How many there are, idle or in use."""
         return len(self._made)
 
-    def take(self, timeout_s: float) -> Loan[T]:
+    def take(self, timeout_s: float) -> Checkout[T]:
         """Raises ClosedClient, DeadlineExceeded."""
         if not self.lost:
             try:
@@ -86,16 +86,16 @@ class Pool(Generic[T]):
                 pass
         return self._wait(monotonic() + seconds(timeout_s))
 
-    def give(self, loan: Loan[T]) -> None:
-        loan.used = True
-        self.idle.append(loan)
+    def give(self, checkout: Checkout[T]) -> None:
+        checkout.used = True
+        self.idle.append(checkout)
         if self.waiting or self.closed:
             self._attend()
 
-    def take_if_idle(self, loan: Loan[T]) -> bool:
+    def take_if_idle(self, checkout: Checkout[T]) -> bool:
         """Takes this very one, unless somebody else has it. Returns whether it did."""
         try:
-            self.idle.remove(loan)
+            self.idle.remove(checkout)
         except ValueError as e:
             raise_if_interrupt(e)
             return False
@@ -103,15 +103,15 @@ class Pool(Generic[T]):
 
     def close_unused(self) -> None:
         """Closes those that nobody has used since the last call, but never the only one."""
-        for loan in self.idle[:]:
-            if loan.used:
-                loan.used = False
-            elif self.count > 1 and self.take_if_idle(loan):
-                self.discard(loan)
+        for checkout in self.idle[:]:
+            if checkout.used:
+                checkout.used = False
+            elif self.count > 1 and self.take_if_idle(checkout):
+                self.discard(checkout)
 
-    def discard(self, loan: Loan[T]) -> None:
+    def discard(self, checkout: Checkout[T]) -> None:
         """Close it now, instead of giving it back."""
-        self.lost.add(loan.key)
+        self.lost.add(checkout.key)
         self._attend()
 
     def close(self) -> None:
@@ -125,20 +125,20 @@ class Pool(Generic[T]):
             if self._wakes.qsize() < self.waiting:
                 self._wakes.put(None)
 
-    def _wait(self, deadline_ns: int) -> Loan[T]:
+    def _wait(self, deadline_ns: int) -> Checkout[T]:
         self.waiting += 1
         try:
-            while isinstance(loan := self._try(), str):
+            while isinstance(checkout := self._try(), str):
                 left_s = (deadline_ns - monotonic()) / SECOND_NS
                 if left_s <= 0:
-                    raise DeadlineExceeded(loan)
+                    raise DeadlineExceeded(checkout)
                 with suppress(Empty):
                     self._wakes.get(timeout=min(left_s, LOOK_S))
-            return loan
+            return checkout
         finally:
             self.waiting -= 1
 
-    def _try(self) -> Loan[T] | str:
+    def _try(self) -> Checkout[T] | str:
         """Returns one, or why there is none."""
         with self._lock:
             self._tidy()
@@ -150,9 +150,9 @@ class Pool(Generic[T]):
                 return f"all connections_max = {self._most} connections are in use"
             if self._made and (shortage := self._shortage(self._made.values())):
                 return shortage
-            loan = Loan(self._make(), self.lost.add)
-            self._made[loan.key] = loan.thing
-            return loan
+            checkout = Checkout(self._make(), self.lost.add)
+            self._made[checkout.key] = checkout.thing
+            return checkout
 
     def _tidy(self) -> None:
         with suppress(IndexError):

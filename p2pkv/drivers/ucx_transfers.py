@@ -63,7 +63,7 @@ class Slots:
         """For which node each is."""
         self._wanted: list[tuple[str, Future[Slot | None]]] = []
 
-    def borrow(self, node: str) -> Steps[Slot]:
+    def check_out(self, node: str) -> Steps[Slot]:
         """One, now or when one is free. Raises Unreachable."""
         slot = self._take(node)
         if slot is None and self.left:
@@ -142,7 +142,7 @@ class UcxTransfers(Transfers):
         if reply.kind != Kind.VALUES or not reply.body.offsets:
             return reply
         values = RemoteValues(self._place, call.request, reply, self._room)
-        slot = yield from self._slots.borrow(self._peer.name)
+        slot = yield from self._slots.check_out(self._peer.name)
         try:
             for moves in values.rounds:
                 began = monotonic()
@@ -173,7 +173,7 @@ class UcxTransfers(Transfers):
 
     def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
         put = RemotePut(self._place, call.request, made, self._room)
-        slot = yield from self._slots.borrow(self._peer.name)
+        slot = yield from self._slots.check_out(self._peer.name)
         lost = None
         for moves in put.rounds:
             if call.ended or carrier.closed:

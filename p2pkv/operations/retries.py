@@ -368,16 +368,16 @@ class _Run:
             else:
                 try:
                     statuses = self.op.absorb(one.items, answer)
-                    if self.op.hot and wire.LENT in answer.body.once:
-                        self._note_lent(one, answer.body.once)
+                    if self.op.hot and wire.HOT_LEASED in answer.body.once:
+                        self._note_hot_leased(one, answer.body.once)
                     if statuses:
                         self._settle(one, statuses)
                 except ProtocolError as e:
                     self._fail(one.items, str(e))
 
-    def _note_lent(self, one: Sent, marks: bytes) -> None:
+    def _note_hot_leased(self, one: Sent, marks: bytes) -> None:
         rows = zip(one.items, marks, strict=True)
-        keys = [self.op.keys[i] for i, mark in rows if mark == wire.LENT]
+        keys = [self.op.keys[i] for i, mark in rows if mark == wire.HOT_LEASED]
         self.ctx.router.hot.heard_of(one.request.to, keys, self.ctx.clock())
 
     def _take_hot(self, one: Sent, answer: Answer) -> None:

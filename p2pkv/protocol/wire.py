@@ -169,10 +169,10 @@ class Kind(IntEnum):
     HEARTBEAT = 80
     STAGED = 81
     OFFER = 82
-    LEND = 83
+    OFFER_HOT = 83
     SPARE = 84
-    BORROW = 85
-    LOANS = 86
+    RENEW_HOT = 85
+    HOT_LEASES = 86
     USED = 87
     KEPT = 88
 
@@ -519,7 +519,7 @@ class Routes(Body, frozen=True):
     revision: int
 
 
-LENT = 2
+HOT_LEASED = 2
 """In ``Values.once``, asked for or not: the key has hot copies, and the node takes HOLDERS."""
 
 
@@ -862,7 +862,7 @@ class Kept(Body, frozen=True):
     """If it lacks any: the bytes that it can store without evicting a value in use."""
 
 
-class Lend(Body, frozen=True):
+class OfferHot(Body, frozen=True):
     """A busy primary asks a peer what it can spare. With ``offers``, that begins to borrow."""
 
     offers: bool
@@ -873,7 +873,7 @@ class Spare(Body, frozen=True):
     room: Size
 
 
-class Borrow(Body, frozen=True):
+class RenewHot(Body, frozen=True):
     """A holder of hot copies asks their primary for its loans."""
 
     reads: Annotated[dict[Key, Size], Limit(max_length=BATCH_KEYS_MAX)]
@@ -881,7 +881,7 @@ class Borrow(Body, frozen=True):
     refused: Keys
 
 
-class Loan(Body, frozen=True):
+class HotLease(Body, frozen=True):
     key: Key
     stamp: Stamp
     size: Size
@@ -890,10 +890,10 @@ class Loan(Body, frozen=True):
     """From when the holder asked."""
 
 
-class Loans(Body, frozen=True):
+class HotLeaseList(Body, frozen=True):
     """All that the holder is to have."""
 
-    loans: Annotated[list[Loan], Limit(max_length=BATCH_KEYS_MAX)]
+    hot_leases: Annotated[list[HotLease], Limit(max_length=BATCH_KEYS_MAX)]
 
 
 class Shares(Body, frozen=True):
@@ -969,10 +969,10 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.OFFER: Offer,
     Kind.HOLDERS: Empty,
     Kind.SHARES: Shares,
-    Kind.LEND: Lend,
+    Kind.OFFER_HOT: OfferHot,
     Kind.SPARE: Spare,
-    Kind.BORROW: Borrow,
-    Kind.LOANS: Loans,
+    Kind.RENEW_HOT: RenewHot,
+    Kind.HOT_LEASES: HotLeaseList,
     Kind.USED: Used,
     Kind.KEPT: Kept,
     Kind.OBSTACLE: NoRoom,

@@ -86,7 +86,7 @@ class Replicas:
         self.me = settings.me
         self.logs = Logs(objects.store, settings.min_in_sync, pace.log)
         self.leases = Leases(lease_ns)
-        self.loans = settings.loans
+        self.hot_leases = settings.hot_leases
         self.served: set[int] = set()
         """Buckets that this node is primary of and may serve, as far as etcd and peers agree."""
         self.shared: set[int] = set()

@@ -145,14 +145,14 @@ class Journal:
     def _submit(
         self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: Outcome, now: int
     ) -> None:
-        if self.replicas.loans.ends:
-            rows, at = self._without_lent(op, rows, at, outcome, now)
+        if self.replicas.hot_leases.ends:
+            rows, at = self._without_hot_leased(op, rows, at, outcome, now)
         self.logs.submit(op, rows, outcome.expect(at), now, outcome.required)
         self.replicas.settle(now)
         if self.replicas.shared:
             self.wake()
 
-    def _without_lent(
+    def _without_hot_leased(
         self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: Outcome, now: int
     ) -> tuple[Sequence[Row], Sequence[int]]:
         """A key with hot copies is not changed before their loans end: its client asks again."""
@@ -161,7 +161,7 @@ class Journal:
             return rows, at
         free = {}
         for i, row in zip(at, rows, strict=True):
-            if self.replicas.loans.recall(row[0], row[1], now, op.ttl_ms * MILLISECOND_NS):
+            if self.replicas.hot_leases.recall(row[0], row[1], now, op.ttl_ms * MILLISECOND_NS):
                 outcome.set(i, Status.STALLED)
             else:
                 free[i] = row
@@ -203,10 +203,10 @@ class Journal:
 
         Answers how many, whether there are more, and whether the bucket may be written.
         """
-        loans = self.replicas.loans
-        if loans.recall_range(bucket, prefix, now):
-            for later in loans.ends:  # so that it waits once, and not at each bucket
-                loans.recall_range(later, prefix, now)
+        hot_leases = self.replicas.hot_leases
+        if hot_leases.recall_range(bucket, prefix, now):
+            for later in hot_leases.ends:  # so that it waits once, and not at each bucket
+                hot_leases.recall_range(later, prefix, now)
             return 0, False, Status.STALLED
         shared = bucket in self.replicas.shared
         if shared and (refused := self.refused([bucket], 1)):

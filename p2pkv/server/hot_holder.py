@@ -11,7 +11,7 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import Limits, MiB
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ProtocolError
-from p2pkv.membership.loans import LOAN_NS
+from p2pkv.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.operations.batches import GetBatch
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
@@ -19,14 +19,14 @@ from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import Exchange, Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.lending import Holder
+from p2pkv.replicas.hot_leasing import Holder
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.store import Store
 from p2pkv.types import Member
 
 PRIMARIES_MAX = 32
-RENEW_NS = LOAN_NS // 5
+RENEW_NS = HOT_LEASE_NS // 5
 PATIENCE_NS = 5 * SECOND_NS
 """For a fetch, and for a silent primary before its copies are dropped."""
 FETCH_BYTES = 16 * MiB
@@ -48,7 +48,7 @@ class HotHolder:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        return {Kind.LEND: self._on_lend}
+        return {Kind.OFFER_HOT: self._on_offer}
 
     def figures(self) -> dict[str, float]:
         copies = [item for holder in self._holders.values() for item in holder.copies.values()]
@@ -59,7 +59,9 @@ class HotHolder:
             "hot_reads_total": self._reads,
         }
 
-    def _on_lend(self, session: Session, body: wire.Lend, frames: Frames, now: int) -> Response:
+    def _on_offer(
+        self, session: Session, body: wire.OfferHot, frames: Frames, now: int
+    ) -> Response:
         if (primary := session.member) is None:
             raise ProtocolError("only nodes lend")
         willing = primary in self._holders or len(self._holders) < PRIMARIES_MAX
@@ -86,21 +88,25 @@ class HotHolder:
         while monotonic() - heard < PATIENCE_NS and (endpoint := self._router.endpoint(primary)):
             asked = holder.ask(monotonic())
             self._reads += sum(asked.body.reads.values())
-            request = Request(endpoint, Kind.BORROW, asked.body)
-            (answer,) = await self._driver.exchange([request], asked.at_ns + LOAN_NS)
-            if isinstance(answer, Reply) and answer.kind == Kind.LOANS:
-                if not answer.body.loans:
+            request = Request(endpoint, Kind.RENEW_HOT, asked.body)
+            (answer,) = await self._driver.exchange([request], asked.at_ns + HOT_LEASE_NS)
+            if isinstance(answer, Reply) and answer.kind == Kind.HOT_LEASES:
+                if not answer.body.hot_leases:
                     return
-                heard, missing = asked.at_ns, holder.take(asked, answer.body.loans)
+                heard, missing = asked.at_ns, holder.take(asked, answer.body.hot_leases)
                 if missing and (fetch is None or fetch.done()):
                     fetch = fetches.create_task(self._fetch(primary, holder, missing))
             await asyncio.sleep((asked.at_ns + RENEW_NS - monotonic()) / SECOND_NS)
 
-    async def _fetch(self, primary: Member, holder: Holder, loans: Sequence[wire.Loan]) -> None:
+    async def _fetch(
+        self, primary: Member, holder: Holder, hot_leases: Sequence[wire.HotLease]
+    ) -> None:
         """Some of them. What fails is missing again at the next renewal."""
-        count = 1 + sum(size < FETCH_BYTES for size in accumulate(loan.size for loan in loans))
+        count = 1 + sum(
+            size < FETCH_BYTES for size in accumulate(hot_lease.size for hot_lease in hot_leases)
+        )
         count = min(count, self._router.welcomes.within(Limits()).batch_keys_max)
-        store, items = self._store, holder.allocate(loans[:count], monotonic())
+        store, items = self._store, holder.allocate(hot_leases[:count], monotonic())
         get = GetBatch([item.key for item in items], (), copy, list(map(store.value, items)))
         try:
             request = get.request(primary, range(len(items)))

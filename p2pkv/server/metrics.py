@@ -32,7 +32,7 @@ from p2pkv.server.events import READS, Tally
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
-from p2pkv.server.hot_lender import HotLender
+from p2pkv.server.hot_primary import HotPrimary
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import LoadReporter
 from p2pkv.server.one_sided import Fabric
@@ -71,7 +71,7 @@ class Metrics:
     reach: ReachReports
     planner: ElectedPlanner
     reporter: LoadReporter
-    hot_lender: HotLender
+    hot_primary: HotPrimary
     hot_holder: HotHolder
     fabric: Fabric | None
     started_ns: int
@@ -87,7 +87,7 @@ class Metrics:
             self._buckets(),
             self._copies(),
             self.reporter.figures(),
-            self.hot_lender.figures(),
+            self.hot_primary.figures(),
             self.hot_holder.figures(),
             self._connections(),
             {f"refused_{why}_total": self.listeners.guard.refused(why) for why in Refusal},

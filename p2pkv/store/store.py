@@ -467,9 +467,9 @@ class Store:
         """Let them be read until then. For each its reads since the last call; None: it is gone."""
         return list(self._call("renew", [(item.ref, end) for item, end in ends.items()]))
 
-    def set_lent(self, keys: Iterable[bytes]) -> None:
+    def set_hot_leased(self, keys: Iterable[bytes]) -> None:
         """Once this returns, threads begin no write to these."""
-        self._call("set_lent", [(0, key) for key in keys])
+        self._call("set_hot_leased", [(0, key) for key in keys])
 
     # -- changing what is committed
 

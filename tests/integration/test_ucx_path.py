@@ -239,7 +239,7 @@ def test_ucx_that_keeps_failing_is_done_without_for_a_while(
 def test_an_engine_whose_slots_are_all_lost_is_replaced(cluster: Cluster) -> None:
     with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
         connected(kv, cluster)
-        (channel,) = (loan.thing for loan in kv._driver._channels.idle)
+        (channel,) = (hot_lease.thing for hot_lease in kv._driver._channels.idle)
         slots = channel.slots()
         slots.left, slots._free = 0, []
         values = some_values(1, [256 * KiB] * 20)

@@ -17,7 +17,7 @@ from p2pkv import ring
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.lending import Lender
+from p2pkv.replicas.hot_leasing import HotLeaseGranter
 from p2pkv.server.used_values import IN_USE_NS, UsedValues
 
 VALUE = b"v" * 3000
@@ -94,13 +94,13 @@ def test_a_backup_keeps_what_is_read_only_from_hot_copies(cluster: Told) -> None
     buckets = cluster[A].store.bucket_count  # A lender finds a key's bucket by this count.
     keys = [key for key in keys_in(0, 99, "hot") if not ring.bucket_of(key, buckets)][:6]
     cluster.write_values(keys, write_once=True)
-    hot, lender = keys[:3], Lender(cluster[A].replicas)
+    hot, lender = keys[:3], HotLeaseGranter(cluster[A].replicas)
     lender.mark(hot, cluster.now)
     others = keys_in(0, 5 * FITTING, "once")
     for at in range(0, len(others), 5):
         cluster.next_second()
-        loans = lender.lend(hot, cluster.now + SECOND_NS, cluster.now)
-        assert sum(loan.lease_ns > 0 for loan in loans) == len(hot)
+        hot_leases = lender.lend(hot, cluster.now + SECOND_NS, cluster.now)
+        assert sum(hot_lease.lease_ns > 0 for hot_lease in hot_leases) == len(hot)
         cluster.sweep()
         cluster.write_values(others[at : at + 5])
     assert cluster[B].keys().intersection(keys) == set(hot)

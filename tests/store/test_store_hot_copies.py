@@ -5,8 +5,8 @@ from storeside import KIB, MIB, Keyed, value_of
 
 from p2pkv._native.index import Reader
 from p2pkv.clock import SECOND_NS, monotonic
-from p2pkv.protocol.wire import Loan
-from p2pkv.replicas.lending import Holder
+from p2pkv.protocol.wire import HotLease
+from p2pkv.replicas.hot_leasing import Holder
 
 SIZE = 8 * KIB - 64
 """Of which 128 fill a MiB."""
@@ -14,11 +14,11 @@ OWN = [b"own%d" % i for i in range(400)]
 
 
 def lent(count, stamp=1):
-    return [Loan(b"hot%d" % i, stamp, SIZE, 0, 3600 * SECOND_NS) for i in range(count)]
+    return [HotLease(b"hot%d" % i, stamp, SIZE, 0, 3600 * SECOND_NS) for i in range(count)]
 
 
-def fetch(kv, holder, loans):
-    items = holder.allocate(loans, kv.now)
+def fetch(kv, holder, hot_leases):
+    items = holder.allocate(hot_leases, kv.now)
     for item in items:
         kv.store.write(item.offset, value_of(item.key, SIZE))
     holder.keep(items, kv.now)
@@ -34,7 +34,7 @@ def test_its_host_reads_a_copy_without_asking_while_it_is_lent(buckets):
         fetch(kv, holder, lent(1))
         holder.take(too_early, lent(1))
         assert reader.get(keys, MIB) == unknown
-        holder.take(holder.ask(2), [Loan(b"hot0", 1, SIZE, 0, 1)])
+        holder.take(holder.ask(2), [HotLease(b"hot0", 1, SIZE, 0, 1)])
         kv.store.reap(monotonic())
         assert reader.get(keys, MIB) == unknown
 

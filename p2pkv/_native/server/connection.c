@@ -158,7 +158,7 @@ static enum p2pkv_step run_read(Connection *c, uint64_t now) {
 
 static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, uint64_t now) {
     struct p2pkv_store *store = c->service->store;
-    if (p2pkv_meets_lent(store, &c->request))
+    if (p2pkv_touches_hot_lease(store, &c->request))
         return P2PKV_STEP_PASSED;
     if (!p2pkv_may_commit(store, &c->request, now))
         return log_write(c, session, now) ? P2PKV_STEP_LOGGED : P2PKV_STEP_PASSED;
@@ -243,7 +243,7 @@ static enum p2pkv_step pass_sealed(Connection *c, uint64_t now) {
 /* Looks again: since it began, it may have been cancelled or repeated, or a gate closed. */
 static enum p2pkv_step finish_put(Connection *c, uint64_t now) {
     struct p2pkv_session *session = heard(c, now);
-    if (!is_new(c, session) || p2pkv_meets_lent(c->service->store, &c->request))
+    if (!is_new(c, session) || p2pkv_touches_hot_lease(c->service->store, &c->request))
         return pass_sealed(c, now);
     if (!p2pkv_may_commit(c->service->store, &c->request, now))
         return log_write(c, session, now) ? P2PKV_STEP_LOGGED : pass_sealed(c, now);

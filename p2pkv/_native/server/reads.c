@@ -85,11 +85,11 @@ static bool has_checksum_told(const struct p2pkv_request *get, const struct p2pk
 
 static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
                      const struct p2pkv_request *get) {
-    size_t count = get->tell_once || p2pkv_meets_lent(store, get) ? get->count : 0;
+    size_t count = get->tell_once || p2pkv_touches_hot_lease(store, get) ? get->count : 0;
     p2pkv_add_bytes_length(out, count);
     for (const struct p2pkv_item *item = get->items; count--; item++) {
         uint8_t once = !item->status && p2pkv_object_of(store, item->ref).flags & P2PKV_WRITE_ONCE;
-        once += once && p2pkv_is_lent(store, p2pkv_chain_hash(&item->key)); /* wire.LENT */
+        once += once && p2pkv_is_hot_leased(store, p2pkv_chain_hash(&item->key)); /* wire.LENT */
         p2pkv_add_packed(out, &once, 1);
     }
 }

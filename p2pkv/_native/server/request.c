@@ -171,12 +171,12 @@ bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_reques
     return open;
 }
 
-bool p2pkv_meets_lent(const struct p2pkv_store *store, const struct p2pkv_request *request) {
-    if (!p2pkv_lends(store))
+bool p2pkv_touches_hot_lease(const struct p2pkv_store *store, const struct p2pkv_request *request) {
+    if (!p2pkv_has_hot_leases(store))
         return false;
     P2PKV_EACH(item, request) {
         if ((item->ref || request->kind == P2PKV_KIND_DELETE) &&
-            p2pkv_is_lent(store, p2pkv_chain_hash(&item->key)))
+            p2pkv_is_hot_leased(store, p2pkv_chain_hash(&item->key)))
             return true;
     }
     return false;

@@ -77,7 +77,7 @@ bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_reques
                       uint64_t now);
 
 /* Whether it reads or changes a key that may have hot copies. Such writes are Python's. */
-bool p2pkv_meets_lent(const struct p2pkv_store *store, const struct p2pkv_request *request);
+bool p2pkv_touches_hot_lease(const struct p2pkv_store *store, const struct p2pkv_request *request);
 
 /* -- reads.c */
 

@@ -1,5 +1,5 @@
 /*
- * Hot copies of other nodes' values, and which of ours have some: see membership/loans.py.
+ * Hot copies of other nodes' values, and which of ours have some: see membership/hot_leases.py.
  *
  * They lie in one more bucket, which is never open, so no log, scan, digest or disk knows of them.
  * A copy's `expires_at` is the end of its loan. It stays beyond that, as the loan may be renewed.
@@ -52,17 +52,17 @@ static int compare(const void *one, const void *other) {
     return (a > b) - (a < b);
 }
 
-void hot_set_lent(Store *store, uint32_t *hashes, size_t count) {
+void hot_set_leased(Store *store, uint32_t *hashes, size_t count) {
     qsort(hashes, count, sizeof *hashes, compare);
-    free(store->hot.lent);
-    store->hot.lent = hashes, store->hot.lent_count = count;
+    free(store->hot.leased);
+    store->hot.leased = hashes, store->hot.leased_count = count;
 }
 
-bool p2pkv_is_lent(const Store *store, uint32_t hash) {
-    return store->hot.lent_count &&
-           bsearch(&hash, store->hot.lent, store->hot.lent_count, sizeof hash, compare);
+bool p2pkv_is_hot_leased(const Store *store, uint32_t hash) {
+    return store->hot.leased_count &&
+           bsearch(&hash, store->hot.leased, store->hot.leased_count, sizeof hash, compare);
 }
 
-bool p2pkv_lends(const Store *store) {
-    return store->hot.lent_count;
+bool p2pkv_has_hot_leases(const Store *store) {
+    return store->hot.leased_count;
 }

@@ -424,8 +424,8 @@ static void sample_read(struct read_sample *sample, p2pkv_ref ref) {
 
 void p2pkv_carry(Store *store, p2pkv_ref ref, uint64_t bytes) {
     const struct p2pkv_entry *entry = &store->entries[(uint32_t)ref];
-    bool lent = p2pkv_is_lent(store, entry->hash); /* then it is no reason to move its bucket */
-    struct carried *carried = &store->buckets[lent ? store->options.buckets : entry->bucket].carried;
+    bool leased = p2pkv_is_hot_leased(store, entry->hash); /* then it is no reason to move its bucket */
+    struct carried *carried = &store->buckets[leased ? store->options.buckets : entry->bucket].carried;
     carried->reads++, carried->read_bytes += bytes;
     if (bytes)
         sample_read(&store->read_sample, ref);

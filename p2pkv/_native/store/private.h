@@ -169,8 +169,8 @@ struct p2pkv_store {
     struct tier tier;
     struct {
         uint64_t bytes; /* of the copies here */
-        uint32_t *lent; /* sorted chain hashes of our keys that have some */
-        size_t lent_count;
+        uint32_t *leased; /* sorted chain hashes of our keys that have some */
+        size_t leased_count;
     } hot;
     struct curve curve;
     struct read_sample read_sample;
@@ -355,7 +355,7 @@ uint64_t hot_room(const Store *store);
 /* Lets a copy be read until then; how often it was since the last call. */
 uint16_t hot_renew(Store *store, uint32_t id, uint64_t until);
 /* Takes the array. */
-void hot_set_lent(Store *store, uint32_t *hashes, size_t count);
+void hot_set_leased(Store *store, uint32_t *hashes, size_t count);
 
 /* -- uses.c */
 

@@ -374,7 +374,7 @@ METHOD(renew) {
     }
 }
 
-METHOD(set_lent) {
+METHOD(set_hot_leased) {
     size_t count = p2pkv_unpack_array(&c->in);
     uint32_t *hashes = calloc(count + 1, sizeof *hashes);
     if ((c->out.failed = hashes == NULL))
@@ -383,7 +383,7 @@ METHOD(set_lent) {
         struct p2pkv_key key = row_key(c);
         hashes[i] = p2pkv_chain_hash(&key);
     }
-    hot_set_lent(store, hashes, count);
+    hot_set_leased(store, hashes, count);
 }
 
 /* -- the disk tier */

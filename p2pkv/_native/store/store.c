@@ -46,7 +46,7 @@ void p2pkv_store_close(Store *store) {
     for (uint64_t i = 0; i < store->options.buckets; i++)
         free(store->buckets[i].changes.packed.bytes);
     free(store->losses.packed.bytes);
-    free(store->removals), free(store->hot.lent);
+    free(store->removals), free(store->hot.leased);
     if (store->records != MAP_FAILED)
         munmap(store->records, private_bytes(store));
     pthread_mutex_destroy(&store->lock);

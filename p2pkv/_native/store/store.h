@@ -327,8 +327,8 @@ bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *ran
 /* Our copy of another node's value, while its loan lasts. */
 p2pkv_ref p2pkv_find_hot(const struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
 /* Whether others may have copies of any key of ours; of that with this `p2pkv_chain_hash`. */
-bool p2pkv_lends(const struct p2pkv_store *store);
-bool p2pkv_is_lent(const struct p2pkv_store *store, uint32_t hash);
+bool p2pkv_has_hot_leases(const struct p2pkv_store *store);
+bool p2pkv_is_hot_leased(const struct p2pkv_store *store, uint32_t hash);
 
 /* -- the disk below the memory. Without one, nothing is found or voided. */
 

@@ -26,12 +26,12 @@ from __future__ import annotations
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.membership.read_leases import RATE_ERROR
 
-LOAN_NS = 500 * MILLISECOND_NS
-RECALL_NS = 4 * LOAN_NS
+HOT_LEASE_NS = 500 * MILLISECOND_NS
+RECALL_NS = 4 * HOT_LEASE_NS
 """So long a recalled key is not lent, so that the write gets its turn."""
 
 
-class Loans:
+class HotLeases:
     """Those of one primary."""
 
     def __init__(self) -> None:
@@ -40,9 +40,9 @@ class Loans:
         self.recalled_total = 0
         self._recalled: dict[bytes, int] = {}
 
-    def lend(self, bucket: int, key: bytes, limit: int, now: int) -> int:
+    def grant(self, bucket: int, key: bytes, limit: int, now: int) -> int:
         """For how long a holder may serve it, which is over by ``limit``."""
-        end = min(now + LOAN_NS, limit)
+        end = min(now + HOT_LEASE_NS, limit)
         if end <= now:
             return 0
         ends = self.ends.setdefault(bucket, {})

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS as MS
-from p2pkv.membership import loans
-from p2pkv.membership.loans import Loans
+from p2pkv.membership import hot_leases
+from p2pkv.membership.hot_leases import HotLeases
 from p2pkv.protocol.replica_messages import WRITE_ONCE, OpKind
 from p2pkv.protocol.wire import Status
-from p2pkv.replicas.lending import Holder, Lender
+from p2pkv.replicas.hot_leasing import Holder, HotLeaseGranter
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.state_machine import Journal, Outcome
 from p2pkv.replication_log import Logs
@@ -33,7 +33,7 @@ from p2pkv.testing.sim.world import REQUESTS
 
 NAMES = [b"k%d" % i for i in range(64)]
 KEYS = {next(k for k in NAMES if ring.bucket_of(k, 4) == b): b for b in range(plan.BUCKETS)}
-LOAN_NS = 2 * plan.SESSION_NS
+HOT_LEASE_NS = 2 * plan.SESSION_NS
 """Longer than all that a loan has to end within."""
 
 
@@ -42,7 +42,10 @@ class LendingLife(node.Life):
         super().__init__(place, me, SimObjects(4))
         self.store = self.objects.store
         self.journal = Journal(self.store, None, place.clock, lambda _: self.replicas)
-        self.lender, self.holders = Lender(self.replicas), defaultdict(lambda: Holder(self.store))
+        self.lender, self.holders = (
+            HotLeaseGranter(self.replicas),
+            defaultdict(lambda: Holder(self.store)),
+        )
         self.lender.mark(KEYS, self.now)
 
     def post(self, to, what, *arguments):
@@ -64,15 +67,17 @@ class LendingLife(node.Life):
             primary.post(self, take, primary.lender.lend(KEYS, primary.session_end(), primary.now))
 
         def take(lent):
-            for loan in self.take_loans(holder, asked, lent):
-                self.post(primary, get, loan)
+            for hot_lease in self.take_loans(holder, asked, lent):
+                self.post(primary, get, hot_lease)
 
-        def get(loan):
-            if primary.may_read(KEYS[loan.key]) and (v := primary.value(KEYS[loan.key], loan.key)):
-                primary.post(self, keep, loan, v)
+        def get(hot_lease):
+            if primary.may_read(KEYS[hot_lease.key]) and (
+                v := primary.value(KEYS[hot_lease.key], hot_lease.key)
+            ):
+                primary.post(self, keep, hot_lease, v)
 
-        def keep(loan, value):
-            [item] = holder.allocate([loan], self.now)
+        def keep(hot_lease, value):
+            [item] = holder.allocate([hot_lease], self.now)
             self.store.value(item)[:] = value.to_bytes(VALUE_BYTES)
             holder.keep([item], self.now)
 
@@ -108,7 +113,7 @@ class Lenient(Auditor):
         if (
             first
             and life
-            and life.replicas.loans.ends
+            and life.replicas.hot_leases.ends
             and world.now < plan.FAULTS_NS
             and world.rng.random() < 0.2
         ):
@@ -219,7 +224,7 @@ def unguarded(kind):
     def wrong(real, journal, op, *rest):
         return rest[:2] if op.kind == kind else real(journal, op, *rest)
 
-    return around(Journal, "_without_lent", wrong)
+    return around(Journal, "_without_hot_leased", wrong)
 
 
 def unrecalled(passes):
@@ -228,11 +233,11 @@ def unrecalled(passes):
     def wrong(real, *arguments):
         return not passes(sys._getframe(2).f_locals) and real(*arguments)
 
-    return around(Loans, "recall_range", wrong)
+    return around(HotLeases, "recall_range", wrong)
 
 
 def lent_with(**fields):
-    return around(Lender, "lendable", lambda f, *a: [replace(o, **fields) for o in f(*a)])
+    return around(HotLeaseGranter, "leasable", lambda f, *a: [replace(o, **fields) for o in f(*a)])
 
 
 def without_read_leases(real, *arguments):
@@ -247,16 +252,16 @@ MUTANTS = {
     "range": unrecalled(lambda asker: "prefix" in asker),
     "hand-over": unrecalled(lambda asker: asker.get("target")),
     "learner": unrecalled(lambda asker: asker.get("new") and not asker["target"]),
-    "read-leases": around(Lender, "lend", without_read_leases),
+    "read-leases": around(HotLeaseGranter, "lend", without_read_leases),
     "session": patch.object(LendingLife, "session_end", lambda _: 1 << 62),
     "ttl": lent_with(expires_at=0),
     "stamp": lent_with(stamp=1),
     "under-way": patch.object(Logs, "settled", lambda logs, *a: logs.store.find_batch(*a)),
-    "clock-rate": patch.object(loans, "RATE_ERROR", 0),
+    "clock-rate": patch.object(hot_leases, "RATE_ERROR", 0),
     "from-answer": patch.object(
         LendingLife, "take_loans", lambda life, h, a, lent: h.take(a._replace(at_ns=life.now), lent)
     ),
-    "starving": patch.object(Loans, "is_recalled", lambda *_: False),
+    "starving": patch.object(HotLeases, "is_recalled", lambda *_: False),
 }
 FOUND_BY = {"put": 5, "expire": 2, "hand-over": 10, "learner": 80, "read-leases": 48, "session": 28}
 FOUND_BY |= {"ttl": 2, "under-way": 24, "clock-rate": 28, "from-answer": 2, "starving": 17}
@@ -266,8 +271,8 @@ FOUND_BY |= {"ttl": 2, "under-way": 24, "clock-rate": 28, "from-answer": 2, "sta
 def run(seed, mutant=None):
     with (
         patch.object(simulation, "Auditor", Lenient),
-        patch.object(loans, "LOAN_NS", LOAN_NS),
-        patch.object(loans, "RECALL_NS", 100 * MS),
+        patch.object(hot_leases, "HOT_LEASE_NS", HOT_LEASE_NS),
+        patch.object(hot_leases, "RECALL_NS", 100 * MS),
         MUTANTS.get(mutant, nullcontext()),
     ):
         schedule = Lending(seed)

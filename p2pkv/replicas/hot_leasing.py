@@ -1,4 +1,4 @@
-"""The two ends of loans, each on its store. ``membership/loans.py`` has the argument. Pure."""
+"""The two ends of loans, each on its store. ``membership/hot_leases.py`` has the argument. Pure."""
 
 from __future__ import annotations
 
@@ -7,51 +7,51 @@ from typing import NamedTuple
 
 from p2pkv import ring
 from p2pkv.protocol.replica_messages import WRITE_ONCE
-from p2pkv.protocol.wire import Borrow, Loan
+from p2pkv.protocol.wire import HotLease, RenewHot
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.store.objects import DECIDED, Object, Reason
 from p2pkv.store.store import Store
 
 
-class Lender:
+class HotLeaseGranter:
     """A primary's end."""
 
     def __init__(self, replicas: Replicas) -> None:
         self.marked: set[bytes] = set()
         """Keys whose writes the threads leave to Python, which knows the loans."""
-        self.loans = replicas.loans
+        self.hot_leases = replicas.hot_leases
         self._replicas = replicas
         self._store = replicas.logs.store
 
     def mark(self, keys: Iterable[bytes], now: int) -> None:
         """From now on these, and no others, may be lent."""
-        marked = self.loans.prune(now).union(keys)
+        marked = self.hot_leases.prune(now).union(keys)
         if marked != self.marked:
-            self._store.set_lent(marked)
+            self._store.set_hot_leased(marked)
             self.marked = marked
 
-    def lendable(self, keys: Iterable[bytes], now: int) -> list[Object]:
-        keys = [key for key in keys if not self.loans.is_recalled(key, now)]
+    def leasable(self, keys: Iterable[bytes], now: int) -> list[Object]:
+        keys = [key for key in keys if not self.hot_leases.is_recalled(key, now)]
         buckets, served = ring.buckets_of(keys, self._store.bucket_count), self._replicas.served
         found = self._replicas.logs.settled(buckets, keys, now)
         return [item for item in found if item and item.write_once and item.bucket in served]
 
-    def lend(self, keys: Iterable[bytes], session_end: int, now: int) -> list[Loan]:
-        items = self.lendable(self.marked.intersection(keys), now)
+    def grant(self, keys: Iterable[bytes], session_end: int, now: int) -> list[HotLease]:
+        items = self.leasable(self.marked.intersection(keys), now)
         limits = {b: self._replicas.serve_until(b) for b in {item.bucket for item in items}}
 
-        def loan(item: Object) -> Loan:
+        def hot_lease(item: Object) -> HotLease:
             limit = min(limits[item.bucket], session_end, item.expires_at or session_end)
-            lease_ns = self.loans.lend(item.bucket, item.key, limit, now)
-            return Loan(item.key, item.stamp, item.size, item.checksum, lease_ns)
+            lease_ns = self.hot_leases.grant(item.bucket, item.key, limit, now)
+            return HotLease(item.key, item.stamp, item.size, item.checksum, lease_ns)
 
-        return list(map(loan, items))
+        return list(map(hot_lease, items))
 
 
 class Asked(NamedTuple):
     """A request for loans, and the copies that were complete before it."""
 
-    body: Borrow
+    body: RenewHot
     at_ns: int
     copies: list[Object]
 
@@ -66,32 +66,42 @@ class Holder:
         self._refused: list[bytes] = []
 
     def ask(self, now: int) -> Asked:
-        body, self._reads, self._refused = Borrow(self._reads, self._refused), {}, []
+        body, self._reads, self._refused = RenewHot(self._reads, self._refused), {}, []
         return Asked(body, now, list(self.copies.values()))
 
-    def take(self, asked: Asked, loans: Sequence[Loan]) -> list[Loan]:
+    def take(self, asked: Asked, hot_leases: Sequence[HotLease]) -> list[HotLease]:
         """Renew what is lent, and drop the rest. Returns what is to be fetched."""
-        ends = {(loan.key, loan.stamp): asked.at_ns + loan.lease_ns for loan in loans}
-        lent = {item: ends.get((item.key, item.stamp), 0) for item in asked.copies}
-        for item, reads in zip(lent, self._store.renew(lent), strict=True):
-            if lent[item] and reads is not None:
+        ends = {
+            (hot_lease.key, hot_lease.stamp): asked.at_ns + hot_lease.lease_ns
+            for hot_lease in hot_leases
+        }
+        leased = {item: ends.get((item.key, item.stamp), 0) for item in asked.copies}
+        for item, reads in zip(leased, self._store.renew(leased), strict=True):
+            if leased[item] and reads is not None:
                 self._reads[item.key] = reads
             elif self.copies.get(item.key) is item:
                 self._store.remove_batch([self.copies.pop(item.key)], Reason.DROPPED)
-        return [loan for loan in loans if loan.lease_ns and loan.key not in self.copies]
+        return [
+            hot_lease
+            for hot_lease in hot_leases
+            if hot_lease.lease_ns and hot_lease.key not in self.copies
+        ]
 
-    def allocate(self, loans: Sequence[Loan], now: int) -> list[Object]:
+    def allocate(self, hot_leases: Sequence[HotLease], now: int) -> list[Object]:
         """Memory for those that there is room for: to be filled and kept, or aborted."""
         store, items = self._store, []
-        keys, sizes = [loan.key for loan in loans], [loan.size for loan in loans]
+        keys, sizes = (
+            [hot_lease.key for hot_lease in hot_leases],
+            [hot_lease.size for hot_lease in hot_leases],
+        )
         buckets = [store.hot_bucket] * len(keys)
         made = store.allocate_batch(buckets, keys, sizes, now, flags=WRITE_ONCE | DECIDED)
-        for loan, item in zip(loans, made, strict=True):
+        for hot_lease, item in zip(hot_leases, made, strict=True):
             if isinstance(item, Object):
-                item.stamp, item.checksum = loan.stamp, loan.checksum
+                item.stamp, item.checksum = hot_lease.stamp, hot_lease.checksum
                 items.append(item)
             else:
-                self._refused.append(loan.key)
+                self._refused.append(hot_lease.key)
         return items
 
     def keep(self, items: Sequence[Object], now: int) -> None:

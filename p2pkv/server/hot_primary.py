@@ -11,7 +11,7 @@ from random import Random
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.membership.loans import LOAN_NS
+from p2pkv.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.membership.rhythm import Pause
 from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import ClusterView
@@ -21,7 +21,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.lending import Lender
+from p2pkv.replicas.hot_leasing import HotLeaseGranter
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.load import LoadReporter
@@ -30,7 +30,7 @@ from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.types import Member
 
 STEP_S = 1.0
-PEERS_MAX, LOANS_MAX = 32, 2048
+PEERS_MAX, HOT_LEASES_MAX = 32, 2048
 """These bound what renewals cost."""
 SILENCE_NS = 5 * SECOND_NS
 """After so long a peer's copies are made elsewhere."""
@@ -40,11 +40,11 @@ SILENCE_NS = 5 * SECOND_NS
 class _Peer:
     spare: wire.Spare
     heard_ns: int
-    borrowed: wire.Borrow = field(default_factory=lambda: wire.Borrow({}, []))
-    borrowed_ns: int = 0
+    borrowed: wire.RenewHot = field(default_factory=lambda: wire.RenewHot({}, []))
+    renewed_ns: int = 0
 
 
-class HotLender:
+class HotPrimary:
     """``contact_ns()``: when this node's session in etcd was last alive."""
 
     def __init__(
@@ -67,7 +67,7 @@ class HotLender:
         self._reporter = reporter
         self._contact_ns = contact_ns
         self._me = cluster_view.me
-        self._lender = Lender(replicas)
+        self._granter = HotLeaseGranter(replicas)
         self._rules = HotCopies(self._me.node, chance)
         self._peers: dict[Member, _Peer] = {}
         self._reads: Counter[bytes] = Counter()
@@ -75,25 +75,27 @@ class HotLender:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        return {Kind.BORROW: self._on_borrow, Kind.HOLDERS: self._on_holders}
+        return {Kind.RENEW_HOT: self._on_renew, Kind.HOLDERS: self._on_holders}
 
     def figures(self) -> dict[str, float]:
-        recalled = self._lender.loans.recalled_total
+        recalled = self._granter.hot_leases.recalled_total
         return {"hot_keys": len(self._rules.keys), "hot_recalled_total": recalled}
 
     async def close(self) -> None:
         """After ``run``, and before the session is given back: waits for the loans."""
         self._rules.keys.clear()
-        if self._lender.loans.prune(monotonic()):
-            await asyncio.sleep(LOAN_NS / SECOND_NS)
+        if self._granter.hot_leases.prune(monotonic()):
+            await asyncio.sleep(HOT_LEASE_NS / SECOND_NS)
 
     # -- what holders and clients ask
 
-    def _on_borrow(self, session: Session, body: wire.Borrow, frames: Frames, now: int) -> Response:
+    def _on_renew(
+        self, session: Session, body: wire.RenewHot, frames: Frames, now: int
+    ) -> Response:
         if session.member is None or (peer := self._peers.get(session.member)) is None:
-            return Kind.LOANS, wire.Loans([]), ()
+            return Kind.HOT_LEASES, wire.HotLeaseList([]), ()
         node, hot = session.member.node, self._rules.keys
-        peer.borrowed, peer.borrowed_ns = body, now
+        peer.borrowed, peer.renewed_ns = body, now
         self.renewals += 1
         self._reads.update(body.reads)
         for key in hot.keys() & body.refused:
@@ -101,13 +103,13 @@ class HotLender:
         keys = [key for key, copied in hot.items() if node in copied.shares]
         # Half, as etcd has its own clock, and not every contact prolongs the session.
         session_end = self._contact_ns() + self._config.etcd.session_ttl_s * SECOND_NS // 2
-        return Kind.LOANS, wire.Loans(self._lender.lend(keys, session_end, now)), ()
+        return Kind.HOT_LEASES, wire.HotLeaseList(self._granter.grant(keys, session_end, now)), ()
 
     def _on_holders(self, session: Session, body: wire.Empty, frames: Frames, now: int) -> Response:
         hot = self._rules.keys
         shares = {key: [(self._me, copied.shares[self._me.node])] for key, copied in hot.items()}
         for member, peer in self._peers.items():
-            for key in peer.borrowed.reads if now - peer.borrowed_ns < LOAN_NS else ():
+            for key in peer.borrowed.reads if now - peer.renewed_ns < HOT_LEASE_NS else ():
                 if key in hot and member.node in hot[key].shares:
                     shares[key].append((member, hot[key].shares[member.node]))
         return Kind.SHARES, wire.Shares(shares), ()
@@ -124,10 +126,10 @@ class HotLender:
             sample = list(map(self._block_of, found))
             if self._rules.keys or self._is_hot(sample, now):
                 self._decide(reads, sample, (now - before) / SECOND_NS, now)
-                self._lender.mark(self._rules.keys, now)
+                self._granter.mark(self._rules.keys, now)
                 await self._ask_peers()
-            elif self._lender.marked:
-                self._lender.mark((), now)
+            elif self._granter.marked:
+                self._granter.mark((), now)
 
     def _block_of(self, item: Object | None) -> Block | None:
         """Small values get no copies: choosing one would cost a client more than it saves."""
@@ -142,7 +144,7 @@ class HotLender:
 
     def _decide(self, reads: int, sample: list[Block | None], seconds: float, now: int) -> None:
         rules, load = self._rules, self._reporter.ratio(now)
-        rules.keys = {o.key: rules.keys[o.key] for o in self._lender.lendable(rules.keys, now)}
+        rules.keys = {o.key: rules.keys[o.key] for o in self._granter.leasable(rules.keys, now)}
         rates = {key: self._reads[key] / seconds for key in rules.keys}
         self._reads.clear()
         rate_each, plain, plain_load = reads / seconds / max(1, len(sample)), [], load
@@ -162,8 +164,10 @@ class HotLender:
         self._peers = {m: p for m, p in self._peers.items() if now - p.heard_ns < SILENCE_NS}
         loads = {m.node: peer.spare.load for m, peer in self._peers.items()} | {self._me.node: load}
         spare = [m.node for m, peer in self._peers.items() if peer.spare.room >= extent_bytes(size)]
-        loans = sum(len(hot.shares) - 1 for hot in self._rules.keys.values())
-        return Peers(loads, sum(loads.values()) / len(loads), spare if loans < LOANS_MAX else [])
+        hot_leases = sum(len(hot.shares) - 1 for hot in self._rules.keys.values())
+        return Peers(
+            loads, sum(loads.values()) / len(loads), spare if hot_leases < HOT_LEASES_MAX else []
+        )
 
     def _others(self) -> list[Member]:
         """One node each of some other hosts, the same from step to step."""
@@ -181,7 +185,7 @@ class HotLender:
         others, now = self._others(), monotonic()
         holders = {node for hot in self._rules.keys.values() for node in hot.shares}
         requests = [
-            Request(member, Kind.LEND, wire.Lend(member.node in holders))
+            Request(member, Kind.OFFER_HOT, wire.OfferHot(member.node in holders))
             if member in self._router.welcomes.of
             else Request(member, Kind.PING, wire.Empty())
             for member in others
