@@ -44,7 +44,7 @@ it may have to wait for the GIL."""
 STAY_BRIEFLY_NS = 2 * MILLISECOND_NS
 """The same where all links are to be kept busy: one that is not read for long stands still."""
 
-_CHANGE_ROOM = frozenset({Kind.LEASE, Kind.FILLED})
+_CHANGE_RESERVATION = frozenset({Kind.RESERVE, Kind.FILLED})
 
 
 class Owner(Protocol):
@@ -287,7 +287,7 @@ class DataConnection(Stream):
 
     def _transmit(self, message: Request, at_once: bool) -> None:
         message.id = message.id or self.session.next_number()
-        if message.kind in _CHANGE_ROOM:
+        if message.kind in _CHANGE_RESERVATION:
             self.native.room.request = message.id
         first = not self._protocol.awaited
         head = self._protocol.send(message)
@@ -363,7 +363,7 @@ class DataConnection(Stream):
     def _take(self, id: int, reply: Reply) -> None:
         if id == self.native.room.request:
             room = reply.body.room if reply.kind == Kind.STATUSES else (0, 0)
-            lib.p2pkv_client_take_room(self.native, *room)
+            lib.p2pkv_client_set_reservation(self.native, *room)
         call = self._calls.pop(id, None)
         if call is None:
             self._take_unwanted(reply)

@@ -172,7 +172,7 @@ class SharedTransfers(Transfers):
         wanted = lib.p2pkv_client_note_put(native, size, needed)
         if way == lib.P2PKV_WAY_LEASE:
             self.arena.allow_writes()  # direct calls fill the room, too
-            yield Request(request.to, Kind.LEASE, wire.Lease(wanted))
+            yield Request(request.to, Kind.RESERVE, wire.Reserve(wanted))
             way = lib.p2pkv_client_way(native, size, needed)
             if wanted and way != lib.P2PKV_WAY_FILL:
                 native.room.passes = lib.P2PKV_WAY_PASSES

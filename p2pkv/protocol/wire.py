@@ -119,7 +119,7 @@ class Kind(IntEnum):
     READ = 25
     RELEASE = 26
     PUSH = 27
-    LEASE = 28
+    RESERVE = 28
     FILLED = 29
     SCAN = 30
     DELETE_RANGE = 31
@@ -406,7 +406,7 @@ class Commit(Body, frozen=True):
     checksums: Sums = []
 
 
-class Lease(Body, frozen=True):
+class Reserve(Body, frozen=True):
     """Asks for room in the arena ahead of puts, which the client fills itself. On data connections
     only, of which each has one room at most: that which it had is given back."""
 
@@ -917,7 +917,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.ALLOC: Alloc,
     Kind.WRITE: Write,
     Kind.COMMIT: Commit,
-    Kind.LEASE: Lease,
+    Kind.RESERVE: Reserve,
     Kind.FILLED: Filled,
     Kind.ABORT: Abort,
     Kind.OPEN: Open,

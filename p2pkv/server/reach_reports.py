@@ -25,7 +25,7 @@ log = logging.getLogger("p2pkv.node")
 
 INTERVAL_S = 0.5
 PASS_ON_NS = clock.SECOND_NS
-FOR_KEYS = wire.MUTATING | {Kind.GET, Kind.EXISTS, Kind.MATCH, Kind.ALLOC, Kind.LEASE, Kind.OPEN}
+FOR_KEYS = wire.MUTATING | {Kind.GET, Kind.EXISTS, Kind.MATCH, Kind.ALLOC, Kind.RESERVE, Kind.OPEN}
 """Requests that only users send: no node, health check or ``p2pkv status``."""
 
 

@@ -45,7 +45,7 @@ class Writing:
         """The kinds of requests that change keys."""
         return {
             Kind.PUT: self._put,
-            Kind.LEASE: self._refuse_reserved,
+            Kind.RESERVE: self._refuse_reserved,
             Kind.FILLED: self._refuse_reserved,
             Kind.DELETE: self._delete,
             Kind.PIN: self._pin,
@@ -82,10 +82,10 @@ class Writing:
         return self._admission.admit(body.keys, now)
 
     def _refuse_reserved(
-        self, session: Session, body: wire.Lease | wire.Filled, frames: Frames, now: int
+        self, session: Session, body: wire.Reserve | wire.Filled, frames: Frames, now: int
     ) -> NoReturn:
         """Reservations are the native connections'. This says what is wrong with the rest."""
-        if session.shared is None or isinstance(body, wire.Lease):
+        if session.shared is None or isinstance(body, wire.Reserve):
             raise ProtocolError("memory is shared over data connections only")
         self._check(body, now)
         raise ProtocolError(f"start = {body.start}: this connection has no such room there")

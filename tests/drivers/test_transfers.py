@@ -139,7 +139,7 @@ def test_a_client_that_got_no_room_does_not_ask_with_every_put(
     kv: Any, sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(wire, "Lease", lambda _, lease=wire.Lease: lease(2 * MEMORY))
+        patch.setattr(wire, "Lease", lambda _, lease=wire.Reserve: lease(2 * MEMORY))
         for _ in range(lib.P2PKV_WAY_PASSES):
             assert kv.put("k", bytes(4 * KIB)) == 1
     assert sent.take() == "LEASE PUT"
@@ -151,7 +151,7 @@ def test_a_client_that_got_no_room_does_not_ask_with_every_put(
 @pytest.mark.parametrize("room", [(64, 1 << 40), (1, 1000), (1 << 40, 64), (64, (1 << 64) - 1)])
 def test_room_at_an_impossible_place_is_none(room: tuple[int, int]) -> None:
     connection = ffi.new("p2pkv_client_connection *", {"arena_bytes": MEMORY})
-    lib.p2pkv_client_take_room(connection, *room)
+    lib.p2pkv_client_set_reservation(connection, *room)
     assert connection.room.size == 0
 
 

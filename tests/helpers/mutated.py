@@ -24,7 +24,7 @@ PUTS_MAX = 1 << 20
 REQUESTS = [
     Kind.INSPECT, Kind.TRACE, Kind.USAGE, Kind.REMOVALS,
     Kind.GET, Kind.PUT, Kind.EXISTS, Kind.MATCH, Kind.DELETE, Kind.ALLOC, Kind.WRITE, Kind.COMMIT,
-    Kind.ABORT, Kind.OPEN, Kind.READ, Kind.RELEASE, Kind.PUSH, Kind.LEASE, Kind.FILLED, Kind.SCAN,
+    Kind.ABORT, Kind.OPEN, Kind.READ, Kind.RELEASE, Kind.PUSH, Kind.RESERVE, Kind.FILLED, Kind.SCAN,
     Kind.DELETE_RANGE, Kind.PIN, Kind.UNPIN, Kind.EXPIRE, Kind.STATS, Kind.ROUTES, Kind.CHECK,
     Kind.ATTACH, Kind.SNAPSHOT, Kind.REPLICATE, Kind.STAGE, Kind.COMPARE, Kind.FETCH, Kind.DROPPED,
     Kind.USED, Kind.OBSTACLE,

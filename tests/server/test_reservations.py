@@ -60,7 +60,7 @@ class Client:
 
     def lease(self, size: int = ROOM) -> int:
         """How many bytes it got."""
-        self.take(self.ask(Kind.LEASE, wire.Lease(size)))
+        self.take(self.ask(Kind.RESERVE, wire.Reserve(size)))
         return self.size
 
     def write(self, values: Sequence[bytes]) -> None:
@@ -255,7 +255,7 @@ def test_puts_that_do_not_fit_their_room_are_refused(
 
 
 def test_room_is_given_over_data_connections_only(host: Host) -> None:
-    answered(host.ask(Kind.LEASE, wire.Lease(ROOM)), Kind.ERROR)
+    answered(host.ask(Kind.RESERVE, wire.Reserve(ROOM)), Kind.ERROR)
     answered(host.ask(Kind.FILLED, wire.Filled([b"a"], [1], PLAIN, 64, 0)), Kind.ERROR)
     assert used(host) == 0
 

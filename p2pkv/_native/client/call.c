@@ -102,8 +102,8 @@ static int begin_put(struct call *call, struct share *share) {
         was_left(connection, call->began))
         return 0;
     *total += share->bytes;
-    share->room_start = connection->room.start;
-    share->room_size = p2pkv_client_note_put(connection, share->bytes, share->extents);
+    share->reservation_start = connection->room.start;
+    share->reservation_size = p2pkv_client_note_put(connection, share->bytes, share->extents);
     connection->unanswered = call->request;
     if (filled)
         connection->room.request = call->request;
@@ -171,9 +171,9 @@ static int move(struct call *call, struct share *share, const struct p2pkv_piece
     return !share->stopped;
 }
 
-static void fill_room(const struct call *call, const struct share *share) {
+static void fill_reservation(const struct call *call, const struct share *share) {
     int streaming = call->copied >= call->routes->streaming_min;
-    char *to = (char *)share->connection->arena + share->room_start;
+    char *to = (char *)share->connection->arena + share->reservation_start;
     p2pkv_touch(to, share->extents);
     for (size_t i = 0; i < share->count; i++) {
         struct iovec value = share->items[i]->value;
@@ -196,7 +196,7 @@ static void sum_values(const struct share *share) {
 
 static void send_request(struct call *call, struct share *share) {
     if (share->way == P2PKV_WAY_FILL)
-        fill_room(call, share);
+        fill_reservation(call, share);
     else if (call->kind == CALL_PUT && call->routes->sums_puts)
         sum_values(share);
     if (!move(call, share, &share->message))
@@ -219,7 +219,7 @@ static void finish(struct share *share) {
     p2pkv_client_connection *connection = share->connection;
     leave_corrupt(share);
     if (share->way == P2PKV_WAY_FILL)
-        p2pkv_client_take_room(connection, share->room_start, share->room_size);
+        p2pkv_client_set_reservation(connection, share->reservation_start, share->reservation_size);
     share->stage = ANSWERED;
     connection->unanswered = 0;
     connection->busy = 0;

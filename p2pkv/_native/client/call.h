@@ -32,7 +32,7 @@ struct share {
     int stopped, way;
     size_t count, key_bytes;
     uint64_t bytes, extents;        /* of the values that are put */
-    uint64_t room_start, room_size; /* what the request, and then the answer, says of the room */
+    uint64_t reservation_start, reservation_size; /* what the request, and then the answer, says of the room */
     struct item **items;
     uint8_t *buffer; /* for the head of the request, and then for that of the answer */
     size_t buffer_bytes;

@@ -8,14 +8,14 @@ typedef struct {
     uint64_t request; /* not 0: nobody may use it until the answer to this tells where it is */
     uint64_t last;    /* what the last put took of the arena, of those that a room is for */
     uint32_t passes;  /* so many puts more do not ask for one */
-} p2pkv_client_room;
+} p2pkv_client_reservation;
 
 typedef struct {
     int fd;
     int busy;             /* something is under way on it, or it is closed: no direct call begins */
     uintptr_t arena;      /* the node's memory; 0: it is not mapped */
     uint64_t arena_bytes; /* 0: it is not reached by UCX either */
-    p2pkv_client_room room;
+    p2pkv_client_reservation room;
     uint64_t unanswered; /* a direct put that may have left, of which no operation knows yet */
     int64_t used_ns;
     uint32_t vain_spins; /* waits since the last one that polling was enough for */
@@ -58,7 +58,7 @@ P2PKV_EXPORT uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection,
                                             uint64_t extents);
 
 /* The node has said which room there is from now on. One that is not within the arena is none. */
-P2PKV_EXPORT void p2pkv_client_take_room(p2pkv_client_connection *connection, uint64_t start,
+P2PKV_EXPORT void p2pkv_client_set_reservation(p2pkv_client_connection *connection, uint64_t start,
                                          uint64_t size);
 
 enum {

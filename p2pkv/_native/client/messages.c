@@ -52,7 +52,7 @@ static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct shar
         at = p2pkv_pack_uint(at, share->items[i]->value.iov_len);
     at = mempcpy(at, call->options.iov_base, call->options.iov_len);
     if (share->way == P2PKV_WAY_FILL)
-        at = p2pkv_pack_uint(p2pkv_pack_uint(at, share->room_start), share->room_size);
+        at = p2pkv_pack_uint(p2pkv_pack_uint(at, share->reservation_start), share->reservation_size);
     size_t checksums = call->routes->sums_puts ? share->count : 0;
     return p2pkv_pack_array(at, checksums) + checksums * CHECKSUM_BYTES;
 }
@@ -117,8 +117,8 @@ static void unpack_stored(struct p2pkv_unpacker *in, struct share *share, size_t
     for (size_t i = 0; i < share->count; i++)
         share->items[i]->told = !share->items[i]->found ? 0 : copies ? copies[i] : 1;
     in->failed |= fields > 2 && p2pkv_unpack_array(in) != 2;
-    share->room_start = fields > 2 ? p2pkv_unpack_uint(in) : 0;
-    share->room_size = fields > 2 ? p2pkv_unpack_uint(in) : 0;
+    share->reservation_start = fields > 2 ? p2pkv_unpack_uint(in) : 0;
+    share->reservation_size = fields > 2 ? p2pkv_unpack_uint(in) : 0;
 }
 
 /* They stand behind offsets, versions and totals, which a plain answer has none of. */

@@ -5,22 +5,22 @@
 #include "call.h"
 
 enum {
-    ROOM_MAX = 16 << 20, /* beyond it a round trip is nothing, but room that nobody uses is much */
-    ROOM_SHARE = 16,     /* a node gives at most one part in so many of its arena */
+    RESERVATION_MAX = 16 << 20, /* beyond it a round trip is nothing, but room that nobody uses is much */
+    RESERVATION_DIVISOR = 16,     /* a node gives at most one part in so many of its arena */
     ALLOC_SHARE = 4      /* larger puts are sent, so that the node evicts as they come */
 };
 
-static uint64_t room_max(const p2pkv_client_connection *connection) {
-    return least(ROOM_MAX, connection->arena_bytes / ROOM_SHARE);
+static uint64_t reservation_max(const p2pkv_client_connection *connection) {
+    return least(RESERVATION_MAX, connection->arena_bytes / RESERVATION_DIVISOR);
 }
 
 int p2pkv_client_way(const p2pkv_client_connection *connection, uint64_t bytes, uint64_t extents) {
-    const p2pkv_client_room *room = &connection->room;
+    const p2pkv_client_reservation *room = &connection->room;
     if (connection->arena && extents && !room->request && bytes >= P2PKV_WAY_FILL_MIN) {
         if (extents <= room->size)
             return P2PKV_WAY_FILL;
         /* A put that no room is for gives back the one that is there: it may lie in its way. */
-        if (extents > room_max(connection) ? room->size > 0
+        if (extents > reservation_max(connection) ? room->size > 0
                                            : !room->passes && extents <= 2 * room->last)
             return P2PKV_WAY_LEASE;
     }
@@ -30,8 +30,8 @@ int p2pkv_client_way(const p2pkv_client_connection *connection, uint64_t bytes, 
 
 uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t bytes,
                                uint64_t extents) {
-    p2pkv_client_room *room = &connection->room;
-    uint64_t before = room->last, most = room_max(connection);
+    p2pkv_client_reservation *room = &connection->room;
+    uint64_t before = room->last, most = reservation_max(connection);
     if (bytes < P2PKV_WAY_FILL_MIN || !extents || extents > most)
         return 0;
     room->last = extents;
@@ -43,7 +43,7 @@ uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t byt
     return least(most, larger + larger / 2);
 }
 
-void p2pkv_client_take_room(p2pkv_client_connection *connection, uint64_t start, uint64_t size) {
+void p2pkv_client_set_reservation(p2pkv_client_connection *connection, uint64_t start, uint64_t size) {
     uint64_t all = connection->arena_bytes;
     int within = start <= all && size <= all - start && start % EXTENT_HEADER == 0;
     connection->room.start = within ? start : 0;

@@ -96,7 +96,7 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
         p2pkv_remember(session, asker->number, fate, P2PKV_KIND_STATUSES, body->bytes,
                        body->length);
     body->length = results;
-    p2pkv_add_uints(body, (uint64_t[]){asker->room_start, asker->room_bytes}, 2);
+    p2pkv_add_uints(body, (uint64_t[]){asker->reservation_start, asker->room_bytes}, 2);
     return true;
 }
 

@@ -38,7 +38,7 @@ struct p2pkv_feed {
 
 /* Who waits for one, and the reservation that its answer tells of. */
 struct p2pkv_asker {
-    uint64_t connection, number, began, room_start, room_bytes;
+    uint64_t connection, number, began, reservation_start, room_bytes;
     size_t session_hint;
     uint8_t kind, session[P2PKV_SESSION_ID];
 };
