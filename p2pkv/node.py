@@ -306,7 +306,7 @@ class Node:
                     await self._serve(authority)
                 finally:
                     self._site.close()
-                    self._close_gates()
+                    self._stop_serving_all()
                     self._last_stats = self.stats()
                     await self._driver.aclose()
                     await self._hot_primary.close()
@@ -479,7 +479,7 @@ class Node:
         self._replicator: Replicator = Replicator(
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
             self._listeners.talks, self._copier, self._link_prober, authority, self._random,
-            self._rhythm, self._open_gates, self._quorum_leases,
+            self._rhythm, self._publish_serving_deadlines, self._quorum_leases,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk
@@ -674,22 +674,24 @@ class Node:
             self._listeners.data.drop_stalled(now)
             if self._store.tier:
                 self._store.tier.log_recovery(now)
-            self._open_gates()
+            self._publish_serving_deadlines()
             await self._rhythm.pause(HOUSEKEEPING_S, stretch)
 
-    def _open_gates(self) -> None:
+    def _publish_serving_deadlines(self) -> None:
         """Let threads and local readers at what we serve, for as long as we may.
 
         Gates are closed where a bucket ceases to be served; this only ever opens them.
         """
         until = self._fencing.serves_until(self._contact_ns())
-        self._store.set_gates(self._replicas.served_until(until, self._cluster_view.bucket_count))
+        self._store.set_serving_deadlines(
+            self._replicas.served_until(until, self._cluster_view.bucket_count)
+        )
 
-    def _close_gates(self) -> None:
+    def _stop_serving_all(self) -> None:
         """Threads, and whoever reads on its own, ask Python from here on."""
         self._store.withdraw()
         for bucket in self._store.buckets:
-            self._store.close_gate(bucket)
+            self._store.clear_serving_deadline(bucket)
 
     # -- events
 

@@ -25,7 +25,7 @@ static uint64_t append(struct p2pkv_layout *layout, uint64_t bytes) {
 struct p2pkv_layout p2pkv_layout_for(uint32_t buckets, uint32_t entries, uint32_t cells) {
     struct p2pkv_layout layout = {.buckets = buckets, .entries = entries, .cells = cells};
     append(&layout, sizeof(struct p2pkv_index));
-    layout.gates_at = append(&layout, (buckets + 1ull) * sizeof(uint64_t));
+    layout.serving_deadlines_at = append(&layout, (buckets + 1ull) * sizeof(uint64_t));
     layout.chains_at = append(&layout, entries * sizeof(struct p2pkv_chain));
     layout.entries_at = append(&layout, entries * sizeof(struct p2pkv_entry));
     layout.cells_at = append(&layout, cells * sizeof(struct p2pkv_cell));
@@ -107,7 +107,7 @@ bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *k
             continue;
         uint32_t at = p2pkv_chain_search(index, chain, seq, key);
         const struct p2pkv_entry *entry = &p2pkv_entries(index)[at];
-        uint64_t until = atomic_load(&p2pkv_gates(index)[key->bucket]);
+        uint64_t until = atomic_load(&p2pkv_serving_deadlines(index)[key->bucket]);
         if (entry->expires_at && entry->expires_at < until)
             until = entry->expires_at;
         *sight = (struct p2pkv_sight){at, entry->offset, entry->size, entry->version, until};

@@ -61,7 +61,7 @@ struct p2pkv_value_header {
 /* How much an index can hold, and where its parts begin. Pages are taken as it fills. */
 struct p2pkv_layout {
     uint64_t buckets, entries, cells;
-    uint64_t gates_at, chains_at, entries_at, cells_at, counts_at, marks_at, bytes;
+    uint64_t serving_deadlines_at, chains_at, entries_at, cells_at, counts_at, marks_at, bytes;
 };
 
 struct p2pkv_index {

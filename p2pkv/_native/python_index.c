@@ -72,7 +72,7 @@ static const struct map *map_for(const struct maps *maps, uint32_t bucket) {
         const struct p2pkv_index *index = maps->map[m].index;
         if (index->layout.buckets != maps->map->index->layout.buckets)
             continue;
-        uint64_t until = by_our_clock(&maps->map[m], p2pkv_gates(index)[bucket]);
+        uint64_t until = by_our_clock(&maps->map[m], p2pkv_serving_deadlines(index)[bucket]);
         if (until > longest && p2pkv_index_alive((uintptr_t)index))
             best = &maps->map[m], longest = until;
     }
@@ -88,7 +88,7 @@ static void find_hot(const struct maps *maps, struct p2pkv_key key, struct found
     for (const struct map *map = maps->map; map < maps->map + maps->count; map++) {
         struct p2pkv_sight sight;
         key.bucket = (uint32_t)map->index->layout.buckets;
-        if (map->hot && p2pkv_gates(map->index)[key.bucket] &&
+        if (map->hot && p2pkv_serving_deadlines(map->index)[key.bucket] &&
             p2pkv_index_find(map->index, &key, &sight) && sight.entry &&
             by_our_clock(map, sight.until) > by_our_clock(found->map, found->sight.until))
             found->map = map, found->sight = sight;

@@ -611,7 +611,7 @@ class Replicas:
     def _unsettle_reads(self, bucket: BucketId) -> None:
         """Whose grants it takes to read it has changed: what was known before counts no more."""
         self.reads_until = 0
-        self._objects.store.close_gate(bucket)
+        self._objects.store.clear_serving_deadline(bucket)
         self._buckets_by_peer.follow(self.by_bucket[bucket])
 
     def read_limit(self, now: int) -> int:

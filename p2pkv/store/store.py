@@ -235,13 +235,13 @@ class Store:
         self.buckets.discard(bucket)
         return int(self._call("drop_bucket", bucket))
 
-    def set_gates(self, untils: array[int], first: int = 0) -> None:
+    def set_serving_deadlines(self, untils: array[int], first: int = 0) -> None:
         """For each bucket from ``first`` on: nobody else serves it before (``array("Q")``)."""
-        self._call("set_gates", first, untils.tobytes())
+        self._call("set_serving_deadlines", first, untils.tobytes())
 
-    def close_gate(self, bucket: int) -> None:
+    def clear_serving_deadline(self, bucket: int) -> None:
         """Before anybody else may serve it. No thread commits to it once this returns."""
-        self.set_gates(array("Q", [0]), bucket)
+        self.set_serving_deadlines(array("Q", [0]), bucket)
 
     def set_alone(self, bucket: int, epoch: int) -> None:
         """In which epoch threads may commit without a log, once this returns; 0: they may not."""

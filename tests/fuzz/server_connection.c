@@ -32,7 +32,7 @@ static void disturb(struct node *node, uint8_t what, uint32_t turn) {
     if (what & 1)
         p2pkv_drop_bucket(store, bucket), serve_bucket(store, bucket);
     if (what & 2)
-        p2pkv_set_gate(store, bucket, turn % 3 ? UINT64_MAX : 0);
+        p2pkv_set_serving_deadline(store, bucket, turn % 3 ? UINT64_MAX : 0);
     if (what & 4)
         p2pkv_set_alone(store, bucket, turn % 3);
     if (what & 8)

@@ -78,7 +78,7 @@ class DataNode:
         self.host = Host(arena, limits, **host)
         self.host.handlers.core.tell_revision(7)
         self.store = self.host.store
-        self.set_gates()
+        self.set_serving_deadlines()
         self.session = self.host.open_session(b"data", b"1", monotonic())
         """Of the clients; the host's own serves what a test does behind their backs."""
         self.server = DataServer(threads, stall_ns, connections_max=100)
@@ -93,8 +93,8 @@ class DataNode:
         self.server.close()
         self.store.validate()
 
-    def set_gates(self, until: int = 1 << 62) -> None:
-        self.store.set_gates(array("Q", [until] * Host.BUCKETS))
+    def set_serving_deadlines(self, until: int = 1 << 62) -> None:
+        self.store.set_serving_deadlines(array("Q", [until] * Host.BUCKETS))
 
     def natively(self, kind: Kind) -> int:
         """How many such requests were answered without Python."""

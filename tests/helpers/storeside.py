@@ -99,7 +99,7 @@ class Keyed:
         return self.store.stats()
 
     def open_gates(self, until=ALL):
-        self.store.set_gates(array("Q", [until] * self.buckets))
+        self.store.set_serving_deadlines(array("Q", [until] * self.buckets))
 
     def reader(self):
         """As a client has it, with all gates open."""

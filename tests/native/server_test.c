@@ -106,7 +106,7 @@ static void take_away(struct p2pkv_store *store, uint32_t bucket, unsigned how) 
     p2pkv_ref before[KEYS];
     p2pkv_lock(store);
     if (how == 0)
-        p2pkv_set_gate(store, bucket, 0);
+        p2pkv_set_serving_deadline(store, bucket, 0);
     else if (how == 1)
         p2pkv_set_alone(store, bucket, false);
     else

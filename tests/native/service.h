@@ -22,7 +22,7 @@ struct node {
 static inline void serve_bucket(struct p2pkv_store *store, uint32_t bucket) {
     p2pkv_open_bucket(store, bucket);
     p2pkv_set_alone(store, bucket, true);
-    p2pkv_set_gate(store, bucket, UINT64_MAX);
+    p2pkv_set_serving_deadline(store, bucket, UINT64_MAX);
 }
 
 static inline struct p2pkv_store *node_open(struct node *node) {

@@ -52,7 +52,7 @@ static void leave_and_come_back(void) {
     p2pkv_unlock(store);
     put(0, 100);
     p2pkv_lock(store);
-    p2pkv_set_gate(store, 0, UINT64_MAX);
+    p2pkv_set_serving_deadline(store, 0, UINT64_MAX);
     p2pkv_unlock(store);
 }
 
@@ -125,7 +125,7 @@ int main(void) {
     p2pkv_open_bucket(store, 1);
     for (unsigned number = 1; number < KEPT; number++)
         put(number, 100);
-    p2pkv_set_gate(store, 1, UINT64_MAX);
+    p2pkv_set_serving_deadline(store, 1, UINT64_MAX);
 
     pthread_t threads[4];
     pthread_create(&threads[3], NULL, read_unlocked,

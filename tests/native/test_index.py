@@ -91,7 +91,7 @@ class TestReading:
 class TestGates:
     def test_nothing_is_told_of_a_bucket_whose_gate_is_closed(self, kv):
         reader = kv.reader()
-        kv.store.close_gate(bucket_of(b"a", 16))
+        kv.store.clear_serving_deadline(bucket_of(b"a", 16))
         assert [*reader.exists([b"a", b"{a}", b"c"])] == [ASK, ASK, ABSENT]
 
     def test_nor_when_it_has_lapsed(self, kv):

@@ -125,7 +125,7 @@ async def running(feed: bool) -> AsyncIterator[Primary]:
         with Arena.create(4 * MIB, "senders") as arena:
             async with DataNode(arena) as node, Greeted(node) as raw, asyncio.TaskGroup() as group:
                 node.host.share(*range(node.host.BUCKETS), now=monotonic())
-                node.set_gates()
+                node.set_serving_deadlines()
                 primary = Primary(node, raw, backup, driver, group)
                 if feed:
                     primary.sender.tick(monotonic())

@@ -550,7 +550,7 @@ async def test_what_fails_in_the_middle_is_answered_and_leaves_nothing(
         whole = put_of(b"k", bytes(100_000))
         await raw.send(whole[:-1])
         await begun(node)
-        node.set_gates(0)
+        node.set_serving_deadlines(0)
         await raw.send(whole[-1:])
         assert (await raw.receive())[0].body.fault == Fault.INTERNAL
         assert (await other.ask(Kind.PING, 1, wire.Empty())).kind == Kind.PONG
@@ -565,7 +565,7 @@ async def test_what_fails_in_the_middle_is_answered_and_leaves_nothing(
 def shared(node: DataNode) -> DataNode:
     """Its buckets have a second copy each, which acknowledges when the test says so."""
     node.host.share(*range(node.host.BUCKETS), now=monotonic())
-    node.set_gates()
+    node.set_serving_deadlines()
     return node
 
 
@@ -683,7 +683,7 @@ async def test_an_overwritten_value_that_is_on_its_way_arrives_whole(
     node: DataNode, by_python: bool
 ) -> None:
     if by_python:
-        node.set_gates(0)
+        node.set_serving_deadlines(0)
     value = os.urandom(MIB)
     node.host.put({b"k": value})
     async with Greeted(node, receive_buffer=32 * KIB) as raw:
@@ -802,7 +802,7 @@ async def test_threads_send_ranges_and_tell_places(node: DataNode) -> None:
 
 async def test_behind_a_gate_whose_time_is_over_python_says_why(node: DataNode) -> None:
     node.host.put({b"k": b"old"})
-    node.set_gates(monotonic())
+    node.set_serving_deadlines(monotonic())
     node.host.fenced = True
     async with Greeted(node) as raw:
         for id, kind in enumerate((Kind.GET, Kind.EXISTS, Kind.DELETE, Kind.PUT), 1):
@@ -836,7 +836,7 @@ async def test_a_put_is_looked_at_again_when_its_last_byte_is_there(
         elif fate == "session ended":
             node.host.sessions.end(node.session)
         elif fate == "fenced":
-            node.store.close_gate(0)
+            node.store.clear_serving_deadline(0)
             node.host.fenced = True
         await raw.send(whole[-900:])
         body = (await raw.receive())[0].body

@@ -179,7 +179,7 @@ def test_a_node_that_is_fenced_stores_nothing(client: Client, host: Host) -> Non
     client.lease()
     filled = client.filled({b"a": b"1", b"b": b"2"}, next=0)
     host.fenced = True
-    client.served.node.set_gates(0)
+    client.served.node.set_serving_deadlines(0)
     body = client.take(client.ask(Kind.FILLED, filled))
     assert list(body.statuses) == [Status.STALLED] * 2
     host.fenced = False

@@ -158,7 +158,7 @@ bool p2pkv_configure(Logs *logs, uint32_t bucket, const struct p2pkv_terms *term
         log_truncate(logs, log, 0);
     log->terms = *terms;
     if (!terms->serving)
-        p2pkv_set_gate(logs->store, bucket, 0);
+        p2pkv_set_serving_deadline(logs->store, bucket, 0);
     bool alone = terms->leading && !count && logs->options.min_in_sync < 2;
     p2pkv_set_alone(logs->store, bucket, alone ? terms->epoch : 0);
     if (!terms->leading)

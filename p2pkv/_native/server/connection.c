@@ -172,7 +172,7 @@ static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, 
 static enum p2pkv_step begin_put(Connection *c, uint64_t now) {
     struct p2pkv_store *store = c->service->store;
     struct p2pkv_request *put = &c->request;
-    if (!p2pkv_gates_open(store, put, now) || p2pkv_log_refuses(c))
+    if (!p2pkv_may_serve_request(store, put, now) || p2pkv_log_refuses(c))
         return P2PKV_STEP_PASSED;
     if (asks_for_pages(c, put->extents))
         return P2PKV_STEP_WAITS;

@@ -39,7 +39,7 @@ static void submit_put(struct p2pkv_service *service, struct p2pkv_item *item,
 bool p2pkv_log_write(Connection *c, uint64_t now) {
     struct p2pkv_service *service = c->service;
     struct p2pkv_request *request = &c->request;
-    if (!service->logs || !p2pkv_gates_open(service->store, request, now))
+    if (!service->logs || !p2pkv_may_serve_request(service->store, request, now))
         return false;
     struct p2pkv_outcome *outcome = p2pkv_outcome_begin(request->count, request->min_replicas, 0);
     if (outcome == NULL)

@@ -164,7 +164,7 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
 
 /* -- what reads and writes have in common */
 
-bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_request *request,
+bool p2pkv_may_serve_request(const struct p2pkv_store *store, const struct p2pkv_request *request,
                       uint64_t now) {
     bool open = true;
     P2PKV_EACH(item, request) open &= p2pkv_may_serve(store, item->key.bucket, now);

@@ -73,7 +73,7 @@ void p2pkv_add_outcome(struct p2pkv_packer *out, const struct p2pkv_request *req
 
 /* All that follows wants the store's lock, but `p2pkv_verify_values`. */
 
-bool p2pkv_gates_open(const struct p2pkv_store *store, const struct p2pkv_request *request,
+bool p2pkv_may_serve_request(const struct p2pkv_store *store, const struct p2pkv_request *request,
                       uint64_t now);
 
 /* Whether it reads or changes a key that may have hot copies. Such writes are Python's. */

@@ -48,7 +48,7 @@ bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_reques
                       uint64_t now) {
     bool alone = write->min_replicas <= 1;
     P2PKV_EACH(item, write) alone &= p2pkv_is_alone(store, item->key.bucket);
-    return alone && p2pkv_gates_open(store, write, now);
+    return alone && p2pkv_may_serve_request(store, write, now);
 }
 
 /* Ends an item's hold, and its allocation too if it has been refused since. */

@@ -35,7 +35,7 @@ p2pkv_ref p2pkv_find_hot(const Store *store, const struct p2pkv_key *key, uint64
 }
 
 uint16_t hot_renew(Store *store, uint32_t id, uint64_t until) {
-    _Atomic uint64_t *gate = &p2pkv_gates(store->index)[store->options.buckets];
+    _Atomic uint64_t *gate = &p2pkv_serving_deadlines(store->index)[store->options.buckets];
     if (until > store->entries[id].expires_at) {
         struct p2pkv_chain *chain = change_begin(store, id);
         store->entries[id].expires_at = until;

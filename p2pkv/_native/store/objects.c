@@ -190,7 +190,7 @@ static uint32_t remove_hot_copy(Store *store, uint32_t id) {
     table_replace(store, id, 0);
     ring_leave(store, id);
     if (!store->rings[HOT_RING].count)
-        p2pkv_gates(store->index)[store->options.buckets] = 0;
+        p2pkv_serving_deadlines(store->index)[store->options.buckets] = 0;
     return retire(store, id);
 }
 

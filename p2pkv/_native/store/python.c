@@ -96,13 +96,13 @@ METHOD(drop_bucket) {
     give(c, p2pkv_drop_bucket(store, (uint32_t)number(c)));
 }
 
-METHOD(set_gates) {
+METHOD(set_serving_deadlines) {
     size_t bytes;
     uint64_t first = number(c), until;
     const uint8_t *untils = p2pkv_unpack_bytes(&c->in, &bytes);
     for (size_t i = 0; i < bytes / sizeof until; i++) {
         memcpy(&until, untils + i * sizeof until, sizeof until);
-        p2pkv_set_gate(store, (uint32_t)(first + i), until);
+        p2pkv_set_serving_deadline(store, (uint32_t)(first + i), until);
     }
 }
 

@@ -99,7 +99,7 @@ uint64_t p2pkv_drop_bucket(Store *store, uint32_t number) {
         return 0;
     struct bucket *bucket = &store->buckets[number];
     uint64_t count = 0;
-    p2pkv_set_gate(store, number, 0);
+    p2pkv_set_serving_deadline(store, number, 0);
     bucket->open = bucket->watched = false;
     while (bucket->allocated.first)
         p2pkv_abort(store, ref_of(store, bucket->allocated.first));
@@ -114,13 +114,13 @@ uint64_t p2pkv_drop_bucket(Store *store, uint32_t number) {
     return count;
 }
 
-void p2pkv_set_gate(Store *store, uint32_t bucket, uint64_t until) {
+void p2pkv_set_serving_deadline(Store *store, uint32_t bucket, uint64_t until) {
     if (is_open(store, bucket))
-        atomic_store_explicit(&p2pkv_gates(store->index)[bucket], until, memory_order_release);
+        atomic_store_explicit(&p2pkv_serving_deadlines(store->index)[bucket], until, memory_order_release);
 }
 
 bool p2pkv_may_serve(const Store *store, uint32_t bucket, uint64_t now) {
-    return bucket < store->options.buckets && now < p2pkv_gates(store->index)[bucket];
+    return bucket < store->options.buckets && now < p2pkv_serving_deadlines(store->index)[bucket];
 }
 
 void p2pkv_set_alone(Store *store, uint32_t bucket, uint64_t epoch) {

@@ -143,7 +143,7 @@ uint64_t p2pkv_drop_bucket(struct p2pkv_store *store, uint32_t bucket);
 
 /* Nobody else serves the bucket before `until`; 0: this node does not. Under the lock, so no thread
  * is between its look at the gate and its commit. */
-void p2pkv_set_gate(struct p2pkv_store *store, uint32_t bucket, uint64_t until);
+void p2pkv_set_serving_deadline(struct p2pkv_store *store, uint32_t bucket, uint64_t until);
 bool p2pkv_may_serve(const struct p2pkv_store *store, uint32_t bucket, uint64_t now);
 
 /* The epoch in which this is the only copy, or 0: then a write needs no log, and nobody hears what
