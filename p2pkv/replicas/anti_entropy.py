@@ -356,7 +356,7 @@ class AntiEntropy:
         if item is None:
             return False
         item.checksum = expected
-        self._store.hold_batch([item])  # the bucket may leave while the rest is fetched
+        self._store.acquire_batch([item])  # the bucket may leave while the rest is fetched
         try:
             there = await self._take_rest(item, member, hash_, stamp, value)
             self._store.seal_batch([item])

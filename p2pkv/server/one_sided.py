@@ -111,7 +111,7 @@ class Fabric:
         peer, remote = known
         pieces = self._pieces(body, token.items, remote)
         release = partial(store.release_batch, token.items)
-        store.hold_batch(token.items)
+        store.acquire_batch(token.items)
         try:
             transfer = self.engine.write(peer, pieces)
         except BaseException:

@@ -106,7 +106,7 @@ class Scrub:
 
     async def _check(self, listed: list[Object], thread: ThreadPoolExecutor) -> None:
         store = self._store
-        items = list(filter(None, store.hold_batch(listed)))
+        items = list(filter(None, store.acquire_batch(listed)))
         try:
             sums = await _on(thread, lambda: checksums_of([store.value(item) for item in items]))
         finally:

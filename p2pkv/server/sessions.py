@@ -369,7 +369,7 @@ class Sessions:
         """One token for objects held already. Raises ProtocolError if the session has too many."""
         if len(session.tokens) >= TOKENS_MAX or session.held + len(items) > HELD_MAX:
             raise ProtocolError(f"{TOKENS_MAX} tokens, or {HELD_MAX} objects, in one session")
-        self._store.hold_batch(items)
+        self._store.acquire_batch(items)
         session.held += len(items)
         self._next_id += 1
         session.tokens[self._next_id] = Token(items, now + self._read_ns)

@@ -42,7 +42,7 @@ class Sharing:
 
     def share(self, shared: Shared, items: dict[int, Object]) -> None:
         """Hold the extents for as long as the client may write to them."""
-        self._store.hold_batch(list(items.values()))
+        self._store.acquire_batch(list(items.values()))
         shared.update(items)
 
     def unshare(self, shared: Shared, ids: Iterable[int]) -> None:
@@ -95,7 +95,7 @@ class Sharing:
                 statuses.append(
                     Status.MISS if item is None else Status.OK if fits else Status.QUOTA
                 )
-            self._store.hold_batch([item for _, item in viewed])
+            self._store.acquire_batch([item for _, item in viewed])
             self._store.release_batch(filter(None, found))
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):
                 shared[id] = item

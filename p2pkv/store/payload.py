@@ -29,7 +29,7 @@ class Span(NamedTuple):
 
 def payload_of(store: Store, spans: Sequence[Span], join_max: int) -> list[bytes | Run]:
     """The caller holds the objects meanwhile; a ``Run`` holds its own until it is done."""
-    store.hold_batch([span.item for span in spans if span.size >= join_max])
+    store.acquire_batch([span.item for span in spans if span.size >= join_max])
     frames: list[bytes | Run] = []
     for lent, group in groupby(spans, lambda span: span.size >= join_max):
         views = [(item, store.value(item)[at : at + size]) for item, at, size in group if size]

@@ -437,7 +437,7 @@ class Store:
     def state_of(self, item: Object) -> State:
         return State(self._call("state", item.ref))
 
-    def hold_batch(self, items: Iterable[Object]) -> list[Object | None]:
+    def acquire_batch(self, items: Iterable[Object]) -> list[Object | None]:
         """Hold those that are not gone; each as it is now."""
         held: list[Object | None] = self._call("hold", [item.ref for item in items])
         return held

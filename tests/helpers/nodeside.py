@@ -66,7 +66,7 @@ def holds_of(store: Store, item: Object) -> int:
     except ValueError:
         return 0
     others = holds_of(store, item)
-    store.hold_batch([item])
+    store.acquire_batch([item])
     return 1 + others
 
 

@@ -150,7 +150,7 @@ class Node:
         """Memory runs out while all but these keys are being read."""
         store, now = self.store, self.cluster.now
         others = [o for b in store.buckets for o in store.objects(b, 0) if o.key not in keys]
-        store.hold_batch(others)
+        store.acquire_batch(others)
         hogs: list[Object] = []
         size = store.arena.size
         while size:

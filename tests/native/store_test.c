@@ -83,7 +83,7 @@ static void *read_held(void *unused) {
         struct p2pkv_key key = key_of(number, bytes);
         p2pkv_lock(store);
         p2pkv_ref ref = p2pkv_get(store, &key, NOW);
-        if (p2pkv_hold(store, ref)) {
+        if (p2pkv_acquire(store, ref)) {
             struct p2pkv_object object = p2pkv_object_of(store, ref);
             p2pkv_unlock(store);
             usleep(50);

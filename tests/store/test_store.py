@@ -145,12 +145,12 @@ class TestHolds:
         [item] = kv.find(b"k", hold=True)
         LEAVING[how](kv)
         assert (kv.store.state_of(item), kv.stats.hard_pinned_bytes) == (State.RETIRING, 0)
-        again = kv.store.hold_batch([item])
+        again = kv.store.acquire_batch([item])
         kv.store.release_batch([item])
         kv.fill(named(range(40), "other"))
         assert kv.store.value(item) == value_of(b"k", PAGE)
         kv.store.release_batch(again)
-        assert (kv.store.state_of(item), kv.store.hold_batch([item])) == (State.GONE, [None])
+        assert (kv.store.state_of(item), kv.store.acquire_batch([item])) == (State.GONE, [None])
 
     def test_an_abort_while_the_bytes_still_come_in_keeps_the_extent(self, kv):
         made = kv.allocate(b"k", hold=True)

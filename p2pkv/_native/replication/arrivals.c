@@ -82,7 +82,7 @@ bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now
                 continue;
             if (is_wanted(prepare, entry) && !arrival->staged)
                 stalled |= allocate(logs, &entry->op, value, now) == P2PKV_STALLED;
-            if (p2pkv_hold(logs->store, value->ref))
+            if (p2pkv_acquire(logs->store, value->ref))
                 value->offset = p2pkv_object_of(logs->store, value->ref).offset;
             else
                 value->ref = 0;

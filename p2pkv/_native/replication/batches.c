@@ -35,7 +35,7 @@ static bool take_room(struct filling *f, const struct p2pkv_op *op) {
 
 /* Held, since it may be committed without this member, and be gone, before it is sent. */
 static void add_value(struct filling *f, struct p2pkv_op *op) {
-    if (!p2pkv_hold(f->logs->store, op->value)) {
+    if (!p2pkv_acquire(f->logs->store, op->value)) {
         *op = (struct p2pkv_op){P2PKV_OP_EVICT, op->key, .extra = op->extra};
         return;
     }

@@ -137,10 +137,10 @@ static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
 }
 
 /* On disk its end could not be changed, so it must not be evicted before the entry is applied. */
-static void hold_value(Logs *logs, struct log *log, struct entry *expiry, uint64_t now) {
+static void acquire_value(Logs *logs, struct log *log, struct entry *expiry, uint64_t now) {
     const struct entry *put = under_way(log, &expiry->op.key, false);
     p2pkv_ref value = put ? put->op.value : p2pkv_find(logs->store, &expiry->op.key, now);
-    expiry->held = p2pkv_hold(logs->store, value) ? value : 0;
+    expiry->held = p2pkv_acquire(logs->store, value) ? value : 0;
 }
 
 static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status status,
@@ -153,7 +153,7 @@ static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status stat
     }
     entry->done = op->kind == P2PKV_OP_PIN || op->kind == P2PKV_OP_UNPIN;
     if (op->kind == P2PKV_OP_EXPIRE)
-        hold_value(logs, log, entry, now);
+        acquire_value(logs, log, entry, now);
     note_write(logs, log, entry);
     wait_for(entry, result, status);
     if (!log->followers)
@@ -295,7 +295,7 @@ bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint
     struct p2pkv_op op = value ? put_of(logs, key, value, now)
                                : (struct p2pkv_op){P2PKV_OP_EVICT, *key};
     struct entry *entry = propose(log, entry_new(&op));
-    if (entry && p2pkv_hold(logs->store, there))
+    if (entry && p2pkv_acquire(logs->store, there))
         entry->done = true, entry->held = there;
     return entry != NULL;
 }

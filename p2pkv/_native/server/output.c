@@ -48,7 +48,7 @@ bool p2pkv_queue_values(struct p2pkv_connection *c, uint8_t kind) {
         if (item->ref && !item->located && item->size > 0) {
             uint8_t *value = p2pkv_arena(store) + item->offset + item->start;
             answer->pieces[answer->count++] = (struct piece){{value, item->size}, item->ref};
-            p2pkv_hold(store, item->ref);
+            p2pkv_acquire(store, item->ref);
         }
     }
     return true;

@@ -187,7 +187,7 @@ static void add_held(struct p2pkv_packer *out, struct p2pkv_store *store,
                      const struct p2pkv_request *get) {
     p2pkv_add_array(out, get->count);
     P2PKV_EACH(item, get) {
-        p2pkv_hold(store, item->ref);
+        p2pkv_acquire(store, item->ref);
         p2pkv_add_object(out, store, item->ref);
     }
 }

@@ -26,7 +26,7 @@ bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
         if (from && !made.ref && !p2pkv_may_serve(store, item->key.bucket, now))
             made.status = P2PKV_STALLED;
         item->ref = made.ref, item->offset = made.offset, item->status = made.status;
-        p2pkv_hold(store, item->ref); /* its bucket may leave while the bytes come */
+        p2pkv_acquire(store, item->ref); /* its bucket may leave while the bytes come */
     }
     return true;
 }

@@ -43,7 +43,7 @@ enum p2pkv_status p2pkv_load_add(Store *store, struct p2pkv_load *load, const st
         return P2PKV_MISS;
     struct p2pkv_put put = {*key, block.size, 0, block.flags | P2PKV_DECIDED | LOADED, true};
     struct p2pkv_allocation made = p2pkv_allocate(store, &put, NULL, now);
-    if (!p2pkv_hold(store, made.ref))
+    if (!p2pkv_acquire(store, made.ref))
         return made.status;
     store->tier.holds++;
     block.key = memcpy(load->keys, key->bytes, key->length);

@@ -475,7 +475,7 @@ void p2pkv_add_object(struct p2pkv_packer *out, const Store *store, p2pkv_ref re
         p2pkv_add_uint(out, fields[i]);
 }
 
-bool p2pkv_hold(Store *store, p2pkv_ref ref) {
+bool p2pkv_acquire(Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, ALLOCATED, RETIRED);
     store->records[id].holds += id != 0;
     return id;

@@ -246,7 +246,7 @@ METHOD(allocate) {
             return;
         struct p2pkv_allocation made = p2pkv_allocate(store, &put, reserved ? &from : NULL, now);
         if (hold)
-            p2pkv_hold(store, made.ref);
+            p2pkv_acquire(store, made.ref);
         made.ref ? give_object(c, made.ref) : give(c, made.status);
     }
     GIVE(from);
@@ -286,7 +286,7 @@ METHOD(find) {
         struct p2pkv_key key = row_key(c);
         p2pkv_ref ref = use ? p2pkv_get(store, &key, now) : p2pkv_find(store, &key, now);
         if (hold)
-            p2pkv_hold(store, ref);
+            p2pkv_acquire(store, ref);
         give_object(c, ref);
     }
 }
@@ -294,7 +294,7 @@ METHOD(find) {
 METHOD(hold) {
     EACH {
         p2pkv_ref ref = number(c);
-        give_object(c, p2pkv_hold(store, ref) ? ref : 0);
+        give_object(c, p2pkv_acquire(store, ref) ? ref : 0);
     }
 }
 

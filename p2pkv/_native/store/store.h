@@ -237,7 +237,7 @@ size_t p2pkv_copy_key(const struct p2pkv_store *store, p2pkv_ref ref, uint8_t ke
 void p2pkv_add_object(struct p2pkv_packer *out, const struct p2pkv_store *store, p2pkv_ref ref);
 
 /* Keeps the bytes where and as they are until as many releases. False: it is gone; is not held. */
-bool p2pkv_hold(struct p2pkv_store *store, p2pkv_ref ref);
+bool p2pkv_acquire(struct p2pkv_store *store, p2pkv_ref ref);
 bool p2pkv_release(struct p2pkv_store *store, p2pkv_ref ref);
 
 /* -- changing what is committed; anything else gives MISS */

@@ -203,7 +203,7 @@ static size_t begin_queued(Store *store, struct write writes[TURN], uint64_t now
         if (answer == P2PKV_DISK_OVER_BUDGET || answer == P2PKV_DISK_BUSY)
             break;
         if (answer == P2PKV_DISK_BEGUN) {
-            p2pkv_hold(store, write->ref);
+            p2pkv_acquire(store, write->ref);
             write->value = header_of(store, id) + 1;
             bytes += write->block.size, count++;
         }
