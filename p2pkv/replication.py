@@ -281,7 +281,7 @@ class Replica:
             self.patient_ns = now + self.timing.slow_ns
         self.epoch_seen = max(self.epoch_seen, record.epoch)
         if record.generation != self.generation and self.generation:
-            self._void(now, lost=True)
+            self._invalidate(now, lost=True)
         if record.primary == self.me:
             self._lead(record, now)
         else:
@@ -318,7 +318,7 @@ class Replica:
             # Maybe written back to an etcd that lost it, by one who had not heard that we count.
             self._spared = spared or (now, self.session)
         elif left or over or unwanted:
-            self._void(now, lost=False)
+            self._invalidate(now, lost=False)
 
     def drop_spared(self, now: int) -> None:
         """Let go of a copy that no record has named for some time."""
@@ -326,7 +326,7 @@ class Replica:
             return
         spared, self._spared = self._spared[1], None
         if self.synced and self.session == spared and not self._counted(self.me):
-            self._void(now, lost=False)
+            self._invalidate(now, lost=False)
 
     def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
         """What became of a proposal is known: ``current`` is what stands in etcd after it."""
@@ -368,7 +368,7 @@ class Replica:
         """Whether our log is a prefix of the sender's, who is the primary."""
         return self.synced == epoch and not self.tenure and self.is_led_by(sender, epoch)
 
-    def _void(self, now: int, lost: bool) -> None:
+    def _invalidate(self, now: int, lost: bool) -> None:
         """The data here is nobody's any more."""
         self._end_tenure(now)
         self.synced = self.generation = 0
@@ -423,7 +423,7 @@ class Replica:
     def begin_learning(self, session: SyncSession, now: int) -> None:
         """Whatever was here goes; the objects come now."""
         if self.generation:
-            self._void(now, lost=False)
+            self._invalidate(now, lost=False)
         assert self.record is not None
         self.log.open_bucket()
         self.generation = self.record.generation
@@ -460,7 +460,7 @@ class Replica:
     def stop_learning(self, session: SyncSession, now: int) -> None:
         """The copy will not be completed."""
         if self.learning == session and not self.synced:
-            self._void(now, lost=False)
+            self._invalidate(now, lost=False)
 
     # == As primary
     # It brings the followers into step with its epoch, and knows what may be served: with which

@@ -198,15 +198,17 @@ class Disk:
 
     # -- voiding
 
-    def void(self, bucket: int, key: bytes) -> bool:
+    def invalidate(self, bucket: int, key: bytes) -> bool:
         """Whether there was a block."""
-        return bool(lib.p2pkv_disk_void(self._disk, self._checked(bucket), key, len(key)))
+        return bool(lib.p2pkv_disk_invalidate(self._disk, self._checked(bucket), key, len(key)))
 
-    def void_range(
+    def invalidate_range(
         self, bucket: int, prefix: bytes, last: bytes = b"", stamp: int = ANY_STAMP
     ) -> None:
         """Voids the blocks with the prefix, up to this key and this stamp."""
-        lib.p2pkv_disk_void_range(self._disk, self._checked(bucket), _range(prefix, last), stamp)
+        lib.p2pkv_disk_invalidate_range(
+            self._disk, self._checked(bucket), _range(prefix, last), stamp
+        )
 
     def drop(self, bucket: int) -> None:
         """Voids its blocks and its note."""

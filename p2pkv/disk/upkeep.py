@@ -25,7 +25,7 @@ def compact(disk: Disk, now: int) -> None:
     held = deque(islice(segments, AHEAD))
     while held:
         for block, value in held.popleft():
-            disk.void(block.bucket, block.key)
+            disk.invalidate(block.bucket, block.key)
             while disk.write(block, value, now) is Answer.BUSY:
                 disk.flush()
         held.extend(islice(segments, 1))

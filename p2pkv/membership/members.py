@@ -231,7 +231,7 @@ class Roster:
         )
         self.hear(accusation, now)
 
-    def bury(self, now: int) -> None:
+    def declare_dead(self, now: int) -> None:
         """Those that had their time to refute are dead."""
         for node in [n for n, suspicion in self.suspicions.items() if suspicion.ends_ns <= now]:
             self._change(self.entries[node], Status.DEAD, NodeId(""), now)
@@ -249,7 +249,7 @@ class Roster:
         return [self.entries[node] for node in due]
 
     def next_due_ns(self) -> int | None:
-        """When ``bury`` or ``to_be_called`` has something to do."""
+        """When ``declare_dead`` or ``to_be_called`` has something to do."""
         suspicions = self.suspicions.values()
         return min((min(s.ends_ns, s.call_ns) for s in suspicions), default=None)
 

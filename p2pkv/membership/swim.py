@@ -185,7 +185,7 @@ class Swim:
         if self.left:
             self._sync_at_ns = now + seconds(self._config.push_pull_interval_s)
             return self._taken(now)
-        self._roster.bury(now)
+        self._roster.declare_dead(now)
         for suspect in self._roster.to_be_called(now, self._interval_ns):
             self._call(suspect)
         self._conclude(now)

@@ -88,9 +88,9 @@ def test_a_read_checks_the_whole_key(rig):
 def test_an_unfinished_segment_outlives_a_kill_with_its_voids(rig):
     for key in (b"a", b"b", b"c", b"d"):
         rig.put(key)
-        rig.disk.void(0, b"b")  # while its write is under way
+        rig.disk.invalidate(0, b"b")  # while its write is under way
         rig.disk.flush()
-    rig.disk.void(0, b"c")
+    rig.disk.invalidate(0, b"c")
     rig.device.kill()
     rig.reopen()
     assert rig.keys() == [b"a", b"d"]
@@ -99,7 +99,7 @@ def test_an_unfinished_segment_outlives_a_kill_with_its_voids(rig):
 @pytest.mark.parametrize(("quiet_s", "left"), [(1, [b"c"]), (31, [b"b", b"c"])])
 def test_a_power_cut_takes_only_buckets_that_changed_lately(rig, quiet_s, left):
     rig.put(b"a"), rig.put(b"b"), rig.put(b"c", 1)
-    rig.disk.void(0, b"a")
+    rig.disk.invalidate(0, b"a")
     rig.disk.work(quiet_s * SECOND)
     rig.device.power_cut(kept=0)
     rig.reopen()
@@ -114,10 +114,10 @@ def test_a_void_that_the_file_system_has_lost_brings_nothing_back(rig, lost):
     rig.put(b"quiet", 1)
     rig.reopen()
     marks = rig.device.files[MARKS]
-    assert rig.disk.void(0, b"0")
+    assert rig.disk.invalidate(0, b"0")
     for key in "ab":
         before = bytes(marks)
-        rig.disk.void(0, key.encode())
+        rig.disk.invalidate(0, key.encode())
         rig.disk.settle()
         if key == lost:
             undone = {at: byte for at, byte in enumerate(before) if marks[at] != byte}
@@ -133,7 +133,7 @@ def test_a_bucket_is_clean_only_when_its_voids_are_synced(rig):
         rig.put(b"a"), rig.put(b"b")
         rig.reopen()
         for key in (b"a", b"b"):
-            assert rig.disk.void(0, key)
+            assert rig.disk.invalidate(0, key)
             rig.disk.settle()
         rig.device.fail(attempt // 30, "kill")
         rig.disk.work(31 * SECOND)
@@ -147,7 +147,7 @@ def test_only_a_buckets_first_void_costs_a_sync_and_an_absent_key_nothing(rig):
     steps = []
     for key in (b"x", b"a", b"b"):
         before = rig.device.steps
-        rig.disk.void(0, key)
+        rig.disk.invalidate(0, key)
         rig.disk.settle()
         steps.append(rig.device.steps - before)
     assert steps == [0, 3, 1]
@@ -175,11 +175,11 @@ def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
     for key in (b"a", b"p", b"p1", b"p2", b"p20", b"q"):
         rig.put(key)
     rig.put(b"p0", stamp=9)
-    rig.disk.void_range(0, b"p", b"p2", stamp=8)
+    rig.disk.invalidate_range(0, b"p", b"p2", stamp=8)
     assert rig.disk.find(0, b"p2", 0) is None
     assert rig.put(b"p1") is Answer.BEGUN
     for i in range(300):  # more than a page, unless they are swept
-        rig.disk.void_range(0, b"z%d" % i)
+        rig.disk.invalidate_range(0, b"z%d" % i)
         rig.disk.work(0)
     assert rig.disk.count(0) == 5
     assert rig.keys() == [b"a", b"p20", b"q", b"p0", b"p1"]
@@ -189,7 +189,7 @@ def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
 def test_too_many_range_marks_empty_their_bucket_alone(rig):
     rig.put(b"a"), rig.put(b"b", 1)
     for n in range(256):
-        rig.disk.void_range(0, b"%1024d" % n)
+        rig.disk.invalidate_range(0, b"%1024d" % n)
     assert rig.keys() == [b"b"]
 
 
@@ -198,7 +198,7 @@ def test_range_marks_beyond_a_page_cost_other_blocks_only_at_a_restart(rig, swep
     rig.put(b"a"), rig.put(b"b", 1), rig.put(b"z" * 1024)
     rig.disk.flush()
     for letter in b"vwxyz":
-        rig.disk.void_range(0, bytes([letter]) * 1024)
+        rig.disk.invalidate_range(0, bytes([letter]) * 1024)
     assert rig.disk.find(0, b"a", 0)
     assert not rig.disk.find(0, b"z" * 1024, 0)
     if swept:
@@ -212,7 +212,7 @@ def test_the_same_range_again_takes_no_other_mark(rig):
     rig.put(b"a")
     for i in range(8):
         rig.put(b"z" * 1000 + b"%d" % i)
-        rig.disk.void_range(0, b"z" * 1000)
+        rig.disk.invalidate_range(0, b"z" * 1000)
     rig.reopen()
     assert rig.keys() == [b"a"]
 
@@ -291,7 +291,7 @@ def test_a_small_range_is_swept_without_the_footers_of_the_whole_disk(rig):
             rig.put(b"%c%d" % (b"ab"[n > 0], n))
     rig.reopen()
     before = rig.disk.figures().read_bytes
-    rig.disk.void_range(0, b"b")
+    rig.disk.invalidate_range(0, b"b")
     rig.disk.work(0)
     assert rig.disk.count(0) == 1
     assert rig.disk.figures().read_bytes - before <= 3 * 2 * 4096
@@ -344,7 +344,7 @@ def test_a_drive_that_is_full_for_a_moment_costs_no_block(rig, caplog):
 
 def test_no_flipped_bit_gives_a_wrong_or_void_block(rig):
     rig.put(b"a", size=3), rig.put(b"b", size=3), rig.put(b"c", 1, size=3)
-    rig.disk.void(0, b"a")
+    rig.disk.invalidate(0, b"a")
     rig.disk.drop(1)
     rig.disk.close()
     files = {file: bytes(rig.device.files[file]) for file in (MARKS, *SEGMENTS)}
@@ -363,7 +363,7 @@ def test_compacting_a_full_ring_keeps_all_in_order(rig, void_each):
     for n in range(1, 100):
         rig.put(b"%d" % n, size=6000)
         if n % void_each == 0:
-            rig.disk.void(0, b"%d" % n)
+            rig.disk.invalidate(0, b"%d" % n)
         if n % 4 == 0:
             rig.disk.flush()
     rig.reopen()

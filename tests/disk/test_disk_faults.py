@@ -61,10 +61,10 @@ class Life:
                 self.disk.write(Block(key, bucket, stamp, len(value)), value, self.now)
             case "void":
                 self.forget([name])
-                self.disk.void(bucket, key)
+                self.disk.invalidate(bucket, key)
             case "range":
                 self.forget((bucket, other) for _, other in KEYS if other[0] == key[0])
-                self.disk.void_range(bucket, key[:1])
+                self.disk.invalidate_range(bucket, key[:1])
             case "drop":
                 self.forget([bucket, *((bucket, other) for _, other in KEYS)])
                 self.disk.drop(bucket)

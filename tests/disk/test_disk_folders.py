@@ -330,7 +330,7 @@ def test_check_compact_and_forget(paths):
     assert (code, checked["corrupt"], checked["blocks"]) == (1, 1, 39)
 
     with opened(paths) as disk:
-        disk.void_range(0, b"3")
+        disk.invalidate_range(0, b"3")
         before = content(disk)
     code, compacted = command("compact", paths)
     assert (code, compacted["taken_bytes"] < checked["taken_bytes"]) == (0, True)
@@ -386,7 +386,7 @@ def test_later_pages_read_no_key_again_and_know_of_changes(paths):
         pages = Pages(disk)
         assert [block.key for block in pages.first(1, [(0, b"")], b"", 0)] == [b"a"]
         reads = disk.figures().read_bytes
-        disk.void(0, b"b")
+        disk.invalidate(0, b"b")
         for key in b"c", b"d":
             disk.write(Block(key, 0, 2, 0), b"", 0)
         assert [block.key for block in pages.first(3, [(0, b"a")], b"", 0)] == [b"c", b"d", b"e"]

@@ -47,8 +47,8 @@ static void write_all(Disk *disk) {
 static void leave_files(void) {
     Disk *disk = p2pkv_disk_open(&options);
     write_all(disk);
-    p2pkv_disk_void_range(disk, 0, &(struct p2pkv_disk_range){(uint8_t[]){0}, NULL, KEY}, 1);
-    p2pkv_disk_void(disk, 1, (uint8_t[]){1}, KEY);
+    p2pkv_disk_invalidate_range(disk, 0, &(struct p2pkv_disk_range){(uint8_t[]){0}, NULL, KEY}, 1);
+    p2pkv_disk_invalidate(disk, 1, (uint8_t[]){1}, KEY);
     left = files;
     p2pkv_disk_close(disk);
 }

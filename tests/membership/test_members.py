@@ -139,9 +139,9 @@ def test_who_does_not_refute_in_time_is_dead(roster: Roster) -> None:
     assert roster.next_due_ns() is None
     roster.suspect(roster.entries[B.node], 0)
     assert roster.next_due_ns() == seconds(2)
-    roster.bury(seconds(24) - 1)
+    roster.declare_dead(seconds(24) - 1)
     assert roster.events == [Suspect(B)]
-    roster.bury(seconds(24))
+    roster.declare_dead(seconds(24))
     assert roster.events == [Suspect(B), Dead(B)]
     assert roster.next_due_ns() is None
 
@@ -149,7 +149,7 @@ def test_who_does_not_refute_in_time_is_dead(roster: Roster) -> None:
 def test_time_that_this_node_was_away_does_not_count(roster: Roster) -> None:
     roster.suspect(roster.entries[B.node], 0)
     roster.excuse(seconds(60))
-    roster.bury(seconds(83))
+    roster.declare_dead(seconds(83))
     assert roster.events == [Suspect(B)]
 
 

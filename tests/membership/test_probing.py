@@ -21,7 +21,7 @@ def roster() -> Roster:
     return roster
 
 
-def bury(roster: Roster, member: Member) -> None:
+def declare_dead(roster: Roster, member: Member) -> None:
     roster.hear(Rumor(member, Status.DEAD, 0), 0)
 
 
@@ -42,7 +42,7 @@ def test_those_that_died_since_the_round_began_are_passed_over(roster: Roster) -
     assert first is not None
     rest = set(OTHERS) - {first.member}
     gone = sorted(rest)[0]
-    bury(roster, gone)
+    declare_dead(roster, gone)
     found = [probing.next_target() for _ in range(2)]
     assert {entry.member for entry in found if entry is not None} == rest - {gone}
 
@@ -50,7 +50,7 @@ def test_those_that_died_since_the_round_began_are_passed_over(roster: Roster) -
 def test_without_others_there_is_no_target(roster: Roster) -> None:
     probing = Probing(roster, random.Random(1))
     for member in OTHERS:
-        bury(roster, member)
+        declare_dead(roster, member)
     assert probing.next_target() is None
 
 

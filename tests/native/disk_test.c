@@ -78,10 +78,10 @@ static void *use(void *argument) {
         } else if (kind < 170) {
             get(kind % BUCKETS, key, kind % BUCKETS == bucket);
         } else if (kind < 180) {
-            p2pkv_disk_void(disk, bucket, keys[key], 2);
+            p2pkv_disk_invalidate(disk, bucket, keys[key], 2);
             own[key] = 0;
         } else if (kind < 190) {
-            p2pkv_disk_void_range(disk, bucket, &(struct p2pkv_disk_range){keys[key], NULL, 1}, -1);
+            p2pkv_disk_invalidate_range(disk, bucket, &(struct p2pkv_disk_range){keys[key], NULL, 1}, -1);
             own[key] = own[key ^ 1] = 0;
         } else if (kind < 199) {
             kind % 2 ? p2pkv_disk_flush(disk) : list(kind % BUCKETS);
@@ -142,7 +142,7 @@ static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, bo
             usleep(1000);
     } else {
         hung = options.marks;
-        p2pkv_disk_void(disk, 0, keys[0], 2);
+        p2pkv_disk_invalidate(disk, 0, keys[0], 2);
     }
     p2pkv_disk_settle(disk);
     assert(p2pkv_disk_figures(disk).error == ETIMEDOUT && p2pkv_disk_is_settled(disk));

@@ -144,7 +144,7 @@ P2PKV_EXPORT uint64_t p2pkv_disk_estimate(struct p2pkv_disk *disk, uint64_t byte
 /* -- voiding: where there is something to void, a few bytes go to the page cache */
 
 /* Whether the key had a block, be it expired. */
-P2PKV_EXPORT bool p2pkv_disk_void(struct p2pkv_disk *disk, uint32_t bucket, const uint8_t *key,
+P2PKV_EXPORT bool p2pkv_disk_invalidate(struct p2pkv_disk *disk, uint32_t bucket, const uint8_t *key,
                                   uint32_t key_length);
 
 /* The keys that start with `prefix`, up to `last` unless that is empty. */
@@ -156,7 +156,7 @@ struct p2pkv_disk_range {
 /* Voids the range's blocks that were begun by now, with stamps up to this, by one mark. Until that
  * is swept, in a second or so, they are still counted. A bucket whose unswept marks exceed a page
  * loses all its blocks if it is opened anew meanwhile, and at once if they exceed 256 KiB. */
-P2PKV_EXPORT void p2pkv_disk_void_range(struct p2pkv_disk *disk, uint32_t bucket,
+P2PKV_EXPORT void p2pkv_disk_invalidate_range(struct p2pkv_disk *disk, uint32_t bucket,
                                         const struct p2pkv_disk_range *range, uint64_t stamp);
 /* Voids all its blocks and zeroes its note, in constant time. */
 P2PKV_EXPORT void p2pkv_disk_drop(struct p2pkv_disk *disk, uint32_t bucket);

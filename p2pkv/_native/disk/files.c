@@ -120,23 +120,23 @@ static void note_synced(Disk *disk, uint64_t asked) {
     pthread_cond_broadcast(&disk->settled);
 }
 
-static void end_burial(Disk *disk) {
-    if (is_on(disk) || (disk->awaits_witness && !disk->buried))
+static void end_tombstone_write(Disk *disk) {
+    if (is_on(disk) || (disk->awaits_witness && !disk->tombstoned))
         return;
-    disk->figures.unrecorded = !disk->buried;
+    disk->figures.unrecorded = !disk->tombstoned;
     note_synced(disk, disk->syncs_asked);
 }
 
 /* Of a disk that is off: syncs its tombstones. */
-void disk_bury(Disk *disk) {
+void disk_write_tombstones(Disk *disk) {
     const int files[] = {disk->options.witness, disk->options.marks};
     for (int i = 0; i < 2; i++) {
         unlock(disk);
         bool taken = write_tombstone(disk, files[i]) && !disk->options.device->sync(files[i]);
         lock(disk);
-        disk->buried |= taken;
+        disk->tombstoned |= taken;
     }
-    end_burial(disk);
+    end_tombstone_write(disk);
 }
 
 void p2pkv_disk_await_witness(Disk *disk, bool awaited) {
@@ -157,8 +157,8 @@ bool p2pkv_disk_await_failure(Disk *disk) {
 
 void p2pkv_disk_witnessed(Disk *disk) {
     lock(disk);
-    disk->buried = !is_on(disk);
-    end_burial(disk);
+    disk->tombstoned = !is_on(disk);
+    end_tombstone_write(disk);
     unlock(disk);
 }
 
@@ -211,7 +211,7 @@ void disk_sync_marks(Disk *disk, uint64_t needed) {
     lock(disk);
     uint64_t asked = disk->syncs_asked;
     if (disk->syncs_done < needed)
-        sync_file(disk, disk->options.marks) ? note_synced(disk, asked) : disk_bury(disk);
+        sync_file(disk, disk->options.marks) ? note_synced(disk, asked) : disk_write_tombstones(disk);
     pthread_mutex_unlock(&disk->sync_lock);
 }
 

@@ -28,7 +28,7 @@ static void visit(Disk *disk, struct p2pkv_block block, const struct p2pkv_disk_
                   struct p2pkv_items *found) {
     lock(disk);
     if (disk_is_covered(disk, &block))
-        disk_void_at(disk, block.position);
+        disk_invalidate_at(disk, block.position);
     bool counts = found != NULL && disk_describe(disk, &block, disk->now);
     unlock(disk);
     if (counts && disk_in_range(range, block.key, block.key_length))
@@ -62,7 +62,7 @@ uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
     for (size_t i = 0; i < n; i++)
         if (footers[i].status == P2PKV_READ_CORRUPT)
             for (uint32_t ordinal = 0; ordinal < disk->shape.segment_blocks; ordinal++)
-                disk->figures.corrupt += disk_void_at(disk, first_position(serials[i]) + ordinal);
+                disk->figures.corrupt += disk_invalidate_at(disk, first_position(serials[i]) + ordinal);
     unlock(disk);
     for (size_t i = 0; i < n; i++) {
         const struct description *at = NULL;
@@ -133,7 +133,7 @@ void disk_sweep_heads(Disk *disk, uint32_t bucket) {
             read->block.bucket = bucket;
             read->block.stamp = entry ? entry->stamp : 0;
             if (!read->block.key_length || disk_is_covered(disk, &read->block))
-                disk_void_at(disk, read->block.position);
+                disk_invalidate_at(disk, read->block.position);
         }
     }
     free(positions);

@@ -165,7 +165,7 @@ void disk_save_bucket(Disk *disk, uint32_t number) {
 }
 
 /* Makes it dirty; whether that is news, and its record was saved. */
-bool disk_soil(Disk *disk, uint32_t number) {
+bool disk_mark_bucket_dirty(Disk *disk, uint32_t number) {
     struct bucket *bucket = &disk->buckets[number];
     bucket->changed_at = disk->now;
     if (bucket->record.dirty || !is_on(disk))

@@ -131,7 +131,7 @@ struct p2pkv_disk {
     uint64_t oldest, writing, next;
     uint64_t now, paced_until, flush_to, flushed_to;
     bool appending, unsynced, has_ends, closing;
-    bool buried;  /* a tombstone is synced */
+    bool tombstoned;  /* a tombstone is synced */
     bool awaits_witness;
     bool crowded; /* a bucket's range marks should be swept at once */
 
@@ -232,7 +232,7 @@ bool disk_sync_segment(Disk *disk, uint64_t serial); /* * */
 void disk_punch(Disk *disk, uint64_t serial); /* * */
 bool disk_sync(Disk *disk, int file); /* * */
 void disk_sync_marks(Disk *disk, uint64_t needed); /* * */
-void disk_bury(Disk *disk); /* * */
+void disk_write_tombstones(Disk *disk); /* * */
 bool disk_check(Disk *disk, int error);
 void *disk_need(Disk *disk, void *memory);
 void *disk_pages(uint64_t bytes); /* - */
@@ -256,7 +256,7 @@ uint32_t disk_live_bits(const Disk *disk, uint64_t position);
 void disk_save_live(Disk *disk, uint64_t position);
 void disk_publish(Disk *disk, uint64_t serial, uint32_t count); /* * */
 void disk_unpublish(Disk *disk, uint64_t serial); /* * */
-bool disk_soil(Disk *disk, uint32_t bucket);
+bool disk_mark_bucket_dirty(Disk *disk, uint32_t bucket);
 void disk_clean(Disk *disk, uint64_t before); /* * */
 
 /* entries.c */
@@ -271,7 +271,7 @@ void disk_give_up(Disk *disk, uint64_t position);
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
 
 /* voids.c */
-bool disk_void_at(Disk *disk, uint64_t position);
+bool disk_invalidate_at(Disk *disk, uint64_t position);
 bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, size_t length); /* - */
 bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block);
 void disk_sweep(Disk *disk); /* * */

@@ -123,7 +123,7 @@ static enum p2pkv_read_status copy(Disk *disk, Read *read, const uint8_t *bytes)
     if (!disk_describe(disk, &read->block, disk->now))
         return P2PKV_READ_GONE;
     disk->figures.read_blocks += whole && read->copy == copy_block;
-    disk->figures.corrupt += !whole && disk_void_at(disk, read->block.position);
+    disk->figures.corrupt += !whole && disk_invalidate_at(disk, read->block.position);
     return whole ? P2PKV_READ_OK : P2PKV_READ_CORRUPT;
 }
 

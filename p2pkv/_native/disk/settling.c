@@ -28,7 +28,7 @@ static bool await_sync(Disk *disk, int naps) {
 static void give_up(Disk *disk) {
     disk_check(disk, ETIMEDOUT);
     if (!await_sync(disk, 1)) {
-        disk->figures.unrecorded = !disk->buried;
+        disk->figures.unrecorded = !disk->tombstoned;
         disk->syncs_done = disk->syncs_asked;
         pthread_cond_broadcast(&disk->settled);
     }
@@ -69,7 +69,7 @@ void *disk_watchdog(void *argument) {
         disk_check(disk, silent > READ_NAPS ? ETIMEDOUT : 0);
     }
     if (!is_on(disk))
-        disk_bury(disk);
+        disk_write_tombstones(disk);
     unlock(disk);
     return NULL;
 }

@@ -38,7 +38,7 @@ static void apply_expiry(Logs *logs, struct log *log, const struct entry *entry,
         return;
     }
     if (!MUTANT(keepend))
-        p2pkv_void(logs->store, &op->key); /* a block's end cannot be changed */
+        p2pkv_invalidate_on_disk(logs->store, &op->key); /* a block's end cannot be changed */
     if (log->terms.leading)
         miss_expiry(logs, log, entry);
 }
@@ -52,7 +52,7 @@ static bool remove_object(void *store, p2pkv_ref ref, const struct p2pkv_key *ke
 static void apply_range(Logs *logs, const struct p2pkv_op *op) {
     struct p2pkv_range range = range_of(op);
     p2pkv_walk(logs->store, &range, remove_object, logs->store);
-    p2pkv_void_prefix(logs->store, &range);
+    p2pkv_invalidate_prefix_on_disk(logs->store, &range);
 }
 
 /* Who pins what, and until when, is for Python to know. */

@@ -273,7 +273,7 @@ bool p2pkv_submit_range(Logs *logs, const struct p2pkv_key *prefix, uint64_t lim
         return false;
     }
     *count += found.count;
-    p2pkv_void_prefix(logs->store, &range); /* as any copy may, so that no turn counts them again */
+    p2pkv_invalidate_prefix_on_disk(logs->store, &range); /* as any copy may, so that no turn counts them again */
     delete_each(log, &found, result);
     return true;
 }

@@ -203,7 +203,7 @@ uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
     note_change(store, &key);
     note_removal(store, &key, reason);
     if (reason == P2PKV_DELETED)
-        p2pkv_void(store, &key);
+        p2pkv_invalidate_on_disk(store, &key);
     return leave(store, id, &key, reason);
 }
 
@@ -258,7 +258,7 @@ enum p2pkv_status p2pkv_delete(Store *store, const struct p2pkv_key *key, enum p
         status = P2PKV_OK;
     }
     if (!MUTANT(keepdeleted))
-        p2pkv_void(store, key);
+        p2pkv_invalidate_on_disk(store, key);
     return status;
 }
 

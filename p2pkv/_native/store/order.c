@@ -145,7 +145,7 @@ bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t 
         }
         id = id ? id : (uint32_t)p2pkv_next(store, range, NULL, 0);
         if (!id || *count >= limit) {
-            p2pkv_void_prefix(store, range);
+            p2pkv_invalidate_prefix_on_disk(store, range);
             return id != 0;
         }
         bool expired = has_expired(store, id, now);

@@ -348,9 +348,9 @@ void p2pkv_tier_take_move(struct p2pkv_store *store, p2pkv_ref ref);
 /* Sets `*flags` if it is, unless that is NULL. */
 bool p2pkv_is_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key, uint32_t *flags,
                       uint64_t now);
-void p2pkv_void(struct p2pkv_store *store, const struct p2pkv_key *key);
+void p2pkv_invalidate_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key);
 /* Also behind the range's `last`, where its next turn would go on. */
-void p2pkv_void_prefix(struct p2pkv_store *store, const struct p2pkv_range *range);
+void p2pkv_invalidate_prefix_on_disk(struct p2pkv_store *store, const struct p2pkv_range *range);
 /* Without the lock, before a write is acknowledged: waits until no power cut undoes a void. */
 void p2pkv_settle(const struct p2pkv_store *store);
 bool p2pkv_is_settled(const struct p2pkv_store *store);

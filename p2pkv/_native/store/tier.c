@@ -50,20 +50,20 @@ bool p2pkv_is_on_disk(const Store *store, const struct p2pkv_key *key, uint32_t 
 
 /* -- voiding */
 
-void p2pkv_void(Store *store, const struct p2pkv_key *key) {
+void p2pkv_invalidate_on_disk(Store *store, const struct p2pkv_key *key) {
     if (!store->tier.disk || !is_open(store, key->bucket))
         return;
-    p2pkv_disk_void(store->tier.disk, key->bucket, key->bytes, key->length);
+    p2pkv_disk_invalidate(store->tier.disk, key->bucket, key->bytes, key->length);
     /* Even without a block: the disk may have given it up since it was sent to a learner. */
     if (!MUTANT(quietvoid))
         note_change(store, key);
 }
 
-void p2pkv_void_prefix(Store *store, const struct p2pkv_range *range) {
+void p2pkv_invalidate_prefix_on_disk(Store *store, const struct p2pkv_range *range) {
     if (!store->tier.disk || !is_open(store, range->bucket) || MUTANT(keeprange))
         return;
     struct p2pkv_disk_range all = {range->prefix, range->prefix, (uint32_t)range->prefix_length, 0};
-    p2pkv_disk_void_range(store->tier.disk, range->bucket, &all, UINT64_MAX);
+    p2pkv_disk_invalidate_range(store->tier.disk, range->bucket, &all, UINT64_MAX);
     note_change(store, &(struct p2pkv_key){range->prefix, 0, range->bucket});
 }
 
@@ -111,7 +111,7 @@ void p2pkv_tier_take_move(Store *store, p2pkv_ref ref) {
 
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
     if (!MUTANT(keepold))
-        p2pkv_void(store, key);
+        p2pkv_invalidate_on_disk(store, key);
     if (is_admitted(store, id, key))
         tier_admit(store, id);
 }

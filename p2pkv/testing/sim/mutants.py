@@ -169,7 +169,7 @@ def voidunwanted() -> list[Patch]:
         follow(self, before, record, now)
         unwanted = self.me.node not in record.assigned and not self._named(record)
         if self.generation and unwanted:
-            self._void(now, lost=False)
+            self._invalidate(now, lost=False)
 
     return [(Replica, "_follow", following)]
 
@@ -430,7 +430,7 @@ def dropunnamed() -> list[Patch]:
         follow(self, before, record, now)
         if self._spared is not None:
             self._spared = None
-            self._void(now, lost=False)
+            self._invalidate(now, lost=False)
 
     return [(Replica, "_follow", following)]
 

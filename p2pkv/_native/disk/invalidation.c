@@ -4,10 +4,10 @@
 
 enum { RANGE_BYTES_MAX = 256 << 10 }; /* of a bucket's marks, which each look-up goes through */
 
-bool disk_void_at(Disk *disk, uint64_t position) {
+bool disk_invalidate_at(Disk *disk, uint64_t position) {
     const struct entry *entry = disk_live_entry(disk, position);
     if (entry != NULL) {
-        disk_soil(disk, entry->bucket);
+        disk_mark_bucket_dirty(disk, entry->bucket);
         disk_give_up(disk, position);
         disk_save_live(disk, position);
         disk->figures.voided++;
@@ -15,10 +15,10 @@ bool disk_void_at(Disk *disk, uint64_t position) {
     return entry;
 }
 
-bool p2pkv_disk_void(Disk *disk, uint32_t bucket, const uint8_t *key, uint32_t key_length) {
+bool p2pkv_disk_invalidate(Disk *disk, uint32_t bucket, const uint8_t *key, uint32_t key_length) {
     lock(disk);
     uint64_t position = disk_lookup(disk, bucket, key, key_length);
-    bool found = position && disk_void_at(disk, position);
+    bool found = position && disk_invalidate_at(disk, position);
     unlock(disk);
     return found;
 }
@@ -26,7 +26,7 @@ bool p2pkv_disk_void(Disk *disk, uint32_t bucket, const uint8_t *key, uint32_t k
 /* -- buckets */
 
 static void save_change(Disk *disk, uint32_t number) {
-    if (!disk_soil(disk, number))
+    if (!disk_mark_bucket_dirty(disk, number))
         disk_save_bucket(disk, number);
 }
 
@@ -109,7 +109,7 @@ uint64_t p2pkv_disk_drop_doubted(Disk *disk, uint32_t number) {
         uint64_t count, *positions = disk_positions(disk, number, &count);
         for (uint64_t i = 0; i < count && is_on(disk); i++)
             if (disk_live_entry(disk, positions[i])->doubted)
-                disk_void_at(disk, positions[i]);
+                disk_invalidate_at(disk, positions[i]);
         free(positions);
     }
     unlock(disk);
@@ -190,7 +190,7 @@ static bool add_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_
     return true;
 }
 
-void p2pkv_disk_void_range(Disk *disk, uint32_t number, const struct p2pkv_disk_range *range,
+void p2pkv_disk_invalidate_range(Disk *disk, uint32_t number, const struct p2pkv_disk_range *range,
                            uint64_t stamp) {
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
