@@ -256,18 +256,18 @@ class Disk:
         told = [lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)) for bucket in buckets]
         return sum(one.blocks for one in told), sum(one.bytes for one in told if one.blocks)
 
-    def doubt(self, bucket: int) -> None:
+    def mark_unverified(self, bucket: int) -> None:
         """Hides the blocks that it has now."""
-        lib.p2pkv_disk_doubt(self._disk, self._checked(bucket))
+        lib.p2pkv_disk_mark_unverified(self._disk, self._checked(bucket))
 
     def confirm(self, bucket: int, key: bytes, stamp: int) -> bool:
         """Whether there is such a block, without an end. It is shown again."""
         block = ffi.new("struct p2pkv_block *", self._fields(Block(key, bucket, stamp, 0)))
         return bool(lib.p2pkv_disk_confirm(self._disk, block))
 
-    def drop_doubted(self, bucket: int) -> int:
+    def drop_unverified(self, bucket: int) -> int:
         """Voids what is still hidden, and returns how many blocks that were."""
-        return int(lib.p2pkv_disk_drop_doubted(self._disk, self._checked(bucket)))
+        return int(lib.p2pkv_disk_drop_unverified(self._disk, self._checked(bucket)))
 
     def blocks(
         self, buckets: Iterable[int] | None, now: int, prefix: bytes = b"", last: bytes = b""

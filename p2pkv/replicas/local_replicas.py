@@ -114,9 +114,9 @@ class Replicas:
         self._member_of = member_of
         self._may_grant = may_grant
         self._out: list[Instruction] = []
-        self._uncommitted: dict[Member, dict[int, int]] = {}
+        self._commit_sent: dict[Member, dict[int, int]] = {}
         """By member and bucket what it was told last to be committed."""
-        self._doubtful: dict[Member, dict[int, int]] = {}
+        self._commit_unacked: dict[Member, dict[int, int]] = {}
         """By member and bucket since when it is being told so; until it answers a beacon."""
         self._heard: dict[Member, int] = {}
         self._buckets_by_peer = BucketsByPeer()
@@ -319,7 +319,7 @@ class Replicas:
 
     def _confirmed(self, replica: Replica, sender: Member, ack: NewEpochAck, now: int) -> None:
         replica.take_new_epoch_ack(sender, ack, now)
-        self._uncommitted.get(sender, {}).pop(ack.bucket, None)
+        self._commit_sent.get(sender, {}).pop(ack.bucket, None)
         self._informed.discard(sender)
         self._follow_up(replica)
 
@@ -330,7 +330,7 @@ class Replicas:
         self.unanswered.discard(sender)
         if grant.refused:
             self._informed.discard(sender)
-        doubtful = self._doubtful.get(sender)
+        doubtful = self._commit_unacked.get(sender)
         if doubtful:
             for bucket in [b for b, since in doubtful.items() if since <= grant.sent_ns]:
                 del doubtful[bucket]
@@ -425,15 +425,15 @@ class Replicas:
                 self.talks.setdefault(member, []).append(self.leases.beacon(member, claims, now))
             if member not in self._informed:
                 self._tell_commits(member, claims, self._committed, now)
-                if not self._doubtful.get(member) and self._grants_all_until(member):
+                if not self._commit_unacked.get(member) and self._grants_all_until(member):
                     self._informed.add(member)
 
     def _tell_commits(
         self, member: Member, claims: Mapping[int, int], committed: Sequence[int], now: int
     ) -> None:
         """What has been committed since ``member`` was last told, and may not have heard."""
-        told = self._uncommitted.setdefault(member, {})
-        doubtful = self._doubtful.setdefault(member, {})
+        told = self._commit_sent.setdefault(member, {})
+        doubtful = self._commit_unacked.setdefault(member, {})
         for bucket, epoch in claims.items():
             applied = committed[bucket]
             if told.get(bucket) != applied:
@@ -486,7 +486,7 @@ class Replicas:
     def copy_done(self, bucket: int, session: SyncSession, now: int) -> None:
         replica = self.by_bucket[bucket]
         if replica.copying is not None:
-            self._uncommitted.get(replica.copying.member, {}).pop(bucket, None)
+            self._commit_sent.get(replica.copying.member, {}).pop(bucket, None)
             self._informed.discard(replica.copying.member)
         replica.copy_done(session, now)
         self._copying.discard(bucket)
@@ -548,14 +548,14 @@ class Replicas:
     @property
     def remembered(self) -> set[Member]:
         """Members of whom something is kept."""
-        return {*self._heard, *self._uncommitted, *self.dead, *self.leases.members}
+        return {*self._heard, *self._commit_sent, *self.dead, *self.leases.members}
 
     def forget(self, members: Collection[Member]) -> None:
         """They will not come back under these names."""
         for member in members:
             self._heard.pop(member, None)
-            self._uncommitted.pop(member, None)
-            self._doubtful.pop(member, None)
+            self._commit_sent.pop(member, None)
+            self._commit_unacked.pop(member, None)
             self.dead.discard(member)
             self._suspected.pop(member, None)
             self._informed.discard(member)

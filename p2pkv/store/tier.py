@@ -112,7 +112,7 @@ class Tier:
         if recovery.is_heir(disk.note(bucket), epoch):
             self.recovered += disk.count(bucket)
         elif not epoch:
-            disk.doubt(bucket)
+            disk.mark_unverified(bucket)
         else:
             self._drop(bucket)
         self.note_epoch(bucket, epoch)
@@ -126,7 +126,7 @@ class Tier:
         self.recovered += self.disk.confirm(bucket, key, stamp)
 
     def learned(self, bucket: int) -> None:
-        self.outdated += self.disk.drop_doubted(bucket)
+        self.outdated += self.disk.drop_unverified(bucket)
 
     def _drop(self, bucket: int) -> None:
         self.outdated += self.disk.count(bucket)

@@ -220,12 +220,12 @@ def test_the_same_range_again_takes_no_other_mark(rig):
 def test_of_a_doubted_bucket_stays_what_is_confirmed_or_new(rig):
     rig.put(b"a"), rig.put(b"b"), rig.put(b"c", expires_at=SECOND), rig.put(b"e", 1)
     rig.disk.set_note(1, b"note")
-    rig.disk.doubt(0), rig.disk.doubt(1)
+    rig.disk.mark_unverified(0), rig.disk.mark_unverified(1)
     rig.put(b"d")
     assert (rig.keys(), rig.disk.count(0)) == ([b"d"], 1)
     told = [(b"a", 1), (b"b", 2), (b"c", 1), (b"x", 1)]
     assert [rig.disk.confirm(0, *one) for one in told] == [True, False, False, False]
-    rig.disk.drop_doubted(0), rig.disk.drop_doubted(1)
+    rig.disk.drop_unverified(0), rig.disk.drop_unverified(1)
     rig.reopen()
     assert (rig.keys(), rig.disk.note(1)[:5]) == ([b"a", b"d"], b"note\0")
 

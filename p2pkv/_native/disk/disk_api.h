@@ -191,11 +191,11 @@ P2PKV_EXPORT void p2pkv_disk_set_note(struct p2pkv_disk *disk, uint32_t bucket,
 
 /* Hides the blocks that it has now: they are voided, but not found, counted or listed. An opening
  * knows nothing of this. */
-P2PKV_EXPORT void p2pkv_disk_doubt(struct p2pkv_disk *disk, uint32_t bucket);
+P2PKV_EXPORT void p2pkv_disk_mark_unverified(struct p2pkv_disk *disk, uint32_t bucket);
 /* Given key, bucket and stamp: whether there is such a block, without an end. It is shown again. */
 P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
 /* Returns how many blocks it has voided. */
-P2PKV_EXPORT uint64_t p2pkv_disk_drop_doubted(struct p2pkv_disk *disk, uint32_t bucket);
+P2PKV_EXPORT uint64_t p2pkv_disk_drop_unverified(struct p2pkv_disk *disk, uint32_t bucket);
 
 /* MessagePack, to be freed. No bytes: there was no memory, and the disk is off. */
 struct p2pkv_disk_listing {

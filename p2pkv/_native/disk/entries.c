@@ -164,7 +164,7 @@ void disk_unlink(Disk *disk, uint64_t position) {
     *from = entry->next;
     entry->live = false;
     bucket->blocks--;
-    bucket->doubted -= entry->doubted;
+    bucket->unverified -= entry->unverified;
     bucket->bytes -= entry->size;
 }
 
@@ -195,7 +195,7 @@ uint64_t p2pkv_disk_take_gone(Disk *disk, uint64_t *ring, uint64_t at) {
 /* Given key and position, fills in the rest; whether it may be served. */
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now) {
     const struct entry *entry = disk_live_entry(disk, block->position);
-    if (entry == NULL || entry->doubted)
+    if (entry == NULL || entry->unverified)
         return false;
     uint64_t ends = entry->ends * MILLISECOND;
     block->bucket = entry->bucket;

@@ -64,7 +64,7 @@ struct p2pkv_disk_bucket p2pkv_disk_bucket(Disk *disk, uint32_t number) {
     struct p2pkv_disk_bucket told = {0};
     lock(disk);
     if (is_on(disk)) {
-        told = (struct p2pkv_disk_bucket){bucket->blocks - bucket->doubted, bucket->bytes};
+        told = (struct p2pkv_disk_bucket){bucket->blocks - bucket->unverified, bucket->bytes};
         memcpy(told.note, bucket->record.note, sizeof told.note);
     }
     unlock(disk);
@@ -73,12 +73,12 @@ struct p2pkv_disk_bucket p2pkv_disk_bucket(Disk *disk, uint32_t number) {
 
 /* -- doubts */
 
-void p2pkv_disk_doubt(Disk *disk, uint32_t number) {
+void p2pkv_disk_mark_unverified(Disk *disk, uint32_t number) {
     lock(disk);
     uint64_t count, *positions = disk_positions(disk, number, &count);
     for (uint64_t i = 0; i < count; i++)
-        disk_live_entry(disk, positions[i])->doubted = true;
-    disk->buckets[number].doubted = count;
+        disk_live_entry(disk, positions[i])->unverified = true;
+    disk->buckets[number].unverified = count;
     unlock(disk);
     free(positions);
 }
@@ -91,29 +91,29 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     bool same =
         entry && entry->stamp == block->stamp && !entry->ends && !disk_is_covered(disk, &old);
     if (same) {
-        disk->buckets[block->bucket].doubted -= entry->doubted;
-        entry->doubted = false;
+        disk->buckets[block->bucket].unverified -= entry->unverified;
+        entry->unverified = false;
     }
     unlock(disk);
     return same;
 }
 
-uint64_t p2pkv_disk_drop_doubted(Disk *disk, uint32_t number) {
+uint64_t p2pkv_disk_drop_unverified(Disk *disk, uint32_t number) {
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
-    uint64_t doubted = bucket->doubted;
-    if (doubted && doubted == bucket->blocks) {
+    uint64_t unverified = bucket->unverified;
+    if (unverified && unverified == bucket->blocks) {
         empty(disk, bucket);
         save_change(disk, number);
-    } else if (doubted) {
+    } else if (unverified) {
         uint64_t count, *positions = disk_positions(disk, number, &count);
         for (uint64_t i = 0; i < count && is_on(disk); i++)
-            if (disk_live_entry(disk, positions[i])->doubted)
+            if (disk_live_entry(disk, positions[i])->unverified)
                 disk_invalidate_at(disk, positions[i]);
         free(positions);
     }
     unlock(disk);
-    return doubted;
+    return unverified;
 }
 
 /* -- ranges */
@@ -209,14 +209,14 @@ void p2pkv_disk_invalidate_range(Disk *disk, uint32_t number, const struct p2pkv
  * of the whole disk or from the heads of these buckets' blocks, whichever is less. */
 void disk_sweep(Disk *disk) {
     uint8_t *wanted = disk_need(disk, malloc(disk->shape.buckets));
-    uint64_t cursor = 0, end = disk->next, blocks = 0, doubted = 0;
+    uint64_t cursor = 0, end = disk->next, blocks = 0, unverified = 0;
     for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk); i++) {
         disk->buckets[i].sweeping = disk->buckets[i].record.range_bytes;
         cursor |= wanted[i] = disk->buckets[i].sweeping > 0;
         blocks += wanted[i] * disk->buckets[i].blocks;
-        doubted += wanted[i] * disk->buckets[i].doubted;
+        unverified += wanted[i] * disk->buckets[i].unverified;
     }
-    if (doubted || disk_prefers_footers(disk, blocks)) {
+    if (unverified || disk_prefers_footers(disk, blocks)) {
         while (cursor && cursor < end && !disk->closing)
             cursor = disk_walk(disk, wanted, cursor, NULL, NULL);
     } else {

@@ -108,7 +108,7 @@ static void read_heads(Disk *disk, const uint64_t *positions, size_t n, struct h
         Read *read = &heads->reads[i];
         *read = (Read){{heads->keys[i], .position = positions[i]}, heads->keys[i],
                        .copy = copy_key};
-        if (entry != NULL && !entry->doubted) {
+        if (entry != NULL && !entry->unverified) {
             read->offset = entry->line * LINE;
             read->length = value_offset(P2PKV_KEY_MAX); /* the footer's page follows at least */
         }

@@ -85,7 +85,7 @@ struct __attribute__((packed)) range_mark {
 
 struct entry {
     uint64_t hash, stamp;
-    uint64_t ends : 45, live : 1, filled : 1, doubted : 1, flags : 16;
+    uint64_t ends : 45, live : 1, filled : 1, unverified : 1, flags : 16;
     uint64_t size : 27, line : 21, bucket : 16;
     uint32_t more_hash, next;
 };
@@ -108,7 +108,7 @@ struct bucket {
     uint8_t *ranges;
     uint32_t *chains, chain_count;
     uint32_t sweeping; /* bytes of ranges that the sweep under way will do away with */
-    uint64_t blocks, doubted, bytes, changed_at;
+    uint64_t blocks, unverified, bytes, changed_at;
     uint64_t *loss; /* If the opening drops this bucket, it counts the blocks here. */
 };
 

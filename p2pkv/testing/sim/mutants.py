@@ -207,7 +207,7 @@ def commitonce() -> list[Patch]:
     tell = Replicas._tell_commits
 
     def telling(self: Any, member: Any, *rest: Any) -> None:
-        self._doubtful.pop(member, None)
+        self._commit_unacked.pop(member, None)
         tell(self, member, *rest)
 
     return [(Replicas, "_tell_commits", telling)]
@@ -556,7 +556,7 @@ def nodoubt() -> list[Patch]:
 
 @mutant("what was not offered to a learner stays on its disk, for the next life to find")
 def keepdoubted() -> list[Patch]:
-    return [(Disk, "drop_doubted", lambda self, bucket: 0)]
+    return [(Disk, "drop_unverified", lambda self, bucket: 0)]
 
 
 @mutant("writes are acknowledged before the dirty bit is synced")
