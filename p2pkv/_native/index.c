@@ -31,7 +31,7 @@ struct p2pkv_layout p2pkv_layout_for(uint32_t buckets, uint32_t entries, uint32_
     layout.cells_at = append(&layout, cells * sizeof(struct p2pkv_cell));
     append(&layout, -layout.bytes % PAGE_MAX);
     layout.counts_at = append(&layout, sizeof(struct p2pkv_counts));
-    layout.marks_at = append(&layout, entries * sizeof(uint16_t));
+    layout.reference_bits_at = append(&layout, entries * sizeof(uint16_t));
     return layout;
 }
 

@@ -61,7 +61,7 @@ struct p2pkv_value_header {
 /* How much an index can hold, and where its parts begin. Pages are taken as it fills. */
 struct p2pkv_layout {
     uint64_t buckets, entries, cells;
-    uint64_t serving_deadlines_at, chains_at, entries_at, cells_at, counts_at, marks_at, bytes;
+    uint64_t serving_deadlines_at, chains_at, entries_at, cells_at, counts_at, reference_bits_at, bytes;
 };
 
 struct p2pkv_index {
@@ -184,7 +184,7 @@ static inline uint16_t p2pkv_second(uint64_t now) {
 
 /* Notes a use for eviction; whether it is the first in this second. */
 static inline bool p2pkv_index_mark(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
-    _Atomic uint16_t *mark = &p2pkv_marks(index)[entry];
+    _Atomic uint16_t *mark = &p2pkv_reference_bits(index)[entry];
     /* Looked at first, so that a hot line of cache is not passed around. */
     if (atomic_load_explicit(mark, memory_order_relaxed) == p2pkv_second(now))
         return false;
@@ -204,7 +204,7 @@ static inline bool p2pkv_is_sampled(const struct p2pkv_index *index, uint32_t en
 /* Notes a read, also for the miss-ratio curve: once a second, so no hot key floods the ring. */
 static inline void p2pkv_note_read(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
     if (p2pkv_is_hot_copy(index, entry)) { /* its mark counts reads */
-        atomic_fetch_add_explicit(&p2pkv_marks(index)[entry], 1, memory_order_relaxed);
+        atomic_fetch_add_explicit(&p2pkv_reference_bits(index)[entry], 1, memory_order_relaxed);
     } else if (p2pkv_index_mark(index, entry, now) && p2pkv_is_sampled(index, entry)) {
         struct p2pkv_counts *counts = p2pkv_counts(index);
         uint32_t at = atomic_fetch_add_explicit(&counts->noted, 1, memory_order_relaxed);

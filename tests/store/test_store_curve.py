@@ -112,9 +112,9 @@ def test_the_sample_grows_again_after_a_flood(kv):
 def test_garbage_in_the_readers_part_of_the_index_does_no_harm(kv):
     chance, (offset, size) = Random(1), kv.arena.index_place
     with mmap.mmap(kv.arena.fd, size, offset=offset) as index:
-        counts_at, marks_at = struct.unpack_from("2Q", index, 72)
+        counts_at, reference_bits_at = struct.unpack_from("2Q", index, 72)
         for _ in range(10):
-            index[counts_at:marks_at] = chance.randbytes(marks_at - counts_at)
-            struct.pack_into("2000I", index, marks_at - 8000, *range(2000))
+            index[counts_at:reference_bits_at] = chance.randbytes(reference_bits_at - counts_at)
+            struct.pack_into("2000I", index, reference_bits_at - 8000, *range(2000))
             put(kv, keys(2))
             assert rates(kv, 1) == [0]

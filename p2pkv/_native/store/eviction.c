@@ -43,7 +43,7 @@ void ring_remove(Store *store, enum ring ring, uint32_t id) {
 }
 
 static bool take_mark(Store *store, uint32_t id, uint64_t now) {
-    _Atomic uint16_t *mark = &p2pkv_marks(store->index)[id];
+    _Atomic uint16_t *mark = &p2pkv_reference_bits(store->index)[id];
     uint16_t read = atomic_load_explicit(mark, memory_order_relaxed);
     if (!read)
         return false;
@@ -148,7 +148,7 @@ static bool is_young(const Store *store, uint32_t id) {
 
 bool p2pkv_is_warm(const Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
-    return id && (atomic_load_explicit(&p2pkv_marks(store->index)[id], memory_order_relaxed) ||
+    return id && (atomic_load_explicit(&p2pkv_reference_bits(store->index)[id], memory_order_relaxed) ||
                   is_young(store, id));
 }
 

@@ -42,7 +42,7 @@ uint16_t hot_renew(Store *store, uint32_t id, uint64_t until) {
         change_end(chain);
         *gate = UINT64_MAX;
     }
-    return atomic_exchange(&p2pkv_marks(store->index)[id], 0);
+    return atomic_exchange(&p2pkv_reference_bits(store->index)[id], 0);
 }
 
 /* -- as a primary */

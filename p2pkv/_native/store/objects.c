@@ -306,7 +306,7 @@ static void note_age(Store *store, uint32_t id, uint64_t now) {
     store->records[id].quarter = store->quarter % 32;
     header_of(store, id)->written_at = store->now = now;
     store->records[id].written = p2pkv_second(now);
-    atomic_store_explicit(&p2pkv_marks(store->index)[id], 0, memory_order_relaxed);
+    atomic_store_explicit(&p2pkv_reference_bits(store->index)[id], 0, memory_order_relaxed);
     store->reported[id] = 0;
 }
 
@@ -409,7 +409,7 @@ void p2pkv_use(Store *store, p2pkv_ref ref, uint64_t now) {
 
 /* As of a second ago, since the curve hears only of the first mark in each second. */
 void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
-    if (ref && p2pkv_marks(store->index)[(uint32_t)ref] != p2pkv_second(now))
+    if (ref && p2pkv_reference_bits(store->index)[(uint32_t)ref] != p2pkv_second(now))
         p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);
 }
 

@@ -309,7 +309,7 @@ METHOD(history) {
     const struct departure *gone = departure_of(store, &key);
     uint32_t id = table_find(store, &key);
     if (id) {
-        uint16_t mark = p2pkv_marks(store->index)[id];
+        uint16_t mark = p2pkv_reference_bits(store->index)[id];
         const uint64_t ago[] = {second - min(second, header_of(store, id)->written_at / SECOND),
                                 (p2pkv_second(now) + UINT16_MAX - mark) % UINT16_MAX};
         p2pkv_add_uints(&c->out, ago, mark ? 2 : 1);

@@ -36,7 +36,7 @@ static bool grow_numbers(Store *store, uint64_t more) {
     uint32_t from = store->numbers.backed, to = (uint32_t)min(from + more, layout->entries);
     if (to == from || !take_pages(store, layout->chains_at, sizeof(struct p2pkv_chain), from, to) ||
         !take_pages(store, layout->entries_at, sizeof(struct p2pkv_entry), from, to) ||
-        !take_pages(store, layout->marks_at, sizeof(uint16_t), from, to))
+        !take_pages(store, layout->reference_bits_at, sizeof(uint16_t), from, to))
         return false;
     store->numbers.backed = to;
     store->numbers.spare += to - from;

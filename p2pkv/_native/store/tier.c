@@ -122,7 +122,7 @@ void tier_sweep(Store *store, uint64_t steps) {
     for (steps = tier->options.ghosts ? min(steps, store->numbers.used) : 0; steps > 0; steps--) {
         uint32_t id = tier->swept = (tier->swept + 1) % store->numbers.used;
         const struct record *record = &store->records[id];
-        if (p2pkv_marks(store->index)[id] && record->state == COMMITTED &&
+        if (p2pkv_reference_bits(store->index)[id] && record->state == COMMITTED &&
             !(record->flags & ADMITTED))
             tier_admit(store, id);
     }

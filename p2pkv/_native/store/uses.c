@@ -15,7 +15,7 @@ enum {
 };
 
 static uint16_t mark_of(const Store *store, uint32_t id) {
-    return atomic_load_explicit(&p2pkv_marks(store->index)[id], memory_order_relaxed);
+    return atomic_load_explicit(&p2pkv_reference_bits(store->index)[id], memory_order_relaxed);
 }
 
 void uses_note_cleared(Store *store, uint32_t id, uint16_t mark) {
