@@ -14,7 +14,7 @@ from p2pkv.commands.output import FAILED, MISS, Failure, print_json, say
 from p2pkv.commands.parameters import LIMIT, Json, Limit, number, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded, Indeterminate, Unreachable
-from p2pkv.monitoring.words import counted
+from p2pkv.monitoring.formatting import counted
 from p2pkv.placement.records import View
 from p2pkv.types import Member, NodeId
 

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from p2pkv import errors
-from p2pkv.monitoring.words import printable
-from p2pkv.monitoring.words import size as size
+from p2pkv.monitoring.formatting import printable
+from p2pkv.monitoring.formatting import size as size
 
 OK = 0
 FAILED = 1

@@ -16,9 +16,9 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from p2pkv.commands.tables import FittedTable
+from p2pkv.monitoring.formatting import printable, size
 from p2pkv.monitoring.overview import Overview, disk_in_words
 from p2pkv.monitoring.reports import Engine
-from p2pkv.monitoring.words import printable, size
 
 _STYLES = {"ok": "green", "warning": "yellow", "error": "red"}
 _NODES = ("node", "state", "memory", "", "buckets", "busy", "gets/s", "puts/s", "version")

@@ -13,7 +13,7 @@ from p2pkv.commands.data import Hex, Key, key_names, parse_key
 from p2pkv.commands.output import MISS, OK, UNREACHABLE, Failure, print_json, print_line, progress
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
-from p2pkv.monitoring.words import duration, size
+from p2pkv.monitoring.formatting import duration, size
 from p2pkv.types import BucketId
 
 if TYPE_CHECKING:

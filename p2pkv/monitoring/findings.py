@@ -12,9 +12,9 @@ from statistics import median
 
 import msgspec
 
+from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import Said
-from p2pkv.monitoring.words import OTHER_KEY, counted, duration, listed, size
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
 from p2pkv.placement.provisional import provisional_base

@@ -9,8 +9,8 @@ import threading
 from datetime import UTC, datetime
 from typing import Any
 
+from p2pkv.monitoring.formatting import printable
 from p2pkv.monitoring.reports import Event
-from p2pkv.monitoring.words import printable
 
 log = logging.getLogger("p2pkv.events")
 

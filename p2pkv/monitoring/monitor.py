@@ -16,8 +16,8 @@ from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.membership import members
 from p2pkv.membership.rhythm import Pause
 from p2pkv.monitoring import logs
-from p2pkv.monitoring.chronicle import Chronicle, News
 from p2pkv.monitoring.engines import Engines
+from p2pkv.monitoring.event_log import EventLog, News
 from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
@@ -49,7 +49,7 @@ class Monitor:
         self._parts = parts
         self._url = url
         self._me, self._view = parts.cluster_view.me, parts.cluster_view.view
-        self._chronicle = Chronicle(self._me, self._view, parts.listeners.gossip.is_refused_by)
+        self._event_log = EventLog(self._me, self._view, parts.listeners.gossip.is_refused_by)
         self._engines = Engines()
         self._poller = Poller(driver, POLL_TIMEOUT_S)
         self._start_time = time.time()
@@ -58,7 +58,7 @@ class Monitor:
         parts.detector.subscribe(self.hear)
 
     def hear(self, news: News | members.Event) -> None:
-        self._chronicle.hear(news, clock.monotonic())
+        self._event_log.hear(news, clock.monotonic())
 
     async def run(self, pause: Pause) -> None:
         """Keep the chronicle and the rates, until cancelled."""
@@ -72,7 +72,7 @@ class Monitor:
     async def _tick(self, now: int) -> None:
         if now - self._samples[-1][0] >= clock.SECOND_NS:
             self._samples.append((now, self._activity()))
-        events = self._chronicle.tick(
+        events = self._event_log.tick(
             now,
             time.time(),
             etcd_lost=self._is_without_etcd(now),
@@ -148,7 +148,7 @@ class Monitor:
         return {name: max(0, last[name] - first[name]) / seconds for name in last}
 
     def stats(self) -> wire.NodeStats:
-        now, counts = clock.monotonic(), self._chronicle.counts
+        now, counts = clock.monotonic(), self._event_log.counts
         stats = self._parts.collect(now)
         stats.labels["http"] = self._url
         stats.figures.update(
@@ -156,8 +156,8 @@ class Monitor:
             buckets_reset_total=counts["bucket_reset"],
             buckets_moved_total=counts["bucket_moved"],
             fences_total=counts["fenced"],
-            fenced_s_total=self._chronicle.spent_s("fenced", now),
-            etcd_lost_s_total=self._chronicle.spent_s("etcd_lost", now),
+            fenced_s_total=self._event_log.spent_s("fenced", now),
+            etcd_lost_s_total=self._event_log.spent_s("etcd_lost", now),
         )
         return stats
 
@@ -194,7 +194,7 @@ class Monitor:
     def _on_inspect(
         self, session: Session, body: wire.Inspect, frames: Frames, now: int
     ) -> Response:
-        chronicle, arena = self._chronicle, self._parts.store.arena
+        event_log, arena = self._event_log, self._parts.store.arena
         shm, without_etcd = os.fstatvfs(arena.fd), self._is_without_etcd(now)
         probed = [e for e in self._parts.detector.entries() if e.status in members.PRESENT]
         report = Report(
@@ -210,11 +210,11 @@ class Monitor:
             shm_device=os.fstat(arena.fd).st_dev,
             engines=self._engines.busiest(now),
             curve=self._parts.store.curve(now),
-            dead=chronicle.dead,
-            settled_per_s=chronicle.settled_per_s(now),
-            moves_queued=self._parts.planner.queued() if chronicle.is_moving else 0,
-            events=list(chronicle.events),
-            own_events=list(chronicle.own_events),
+            dead=event_log.dead,
+            settled_per_s=event_log.settled_per_s(now),
+            moves_queued=self._parts.planner.queued() if event_log.is_moving else 0,
+            events=list(event_log.events),
+            own_events=list(event_log.own_events),
             view=self._view if body.records else None,
         )
         return _document(report)
@@ -222,7 +222,7 @@ class Monitor:
     def _on_trace(self, session: Session, body: wire.Trace, frames: Frames, now: int) -> Response:
         store = self._parts.store
         bucket = ring.bucket_of(body.key, self._parts.cluster_view.bucket_count)
-        trace = Trace(events=self._chronicle.of_bucket(bucket))
+        trace = Trace(events=self._event_log.of_bucket(bucket))
         if found := store.find(bucket, body.key, now):
             trace.bytes = found.size
             trace.options = [name for name, flag in _OPTIONS.items() if found.flags & flag]

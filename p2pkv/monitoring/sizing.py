@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator
 
 import msgspec
 
+from p2pkv.monitoring.formatting import listed, size
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.reports import Said
-from p2pkv.monitoring.words import listed, size
 from p2pkv.store.curve import PRESENT, STEPS, Curve
 
 SAMPLES_MIN = 1000

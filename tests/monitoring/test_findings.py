@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from p2pkv.clock import seconds
 from p2pkv.membership.members import Alive, Dead, Left, Suspect
-from p2pkv.monitoring.chronicle import Chronicle
 from p2pkv.monitoring.engines import KEPT_MAX, Engines
+from p2pkv.monitoring.event_log import EventLog
 from p2pkv.monitoring.findings import findings, slow_etcd
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import disk_in_words, overview
@@ -157,64 +157,64 @@ def test_moves_that_are_not_assigned_yet_are_known():
 
 
 @pytest.fixture
-def chronicle():
-    made = Chronicle(Member("c", 1), a_view())
+def event_log():
+    made = EventLog(Member("c", 1), a_view())
     assert told(made, 0) == ["c joined"]
     return made
 
 
-def told(chronicle, at_s, *news, **conditions):
+def told(event_log, at_s, *news, **conditions):
     for one in news:
-        chronicle.hear(one, seconds(at_s))
-    return [event.message for event in chronicle.tick(seconds(at_s), at_s, **conditions)]
+        event_log.hear(one, seconds(at_s))
+    return [event.message for event in event_log.tick(seconds(at_s), at_s, **conditions)]
 
 
-def test_a_death_is_one_event_and_the_healing_another(chronicle):
-    assert told(chronicle, 1, Suspect(B)) == ["b does not answer"]
+def test_a_death_is_one_event_and_the_healing_another(event_log):
+    assert told(event_log, 1, Suspect(B)) == ["b does not answer"]
     failover = {0: record("a", "ab"), 1: record("c", "bc", epoch=2)}
-    assert told(chronicle, 1.4, failover)[0] == "bucket 1 failed over from b@1 to c@1"
-    assert told(chronicle, 2, failover) == []
-    told(chronicle, 5, Dead(B))
-    told(chronicle, 10, {0: record("a", "ac"), 1: record("c", epoch=2)})
-    told(chronicle, 11, {0: record("ac")})
-    assert chronicle.settled_per_s(seconds(13)) == 0.5
-    told(chronicle, 13, {1: record("ca", epoch=2)})
-    assert [event.message for event in chronicle.events][1:] == [
+    assert told(event_log, 1.4, failover)[0] == "bucket 1 failed over from b@1 to c@1"
+    assert told(event_log, 2, failover) == []
+    told(event_log, 5, Dead(B))
+    told(event_log, 10, {0: record("a", "ac"), 1: record("c", epoch=2)})
+    told(event_log, 11, {0: record("ac")})
+    assert event_log.settled_per_s(seconds(13)) == 0.5
+    told(event_log, 13, {1: record("ca", epoch=2)})
+    assert [event.message for event in event_log.events][1:] == [
         "b died; its 1 bucket was served again after 0.4 s",
         "healed: all buckets are served and have their copies, 12 s after the failure",
     ]
-    assert chronicle.dead == [B]
-    told(chronicle, 4000)
-    assert chronicle.dead == []
+    assert event_log.dead == [B]
+    told(event_log, 4000)
+    assert event_log.dead == []
 
 
-def test_balancing_pushes_no_event_out(chronicle):
+def test_balancing_pushes_no_event_out(event_log):
     for turn in range(50):
         old, new = ("ab", "ba") if turn % 2 == 0 else ("ba", "ab")
-        told(chronicle, 10 * turn, {0: record(old, new)}, {0: record(new)})
-        assert told(chronicle, 10 * turn + 5) == ["1 move of a bucket has ended"]
-    kept = [event.message for event in chronicle.events]
+        told(event_log, 10 * turn, {0: record(old, new)}, {0: record(new)})
+        assert told(event_log, 10 * turn + 5) == ["1 move of a bucket has ended"]
+    kept = [event.message for event in event_log.events]
     assert kept == ["c joined", "50 moves of buckets have ended"]
 
 
-def test_nothing_is_healed_while_copies_lack(chronicle):
-    told(chronicle, 1, Dead(B), {0: record("a"), 1: record("c", epoch=2)})
-    assert not chronicle.counts["healed"]
+def test_nothing_is_healed_while_copies_lack(event_log):
+    told(event_log, 1, Dead(B), {0: record("a"), 1: record("c", epoch=2)})
+    assert not event_log.counts["healed"]
 
 
-def test_who_leaves_or_comes_back_is_not_dead(chronicle):
-    assert told(chronicle, 1, Suspect(B), Alive(B)) == []
-    told(chronicle, 2, Dead(B))
-    assert told(chronicle, 62, Alive(B)) == ["b answers again after 60 s"]
-    assert told(chronicle, 63, Suspect(B), Left(B)) == ["b left"]
-    assert chronicle.dead == []
+def test_who_leaves_or_comes_back_is_not_dead(event_log):
+    assert told(event_log, 1, Suspect(B), Alive(B)) == []
+    told(event_log, 2, Dead(B))
+    assert told(event_log, 62, Alive(B)) == ["b answers again after 60 s"]
+    assert told(event_log, 63, Suspect(B), Left(B)) == ["b left"]
+    assert event_log.dead == []
 
 
-def test_the_time_of_a_condition_adds_up(chronicle):
-    assert told(chronicle, 1, fenced=True) == ["c is fenced"]
-    assert told(chronicle, 3, fenced=False) == ["c serves again after 2 s"]
-    told(chronicle, 10, fenced=True)
-    assert chronicle.spent_s("fenced", seconds(11)) == 3
+def test_the_time_of_a_condition_adds_up(event_log):
+    assert told(event_log, 1, fenced=True) == ["c is fenced"]
+    assert told(event_log, 3, fenced=False) == ["c serves again after 2 s"]
+    told(event_log, 10, fenced=True)
+    assert event_log.spent_s("fenced", seconds(11)) == 3
 
 
 def test_the_engines_that_are_busy_now_are_shown():

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.membership import members
+from p2pkv.monitoring.formatting import OTHER_KEY, counted, duration, listed
 from p2pkv.monitoring.observation import unsettled
 from p2pkv.monitoring.reports import Event
-from p2pkv.monitoring.words import OTHER_KEY, counted, duration, listed
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import BucketRecord, Versioned, View
 from p2pkv.types import BucketId, Member
@@ -48,7 +48,7 @@ class _Outage:
     told: Event | None = None
 
 
-class Chronicle:
+class EventLog:
     """``view`` is the node's own, which changes in place.
 
     ``refuses`` tells whether a member refuses this node's keys. Gossip takes that for a death.
