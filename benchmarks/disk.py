@@ -86,7 +86,7 @@ def opening(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     count = fabricate(folder, shape, options.block)
     before, begin = resident(), time.perf_counter()
     with closing(opened([folder], options.sparse, uring=options.uring)) as disk:
-        seconds, told = time.perf_counter() - begin, disk.figures()
+        seconds, told = time.perf_counter() - begin, disk.metrics()
         assert told.blocks == count, told
         time.sleep(11)  # idle readers give their buffers back
         return {
@@ -123,7 +123,7 @@ def read(disk: Disk, blocks: list[Block], readers: int, at_once: int) -> float:
 
 def fio(folder: Path, disk: Disk, size: int) -> float:
     """GB/s of random reads of the same bytes, 32 deep."""
-    engine = "io_uring" if disk.figures().uring else "libaio"
+    engine = "io_uring" if disk.metrics().uring else "libaio"
     command = (
         f"fio --name=r --readonly --filename={SEGMENTS} --offset={disk.shape.segment_bytes} "
         f"--size={SET_BYTES} --bs={size} --rw=randread --direct=1 --ioengine={engine} "

@@ -66,7 +66,7 @@ def _run(job: Callable[[Disk, int], None], paths: Sequence[str], as_json: bool) 
     with progress("reading all blocks"), closing(folders.open_as_it_is(paths)) as disk:
         opening, losses = f"The disk tier {folders.in_words(disk)}.", disk.losses()
         job(disk, clock.monotonic())
-        told = disk.figures()
+        told = disk.metrics()
         blocks, value_bytes = disk.held(folders.held_buckets(paths, disk.shape.buckets))
     if told.error:
         raise Failure(f"{disk.name}: {os.strerror(told.error)}")

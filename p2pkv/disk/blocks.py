@@ -65,7 +65,7 @@ class Answer(enum.IntEnum):
     OFF = 5
 
 
-class Figures(msgspec.Struct, frozen=True):
+class DiskMetrics(msgspec.Struct, frozen=True):
     """The first four are of this moment; the counts are since the opening."""
 
     blocks: int
@@ -300,10 +300,10 @@ class Disk:
 
     # -- the whole
 
-    def figures(self) -> Figures:
+    def metrics(self) -> DiskMetrics:
         """Also logs it, once, if the disk has turned off or is full, or a value was too large."""
-        told = lib.p2pkv_disk_figures(self._disk)
-        figures = Figures(*(getattr(told, name) for name in Figures.__struct_fields__))
+        told = lib.p2pkv_disk_metrics(self._disk)
+        figures = DiskMetrics(*(getattr(told, name) for name in DiskMetrics.__struct_fields__))
         if (state := (figures.error, figures.unrecorded)) > self._reported:
             self._reported = state
             log.error(

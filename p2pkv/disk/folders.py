@@ -170,7 +170,7 @@ def open_disk(
 
 def in_words(disk: Disk) -> str:
     """Says what the opening of a disk that is not new has found, what it has dropped, and why."""
-    losses, figures = disk.losses(), disk.figures()
+    losses, figures = disk.losses(), disk.metrics()
     if losses.failed:
         return "has dropped all its blocks: it has failed before"
     if losses.no_header:

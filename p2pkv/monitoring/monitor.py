@@ -122,7 +122,7 @@ class Monitor:
     def _flows(self) -> Flows:
         parts = self._parts
         return parts.handlers.traffic.flows(
-            parts.listeners.data.tallies(), parts.store.stats().readers
+            parts.listeners.data.request_counters(), parts.store.stats().readers
         )
 
     def _activity(self) -> dict[str, int]:

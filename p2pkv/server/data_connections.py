@@ -29,7 +29,7 @@ from p2pkv.replicas.senders import Flow
 from p2pkv.replication_log import number_of
 from p2pkv.server import events
 from p2pkv.server.challenger import Challenger
-from p2pkv.server.events import Ending, Tally, Transport
+from p2pkv.server.events import Ending, RequestCounters, Transport
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.linger import Linger
 from p2pkv.server.sessions import Shared
@@ -62,11 +62,11 @@ _flush: Final = builtin("p2pkv_py_server_flush")
 _feed_state: Final = builtin("p2pkv_py_server_feed_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
 _transfers: Final = builtin("p2pkv_py_server_transfers")
-_tallies: Final = builtin("p2pkv_py_server_tallies")
+_request_counters: Final = builtin("p2pkv_py_server_tallies")
 _busy_ns: Final = builtin("p2pkv_py_server_busy_ns")
 _EVENTS: Final = Decoder(list[events.Event])
 _TRANSFERS: Final = Decoder(list[tuple[bytes, int]])
-_TALLIES: Final = Decoder(list[Tally])
+_COUNTERS: Final = Decoder(list[RequestCounters])
 
 
 class Survey(NamedTuple):
@@ -204,8 +204,8 @@ class DataServer:
         """How long a thread has worked so far, on average."""
         return int(_busy_ns(self._server)) if self._server else 0
 
-    def tallies(self) -> list[Tally]:
-        return _TALLIES.decode(_tallies(self._server)) if self._server else []
+    def request_counters(self) -> list[RequestCounters]:
+        return _COUNTERS.decode(_request_counters(self._server)) if self._server else []
 
     def close(self) -> None:
         """Returns when no thread uses the store any more. May be called again."""

@@ -86,7 +86,7 @@ Pausing = Requested | Arrived | Sealed | NeedsPages
 Event = Pausing | Sent | Ended | LogsWait
 
 
-class Tally(msgspec.Struct, array_like=True, frozen=True):
+class RequestCounters(msgspec.Struct, array_like=True, frozen=True):
     """What one thread did with the requests of one kind and transport."""
 
     thread: int

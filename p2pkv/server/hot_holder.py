@@ -50,7 +50,7 @@ class HotHolder:
     def handlers(self) -> Mapping[Kind, Handler]:
         return {Kind.OFFER_HOT: self._on_offer}
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         copies = [item for holder in self._holders.values() for item in holder.copies.values()]
         return {
             "hot_copies": len(copies),

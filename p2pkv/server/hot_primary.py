@@ -77,7 +77,7 @@ class HotPrimary:
     def handlers(self) -> Mapping[Kind, Handler]:
         return {Kind.RENEW_HOT: self._on_renew, Kind.HOLDERS: self._on_holders}
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         recalled = self._granter.hot_leases.recalled_total
         return {"hot_keys": len(self._rules.keys), "hot_recalled_total": recalled}
 

@@ -106,7 +106,7 @@ class LoadReporter:
         """As in ``loads``; 0: not known yet."""
         return self._report.speed
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """As last measured, a round ago at most."""
         return {
             "load_ratio": self._meter.load,
@@ -187,6 +187,6 @@ class LoadReporter:
         """By bucket, from its number of blocks."""
         if not (tier := self._store.tier):
             return {}
-        figures = tier.disk.figures()
+        figures = tier.disk.metrics()
         each = figures.value_bytes // max(1, figures.blocks)
         return {bucket: tier.disk.count(bucket) * each for bucket in self._store.buckets}

@@ -28,7 +28,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.draining import LeftBehind
-from p2pkv.server.events import READS, Tally
+from p2pkv.server.events import READS, RequestCounters
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.hot_holder import HotHolder
@@ -45,7 +45,7 @@ from p2pkv.store.store import Store
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
 
-Figures = dict[str, float]
+NodeMetrics = dict[str, float]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,14 +81,14 @@ class Metrics:
 
     def collect(self, now: int) -> wire.NodeStats:
         """All labels and figures. A figure that several topics have is their sum."""
-        store, tallies = self.store.stats(), self.listeners.data.tallies()
-        topics: tuple[Figures, ...] = (
+        store, request_counters = self.store.stats(), self.listeners.data.request_counters()
+        topics: tuple[NodeMetrics, ...] = (
             self._membership(now),
             self._buckets(),
             self._copies(),
-            self.reporter.figures(),
-            self.hot_primary.figures(),
-            self.hot_holder.figures(),
+            self.reporter.metrics(),
+            self.hot_primary.metrics(),
+            self.hot_holder.metrics(),
             self._connections(),
             {f"refused_{why}_total": self.listeners.guard.refused(why) for why in Refusal},
             self._ucx(),
@@ -96,10 +96,10 @@ class Metrics:
             self._disk(),
             self._requests(store),
             self._shared_index(store),
-            self._read_threads(tallies),
-            self._by_kind(store, tallies),
+            self._read_threads(request_counters),
+            self._by_kind(store, request_counters),
         )
-        figures: Figures = {}
+        figures: NodeMetrics = {}
         for topic in topics:
             for name, value in topic.items():
                 figures[name] = figures.get(name, 0) + value
@@ -120,7 +120,7 @@ class Metrics:
             "members": ",".join(f"{e.member}={e.status.name.lower()}" for e in entries),
         }
 
-    def _membership(self, now: int) -> Figures:
+    def _membership(self, now: int) -> NodeMetrics:
         contact = self.contact_ns()
         swim, entries = self.detector.swim, self.detector.entries()
         return {
@@ -139,7 +139,7 @@ class Metrics:
             "gossip_refused_total": self.listeners.gossip.refused,
         }
 
-    def _buckets(self) -> Figures:
+    def _buckets(self) -> NodeMetrics:
         replicas, factor = self.journal.replicas, self.cluster_view.view.replication_factor
         return {
             "replication_factor": factor,
@@ -160,13 +160,13 @@ class Metrics:
             "buckets_promoted_total": replicas.promotions,
         }
 
-    def _copies(self) -> Figures:
+    def _copies(self) -> NodeMetrics:
         sent = self.journal.logs.counters()
         return {
             "copies_dropped_total": self.journal.copies_dropped,
             "copies_missing": self.anti_entropy.missing,
             "copies_found_missing": self.anti_entropy.found_missing,
-            **self.used_values.figures(),
+            **self.used_values.metrics(),
             "copies_compared_total": self.anti_entropy.compared_total,
             "copies_differing_total": self.anti_entropy.differing_total,
             "copies_stale_total": self.anti_entropy.stale_total,
@@ -182,7 +182,7 @@ class Metrics:
             "bytes_staged_total": self.journal.oversized.staged_bytes,
         }
 
-    def _connections(self) -> Figures:
+    def _connections(self) -> NodeMetrics:
         return {
             "sessions": len(self.sessions),
             "sessions_reaped_total": self.sessions.reaped,
@@ -191,7 +191,7 @@ class Metrics:
             "hidden_from_clients": int(self.reach.hidden),
         }
 
-    def _ucx(self) -> Figures:
+    def _ucx(self) -> NodeMetrics:
         fabric = self.fabric
         return {
             "ucx_clients": fabric.clients if fabric is not None else 0,
@@ -204,7 +204,7 @@ class Metrics:
             "ucx_quarantine_unproven_bytes": self.handlers.sharing.quarantine.unproven_bytes,
         }
 
-    def _memory(self, store: StoreStats) -> Figures:
+    def _memory(self, store: StoreStats) -> NodeMetrics:
         missing_bytes = (self.store.arena.size & -GRANULE) - store.size_bytes
         return {
             "pins": len(self.sessions.pins),
@@ -227,11 +227,11 @@ class Metrics:
             "metadata_limit_bytes": self.store.metadata_limit_bytes,
         }
 
-    def _disk(self) -> Figures:
+    def _disk(self) -> NodeMetrics:
         tier, requests = self.store.tier, self.handlers.disk
         if tier is None or requests is None:
             return {}
-        disk, counts = tier.disk.figures(), tier.counts()
+        disk, counts = tier.disk.metrics(), tier.counts()
         blocks, value_bytes = tier.disk.held(self.store.buckets)
         return {
             "disk_errno": disk.error,
@@ -266,7 +266,7 @@ class Metrics:
             "disk_dirty_buckets_dropped_total": disk.dirty_dropped,
         }
 
-    def _requests(self, store: StoreStats) -> Figures:
+    def _requests(self, store: StoreStats) -> NodeMetrics:
         counters = store.counters
         return {
             "hits_total": counters.hits,
@@ -286,7 +286,7 @@ class Metrics:
             "answers_dropped_total": self.listeners.server.dropped,
         }
 
-    def _shared_index(self, store: StoreStats) -> Figures:
+    def _shared_index(self, store: StoreStats) -> NodeMetrics:
         if not self.config.published_index:
             return {}
         index = store.readers
@@ -301,9 +301,9 @@ class Metrics:
             "index_torn_total": index.torn,
         }
 
-    def _read_threads(self, tallies: list[Tally]) -> Figures:
+    def _read_threads(self, request_counters: list[RequestCounters]) -> NodeMetrics:
         """Reads that were answered without Python, or left to it."""
-        reads = [tally for tally in tallies if tally.kind in READS]
+        reads = [counter for counter in request_counters if counter.kind in READS]
         return {
             "read_connections": self.listeners.data.survey().reading,
             "read_connections_dropped_total": self.listeners.data.readers_dropped,
@@ -315,11 +315,11 @@ class Metrics:
             "read_asks_total": sum(t.passed for t in reads),
         }
 
-    def _by_kind(self, store: StoreStats, tallies: list[Tally]) -> Figures:
+    def _by_kind(self, store: StoreStats, request_counters: list[RequestCounters]) -> NodeMetrics:
         lost, requests = store.counters.lost, Counter(self.handlers.requests)
-        for tally in tallies:
-            if tally.requests:
-                requests[tally.kind] += tally.requests
+        for counter in request_counters:
+            if counter.requests:
+                requests[counter.kind] += counter.requests
         return {
             **{f"objects_{reason.name.lower()}_total": lost[reason] for reason in Reason},
             **{f"requests_{Kind(kind).name.lower()}_total": n for kind, n in requests.items()},

@@ -81,7 +81,7 @@ class ReachReports:
     @property
     def _used(self) -> bool:
         asked = any(self._requests.get(kind) for kind in FOR_KEYS)
-        return asked or any(tally.kind in FOR_KEYS for tally in self._data.tallies())
+        return asked or any(counter.kind in FOR_KEYS for counter in self._data.request_counters())
 
     async def _pass_on(self) -> None:
         """Once: clients repeat their reports."""

@@ -15,7 +15,7 @@ import msgspec
 from p2pkv.clock import monotonic
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind
-from p2pkv.server.events import Sealed, Tally, Transport
+from p2pkv.server.events import RequestCounters, Sealed, Transport
 from p2pkv.store.objects import Object, ReaderCounts
 
 DURATIONS = 36
@@ -69,16 +69,16 @@ class Traffic:
             if operation in ("get", "put"):
                 flow.bytes += _moved(body if operation == "put" else answer[1], answer[1])
 
-    def flows(self, tallies: Iterable[Tally], readers: ReaderCounts) -> Flows:
+    def flows(self, request_counters: Iterable[RequestCounters], readers: ReaderCounts) -> Flows:
         """Copies of all counts. Readers do not tell gets from lookups: theirs are ``read``."""
         flows = {
             name: msgspec.structs.replace(flow, durations=flow.durations[:])
             for name, flow in self._flows.items()
         }
-        for tally in tallies:
-            if (tally.requests or tally.duration_ns) and tally.kind in _OPERATIONS:
-                over = _transport(tally.kind, None, TRANSPORTS[tally.transport])
-                _add(flows.setdefault((_OPERATIONS[tally.kind], over), Flow()), tally)
+        for counter in request_counters:
+            if (counter.requests or counter.duration_ns) and counter.kind in _OPERATIONS:
+                over = _transport(counter.kind, None, TRANSPORTS[counter.transport])
+                _add(flows.setdefault((_OPERATIONS[counter.kind], over), Flow()), counter)
         keys = readers.hits + readers.misses + readers.present + readers.absent
         return flows | {("read", "shm"): Flow(readers.calls, keys, readers.bytes)}
 
@@ -89,12 +89,12 @@ def _moved(values: Any, answer: Any) -> int:
     return sum([size for size, failed in outcomes if not failed])
 
 
-def _add(flow: Flow, tally: Tally) -> None:
-    flow.requests += tally.requests
-    flow.keys += tally.keys
-    flow.bytes += tally.value_bytes
-    flow.duration_ns += tally.duration_ns
-    flow.durations = [a + b for a, b in zip_longest(flow.durations, tally.durations, fillvalue=0)]
+def _add(flow: Flow, counter: RequestCounters) -> None:
+    flow.requests += counter.requests
+    flow.keys += counter.keys
+    flow.bytes += counter.value_bytes
+    flow.duration_ns += counter.duration_ns
+    flow.durations = [a + b for a, b in zip_longest(flow.durations, counter.durations, fillvalue=0)]
 
 
 def _transport(kind: int, body: Any, over: str) -> str:

@@ -81,7 +81,7 @@ class UsedValues:
     def handlers(self) -> Mapping[Kind, Handler]:
         return {Kind.USED: self._on_used}
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         lacking = sum(use.misses >= LACKING_ANSWERS for use in self._unconfirmed.values())
         return {"copies_in_use_missing": lacking, "copies_uses_told_total": self.told_total}
 

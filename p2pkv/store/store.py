@@ -200,7 +200,7 @@ class Store:
         """Work ahead of need. Removes what expired ``kept_ns`` ago, and answers how much."""
         self.take_pages()
         if self.tier:
-            self.tier.disk.figures()  # logs it if the disk has failed
+            self.tier.disk.metrics()  # logs it if the disk has failed
         return int(self._call("tidy", TIDY_STEPS, max(0, now - kept_ns), now))
 
     def stats(self) -> StoreStats:

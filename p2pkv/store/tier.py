@@ -93,7 +93,7 @@ class Tier:
 
     @property
     def off(self) -> bool:
-        return bool(self.disk.figures().error)
+        return bool(self.disk.metrics().error)
 
     def counts(self) -> TierCounts:
         return TierCounts(*self._call("tier_counts"))

@@ -65,7 +65,7 @@ def test_a_refused_write_voids_the_old_value(rig):
 
 def test_a_value_that_memory_has_spoilt_is_not_kept(rig):
     rig.disk.write(Block(b"a", 0, 1, 1), b"x", 0, xxh3_64_intdigest(b"y"))
-    assert (rig.keys(), rig.disk.figures().corrupt) == ([], 1)
+    assert (rig.keys(), rig.disk.metrics().corrupt) == ([], 1)
 
 
 def test_wrong_arguments_do_not_reach_c(rig):
@@ -103,7 +103,7 @@ def test_a_power_cut_takes_only_buckets_that_changed_lately(rig, quiet_s, left):
     rig.disk.work(quiet_s * SECOND)
     rig.device.power_cut(kept=0)
     rig.reopen()
-    assert (rig.keys(), rig.disk.figures().dirty_dropped) == (left, 2 - len(left))
+    assert (rig.keys(), rig.disk.metrics().dirty_dropped) == (left, 2 - len(left))
 
 
 @pytest.mark.parametrize("lost", ["a", "b"])
@@ -161,7 +161,7 @@ def test_the_oldest_give_way_but_not_those_in_use(rig):
         assert rig.disk.find(0, b"used", 0)
         rig.put(b"used")
     assert set(rig.keys()) == {b"used", *(b"%d" % n for n in range(52, 60))}
-    assert rig.disk.figures().rewritten == 9
+    assert rig.disk.metrics().rewritten == 9
 
 
 def test_full_buffers_refuse(rig):
@@ -290,11 +290,11 @@ def test_a_small_range_is_swept_without_the_footers_of_the_whole_disk(rig):
         if n in (0, 150, 300):
             rig.put(b"%c%d" % (b"ab"[n > 0], n))
     rig.reopen()
-    before = rig.disk.figures().read_bytes
+    before = rig.disk.metrics().read_bytes
     rig.disk.invalidate_range(0, b"b")
     rig.disk.work(0)
     assert rig.disk.count(0) == 1
-    assert rig.disk.figures().read_bytes - before <= 3 * 2 * 4096
+    assert rig.disk.metrics().read_bytes - before <= 3 * 2 * 4096
     rig.reopen()
     assert [block.key for block in rig.disk.blocks([0], 0)] == [b"a0"]
 
@@ -304,9 +304,9 @@ def test_reads_are_sorted_and_joined(rig):
         rig.put(b"%d" % n)
     rig.reopen()
     blocks = Random(0).sample(list(rig.disk.blocks(None, 0)), 100)
-    before = rig.disk.figures().reads
+    before = rig.disk.metrics().reads
     assert None not in rig.disk.read(blocks, [bytearray(100) for _ in blocks])
-    assert rig.disk.figures().reads - before == 3
+    assert rig.disk.metrics().reads - before == 3
 
 
 def test_a_failing_drive_turns_it_off_with_one_line_until_the_restart(rig, caplog):
@@ -315,7 +315,7 @@ def test_a_failing_drive_turns_it_off_with_one_line_until_the_restart(rig, caplo
     rig.put(b"b")
     rig.device.fail(2, "eio")
     rig.disk.flush()
-    assert [rig.disk.figures().error for _ in range(2)] == [errno.EIO] * 2
+    assert [rig.disk.metrics().error for _ in range(2)] == [errno.EIO] * 2
     assert sum("is off" in line for line in caplog.messages) == 1
     assert (rig.put(b"c"), rig.keys()) == (Answer.OFF, [])
     rig.reopen()
@@ -332,11 +332,11 @@ def test_a_drive_that_is_full_for_a_moment_costs_no_block(rig, caplog):
         rig.put(key, size=20_000)
     for second in range(60):
         rig.disk.work(second * SECOND)
-    assert (rig.keys(), rig.disk.figures().full) == (keys, True)
+    assert (rig.keys(), rig.disk.metrics().full) == (keys, True)
     assert sum("is full" in line for line in caplog.messages) == 1
     rig.device.full = False
     rig.disk.flush()
-    assert not rig.disk.figures().full
+    assert not rig.disk.metrics().full
     rig.device.kill()
     rig.reopen()
     assert rig.keys() == keys

@@ -131,11 +131,11 @@ def test_no_room_at_a_sync_costs_no_block(blocks):
     put(blocks)
     for second in range(2, 30):
         disk.work(second * SECOND)
-    assert (disk.figures().error, disk.figures().full) == (0, True)
+    assert (disk.metrics().error, disk.metrics().full) == (0, True)
     assert content() == values
     device.full_at_sync = False
     disk.work(30 * SECOND)
-    assert not disk.figures().full
+    assert not disk.metrics().full
     device.power_cut(kept=0)
     disk.close()
     disk = device.open(1, 0, WALL + 31 * SECOND)

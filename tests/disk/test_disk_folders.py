@@ -91,7 +91,7 @@ disk.write(blocks.Block(b"new", 1, 1, 1), b"x", 0)
 disk.flush()
 disk.void(0, b"7")
 {after}
-disk.figures()
+disk.metrics()
 os.kill(os.getpid(), 9)
 """
 
@@ -346,7 +346,7 @@ def test_the_index_takes_at_most_48_bytes_a_block(paths):
     count = 6200  # its table has just doubled
     fill(paths, {b"%d" % n: b"" for n in range(count)})
     with opened(paths) as disk:
-        assert 40 * count < disk.figures().index_bytes <= 48 * count
+        assert 40 * count < disk.metrics().index_bytes <= 48 * count
 
 
 def test_version_1_opens_for_ever(paths, monkeypatch):
@@ -376,7 +376,7 @@ def test_values_that_are_too_large_are_told_once(paths, caplog):
     with opened(paths) as disk:
         for _ in range(2):
             assert disk.write(Block(b"k", 0, 1, 1 << 20), bytes(1 << 20), 0) is Answer.TOO_LARGE
-            disk.figures()
+            disk.metrics()
     assert caplog.text.count("do not fit into 128 KiB") == 1
 
 
@@ -385,12 +385,12 @@ def test_later_pages_read_no_key_again_and_know_of_changes(paths):
     with opened(paths) as disk:
         pages = Pages(disk)
         assert [block.key for block in pages.first(1, [(0, b"")], b"", 0)] == [b"a"]
-        reads = disk.figures().read_bytes
+        reads = disk.metrics().read_bytes
         disk.invalidate(0, b"b")
         for key in b"c", b"d":
             disk.write(Block(key, 0, 2, 0), b"", 0)
         assert [block.key for block in pages.first(3, [(0, b"a")], b"", 0)] == [b"c", b"d", b"e"]
-        assert disk.figures().read_bytes == reads
+        assert disk.metrics().read_bytes == reads
 
 
 def test_the_nodes_of_up_have_a_folder_each():

@@ -97,7 +97,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     for (size_t at = 1; at + 3 <= (sealed ? size : min(size, 10)); at += 3)
         change(data + at, sealed);
     Disk *disk = p2pkv_disk_open(&options);
-    assert(size > 3 || p2pkv_disk_figures(disk).blocks == KEYS - 2);
+    assert(size > 3 || p2pkv_disk_metrics(disk).blocks == KEYS - 2);
     p2pkv_disk_free(p2pkv_disk_list(disk, (uint8_t[]){1, 1}, &all, &(uint64_t){0}, 0));
     p2pkv_disk_free(p2pkv_disk_list_bucket(disk, 0, 0, &all, 0));
     read_all(disk, !sealed);

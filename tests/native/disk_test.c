@@ -138,18 +138,18 @@ static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, bo
     if (in_a_read) {
         hung = options.files[0];
         p2pkv_disk_read(disk, &read, 1);
-        while (!p2pkv_disk_figures(disk).error)
+        while (!p2pkv_disk_metrics(disk).error)
             usleep(1000);
     } else {
         hung = options.marks;
         p2pkv_disk_invalidate(disk, 0, keys[0], 2);
     }
     p2pkv_disk_settle(disk);
-    assert(p2pkv_disk_figures(disk).error == ETIMEDOUT && p2pkv_disk_is_settled(disk));
+    assert(p2pkv_disk_metrics(disk).error == ETIMEDOUT && p2pkv_disk_is_settled(disk));
     hung = -1;
     p2pkv_disk_close(disk);
     disk = p2pkv_disk_open(&options);
-    assert(p2pkv_disk_figures(disk).blocks == 0);
+    assert(p2pkv_disk_metrics(disk).blocks == 0);
     p2pkv_disk_close(disk);
 }
 
@@ -170,12 +170,12 @@ int main(void) {
         options.uring = life % 2;
         options.device = life == 2 ? &failing : NULL;
         disk = p2pkv_disk_open(&options);
-        assert(life != 3 || p2pkv_disk_figures(disk).blocks == 0);
+        assert(life != 3 || p2pkv_disk_metrics(disk).blocks == 0);
         for (uintptr_t i = 0; i < BUCKETS; i++)
             assert(pthread_create(&threads[i], NULL, use, (void *)i) == 0);
         for (int i = 0; i < BUCKETS; i++)
             pthread_join(threads[i], NULL);
-        struct p2pkv_disk_figures figures = p2pkv_disk_figures(disk);
+        struct p2pkv_disk_metrics figures = p2pkv_disk_metrics(disk);
         assert(figures.corrupt == 0 && figures.error == (life == 2 ? EIO : 0));
         p2pkv_disk_close(disk);
     }

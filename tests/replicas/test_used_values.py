@@ -67,7 +67,7 @@ class Told(Compared):
 
     @property
     def lacking(self) -> float:
-        return self.used[A].figures()["copies_in_use_missing"]
+        return self.used[A].metrics()["copies_in_use_missing"]
 
 
 @pytest.fixture

@@ -177,7 +177,9 @@ async def test_an_announced_size_within_the_limits_takes_no_memory_before_it_com
     for raw in clients:
         await raw.__aenter__()
         await raw.send(begin)
-    await until(lambda: sum(t.passed for t in node.server.tallies()) == 64, "the announcements")
+    await until(
+        lambda: sum(t.passed for t in node.server.request_counters()) == 64, "the announcements"
+    )
     assert psutil.Process().memory_info().rss - before < 32 * MIB
     for raw in clients:
         raw.sock.close()
@@ -601,7 +603,9 @@ async def test_a_late_answer_leaves_when_it_is_there_and_earlier_ones_do_not_wai
 
 
 def puts_timed(node: DataNode) -> int:
-    return sum(sum(tally.durations) for tally in node.server.tallies() if tally.kind == Kind.PUT)
+    return sum(
+        sum(tally.durations) for tally in node.server.request_counters() if tally.kind == Kind.PUT
+    )
 
 
 async def test_a_repeat_on_another_connection_joins_a_write_that_is_under_way(
@@ -743,7 +747,7 @@ async def test_threads_read_and_write_while_the_event_loop_stands_still(arena: A
             ]
         assert told == [(b"", b""), (b"", b"value"), (b"\0\1", b""), (b"\1", b"")]
         assert node.session.last_seen > before
-        (gets,) = [tally for tally in node.server.tallies() if tally.kind == Kind.GET]
+        (gets,) = [tally for tally in node.server.request_counters() if tally.kind == Kind.GET]
         assert (gets.thread, gets.transport, sum(gets.durations)) == (1, Transport.UNIX, 2)
         assert (gets.requests, gets.keys, gets.misses, gets.value_bytes) == (2, 2, 1, 5)
 
@@ -754,7 +758,7 @@ async def test_the_event_loop_drives_a_connection_for_as_long_as_it_needs_python
     async with DataNode(arena) as node, Greeted(node) as raw:
         for kind, body in [(Kind.ABORT, wire.Abort([]))] * 10 + [(Kind.GET, GET)] * 10:
             await raw.ask(kind, 1, body)
-        done = {(t.kind, t.thread): t.passed + t.requests for t in node.server.tallies()}
+        done = {(t.kind, t.thread): t.passed + t.requests for t in node.server.request_counters()}
         assert (done[Kind.ABORT, 0], done[Kind.GET, 1]) == (6, 9)
 
 

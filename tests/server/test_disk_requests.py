@@ -92,7 +92,7 @@ async def test_a_prefetch_and_two_readers_cause_one_read(host):
     gets = [host.begin(Kind.GET, wire.Get([b"k"])) for _ in range(2)]
     host.work()
     assert [value_of(get.response) for get in gets] == [b"value"] * 2
-    assert (host.disk.figures().read_blocks, host.store.tier.loads.joined) == (1, 2)
+    assert (host.disk.metrics().read_blocks, host.store.tier.loads.joined) == (1, 2)
 
 
 @pytest.mark.parametrize("change", ["put", "delete", "range"])
@@ -117,7 +117,7 @@ async def test_conditions_know_of_the_disk_without_reading_it(host):
     for key, options in (b"plain", PutOptions(if_absent=True)), (b"once", wire.PLAIN):
         assert host.statuses(Kind.PUT, wire.Put([key], [1], options), [b"2"]) == [Status.EXISTS]
     host.put({b"once": b"1"}, wire.ONCE)
-    assert host.store.stats().objects == host.disk.figures().read_blocks == 0
+    assert host.store.stats().objects == host.disk.metrics().read_blocks == 0
 
 
 async def test_pin_and_expire_load_the_value_and_its_end_goes_to_disk(host):
@@ -218,7 +218,7 @@ async def test_a_second_use_is_a_read_or_a_put_of_what_was_evicted(host):
     host.read(b"read")
     host.store.reap(host.now)
     host.store.tier.write(host.now)
-    assert host.disk.figures().blocks == 1
+    assert host.disk.metrics().blocks == 1
     host.evict()
     host.stow({b"again": b"1"})
     assert [host.has(key) for key in (b"read", b"again", b"once")] == [True, True, False]
@@ -245,10 +245,10 @@ async def test_native_code_too_syncs_before_it_acknowledges():
         node.host.put({b"k": b"1"})
         node.store.tier.write(monotonic())
         disk.work(monotonic() + 60 * S)
-        syncs = disk.figures().syncs
+        syncs = disk.metrics().syncs
         async with node, Greeted(node) as client:
             await client.ask(Kind.PUT, 1, wire.Put([b"k"], [0], wire.PLAIN))
-            assert (node.natively(Kind.PUT), disk.figures().syncs) == (1, syncs + 1)
+            assert (node.natively(Kind.PUT), disk.metrics().syncs) == (1, syncs + 1)
         node.store.close()
 
 

@@ -307,7 +307,9 @@ def test_a_put_that_its_sessions_return_overtakes_may_be_sent_again(
     put, server = client.filled({b"a": b"1"}), client.served.node.server
     host.session.suspend()
     client.raw.sock.sendall(message(Kind.FILLED, 99, 0, put, 0))
-    wait_until(lambda: any(tally.passed for tally in server.tallies()), "it waits for Python")
+    wait_until(
+        lambda: any(tally.passed for tally in server.request_counters()), "it waits for Python"
+    )
     host.session.suspend(False)
     assert client.served.run(client.raw.receive())[0].body.fault == wire.Fault.NO_SESSION
     client.take(client.ask(Kind.FILLED, put, 99))

@@ -78,7 +78,7 @@ def test_a_disk_that_turns_off_leaves_one_gap(kv):
     kv.work()
     kv.device.fail(0, "enospc")
     kv.delete(keys[0])
-    assert kv.disk.figures().error
+    assert kv.disk.metrics().error
     assert [kv.removed(), kv.removed()] == [None, []]
 
 

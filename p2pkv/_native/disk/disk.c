@@ -157,9 +157,9 @@ void p2pkv_disk_close(Disk *disk) {
 
 /* -- the whole */
 
-struct p2pkv_disk_figures p2pkv_disk_figures(Disk *disk) {
+struct p2pkv_disk_metrics p2pkv_disk_metrics(Disk *disk) {
     lock(disk);
-    struct p2pkv_disk_figures figures = disk->figures;
+    struct p2pkv_disk_metrics figures = disk->figures;
     figures.full = disk_is_full(disk);
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         const struct bucket *bucket = &disk->buckets[i];

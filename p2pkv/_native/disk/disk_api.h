@@ -223,14 +223,14 @@ P2PKV_EXPORT bool p2pkv_disk_prefers_footers(struct p2pkv_disk *disk, uint64_t b
 
 /* -- the whole */
 
-struct p2pkv_disk_figures { /* disk.Figures says what they mean */
+struct p2pkv_disk_metrics { /* disk.Figures says what they mean */
     uint64_t blocks, value_bytes, index_bytes, queued_bytes;
     uint64_t written_blocks, written_bytes, rewritten, read_blocks, read_bytes, reads, syncs;
     uint64_t evicted, voided, corrupt, refused_busy, refused_budget, refused_size, dirty_dropped;
     int error;
     bool unrecorded, uring, full;
 };
-P2PKV_EXPORT struct p2pkv_disk_figures p2pkv_disk_figures(struct p2pkv_disk *disk);
+P2PKV_EXPORT struct p2pkv_disk_metrics p2pkv_disk_metrics(struct p2pkv_disk *disk);
 
 struct p2pkv_disk_losses { /* disk.Losses says what they mean */
     uint64_t unsynced, expired, unindexed, damaged, damaged_marks;

@@ -147,7 +147,7 @@ struct p2pkv_disk {
 
     Read *this_pass, *next_pass;
     uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;
-    struct p2pkv_disk_figures figures;
+    struct p2pkv_disk_metrics figures;
 };
 
 static inline uint64_t min(uint64_t a, uint64_t b) { return a < b ? a : b; }

@@ -83,7 +83,7 @@ static void answer(struct poller *by, const struct p2pkv_asker *asker,
     struct peer *peer = peer_enter(by->server, asker->connection);
     if (peer == NULL)
         return;
-    tally_duration(by, peer, asker->kind, p2pkv_now_ns() - asker->began);
+    count_duration(by, peer, asker->kind, p2pkv_now_ns() - asker->began);
     peer_leave(by->server, peer, body->failed ? DROPPED : GOES_ON);
     p2pkv_server_answer(by->server, asker->connection, P2PKV_KIND_STATUSES, asker->number,
                         (struct iovec){body->bytes, body->length}, NULL, 0);

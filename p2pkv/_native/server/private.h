@@ -10,9 +10,9 @@
 
 typedef struct p2pkv_server Server;
 
-enum { TALLIED_KINDS = P2PKV_KIND_REPLICATE + 1, DURATIONS = 36 };
+enum { COUNTED_KINDS = P2PKV_KIND_REPLICATE + 1, DURATIONS = 36 };
 
-struct tally { /* events.Tally; written by one thread */
+struct counter { /* events.Tally; written by one thread */
     _Atomic uint64_t requests, passed, keys, misses, bytes, duration_ns;
     _Atomic uint64_t durations[DURATIONS];
 };
@@ -24,7 +24,7 @@ struct poller {
     bool started;
     bool stirred; /* one of its connections was, since the last flush */
     _Atomic uint64_t busy_ns;
-    struct tally tallies[TALLIED_KINDS][P2PKV_TRANSPORTS];
+    struct counter request_counters[COUNTED_KINDS][P2PKV_TRANSPORTS];
 };
 
 /* A connection with its socket. */
@@ -99,8 +99,8 @@ bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now);
 
 /* -- tallies.c */
 
-void tally_request(struct poller *by, struct peer *peer);
-void tally_duration(struct poller *by, const struct peer *peer, uint8_t kind, uint64_t ns);
-void tally_passed(struct poller *by, const struct peer *peer);
+void count_request(struct poller *by, struct peer *peer);
+void count_duration(struct poller *by, const struct peer *peer, uint8_t kind, uint64_t ns);
+void count_passed(struct poller *by, const struct peer *peer);
 
 #endif

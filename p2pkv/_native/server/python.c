@@ -368,9 +368,9 @@ METHOD(server_transfers) {
     return packed(&out);
 }
 
-METHOD(server_tallies) {
+METHOD(server_counters) {
     struct p2pkv_packer out = {0};
-    p2pkv_server_tallies(server, &out);
+    p2pkv_server_counters(server, &out);
     return packed(&out);
 }
 

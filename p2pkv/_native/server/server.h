@@ -75,6 +75,6 @@ void p2pkv_server_transfers(struct p2pkv_server *server, struct p2pkv_packer *ou
 uint64_t p2pkv_server_busy_ns(const struct p2pkv_server *server);
 
 /* Adds an array of events.Tally. */
-void p2pkv_server_tallies(const struct p2pkv_server *server, struct p2pkv_packer *out);
+void p2pkv_server_counters(const struct p2pkv_server *server, struct p2pkv_packer *out);
 
 #endif

@@ -80,15 +80,15 @@ static enum ending work(struct peer *peer, struct poller *by, uint64_t now) {
             break;
         case P2PKV_STEP_ANSWERED:
             now = p2pkv_now_ns();
-            tally_duration(by, peer, peer->connection.request.kind, now - peer->connection.began);
+            count_duration(by, peer, peer->connection.request.kind, now - peer->connection.began);
             /* fall through */
         case P2PKV_STEP_LOGGED:
             peer->passed = 0;
-            tally_request(by, peer);
+            count_request(by, peer);
             break;
         case P2PKV_STEP_PASSED:
             peer->passed++;
-            tally_passed(by, peer);
+            count_passed(by, peer);
             break;
         }
     }

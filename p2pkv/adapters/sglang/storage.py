@@ -18,11 +18,11 @@ from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.sglang import hits, internals
+from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, State
 from p2pkv.adapters.sglang.identity import KV, Naming, model_name, names, never_loaded, page_keys
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, pages_of
-from p2pkv.adapters.sglang.tally import Tally
 from p2pkv.errors import ConfigError, P2PKVError
 
 with engine_versions.importing("sglang"):
@@ -80,7 +80,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._counts_only = False
         """Whether SGLang's own pool has no memory: the others have all that is stored."""
         self._notices = Notices(log)
-        self._tally = Tally()
+        self._counters = SGLangCounters()
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
         self._retention = Retention(self._cache)
@@ -267,7 +267,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             keys += pool.names(pages, ahead) if pool else ()
             targets += places
             kept.append(keep)
-        with self._tally.reading() as count:
+        with self._counters.reading() as count:
             whole = self._get(view, keys, targets)
             results = self._by_page(pools, jobs, whole)
             for pool, (_, _, indices), keep, there in zip(pools, jobs, kept, results, strict=True):
@@ -298,7 +298,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             if pool:
                 keys += pool.names(pages, ahead)
                 values += pool.pages.values(indices, len(pages))
-        with self._tally.writing() as count:
+        with self._counters.writing() as count:
             stored = self._put_missing(keys, values)
             results = self._by_page(pools, jobs, stored)
             count(sum(map(sum, results)), sum(map(size_of, values)))
@@ -389,7 +389,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             return None
         from sglang.srt.observability.metrics_collector import StorageMetrics
 
-        return self._tally.take(StorageMetrics())
+        return self._counters.take(StorageMetrics())
 
     def figures(self) -> dict[str, int]:
         """Those of the cache: hits, misses, peers that are not asked; and those of hints."""

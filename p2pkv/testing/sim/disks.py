@@ -137,7 +137,7 @@ class DiskLife(Life):
         if not replica.active and replica.log and is_heir(disk.note(bucket), replica.tenure + 1):
             raise Violation(f"legacy: {self.me} vouches for {bucket} before it has committed all")
         whole = sum(r.synced > 0 for r in self.replicas.by_bucket.values()) == measures.BUCKETS
-        if whole and disk.figures().blocks > sum(map(disk.count, range(measures.BUCKETS))):
+        if whole and disk.metrics().blocks > sum(map(disk.count, range(measures.BUCKETS))):
             raise Violation(f"legacy: {self.me} hides blocks")
 
     # -- snapshots

@@ -17,7 +17,7 @@ Transfer = tuple[int, float]
 """Pages, and GiB a second."""
 
 
-class Tally:
+class SGLangCounters:
     """Any thread may use it."""
 
     def __init__(self) -> None:
@@ -56,4 +56,4 @@ class Tally:
         return metrics
 
 
-__all__ = ["Tally"]
+__all__ = ["SGLangCounters"]
