@@ -49,7 +49,7 @@ from p2pkv.placement.records import Meta, View
 from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
-from p2pkv.protocol.replica_messages import TALK, WORD
+from p2pkv.protocol.replica_messages import CONTROL_MESSAGE, QUORUM_LEASE
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
@@ -57,7 +57,7 @@ from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
-from p2pkv.replicas.quorum_leases import WORDS_PER_TERM, QuorumLeases
+from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
@@ -283,10 +283,10 @@ class Node:
                 },
                 lambda member: self.liveness.broke(member),
             ),
-            talks=(
+            control_messages=(
                 {
-                    TALK: lambda frame: self._replicator.take(frame),
-                    WORD: lambda frame: self._replicator.take_word(frame),
+                    CONTROL_MESSAGE: lambda frame: self._replicator.take(frame),
+                    QUORUM_LEASE: lambda frame: self._replicator.take_lease_message(frame),
                 },
                 lambda member: self._replicator.broke(member),
             ),
@@ -398,7 +398,7 @@ class Node:
             self._contact_ns,
             self._may_serve,
             after_ns=clock.seconds(CONTACTS_LATE * config.peer_contact_s / CONTACTS_PER_LIMIT),
-            term_ns=clock.seconds(WORDS_PER_TERM * config.heartbeat_s),
+            term_ns=clock.seconds(LEASE_MESSAGES_PER_TERM * config.heartbeat_s),
         )
         self._scrub = Scrub(self._store, give=config.checksums != "never")
 
@@ -478,7 +478,7 @@ class Node:
         self._link_prober = LinkProber(member, self._link_monitor, driver, authority, self._random)
         self._replicator: Replicator = Replicator(
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
-            self._listeners.talks, self._copier, self._link_prober, authority, self._random,
+            self._listeners.control_messages, self._copier, self._link_prober, authority, self._random,
             self._rhythm, self._publish_serving_deadlines, self._quorum_leases,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(
@@ -724,8 +724,8 @@ class Node:
         met = {e.member: e.address for e in self.liveness.entries()}
         self._listeners.gossip.connect(met | addresses)
         self.liveness.register({m: addresses[m] for m in members if m in addresses})
-        talks = {m: r.replication[0] for m, r in known.items() if r and r.replication}
-        self._listeners.talks.connect(talks)
+        control_messages = {m: r.replication[0] for m, r in known.items() if r and r.replication}
+        self._listeners.control_messages.connect(control_messages)
         self._suspect_gone(e.member for e in self.liveness.entries() if e.status == Status.LEFT)
 
     def _on_member(self, event: Event) -> None:

@@ -95,7 +95,11 @@ class Conversations:
     def go_on(self, turns: int) -> list[Request]:
         """Returns so many turns of each conversation. All others have a turn between two of the
         same, so an engine's own cache has lost it by then."""
-        return [self._request(next(talk)) for _ in range(turns) for talk in self._open]
+        return [
+            self._request(next(control_message))
+            for _ in range(turns)
+            for control_message in self._open
+        ]
 
     def _request(self, prompt: Prompt) -> Request:
         ends = range(BLOCK_TOKENS, len(prompt), BLOCK_TOKENS)  # The last token is always computed.

@@ -13,7 +13,7 @@ from p2pkv.types import BUCKETS_MAX, KEY_BYTES_MAX, Member
 
 LOG_ENTRIES_MAX = 16384
 """Operations of one bucket that may be prepared and not committed."""
-TALK_ITEMS_MAX = 2048
+CONTROL_ITEMS_MAX = 2048
 """Messages about single buckets in one Talk; the rest goes in another."""
 TTL_MS_MAX = 1 << 40
 """Some 34 years, which is more than clients let through (``arguments``). A time in nanoseconds that
@@ -158,10 +158,10 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     refused: Annotated[list[_Bucket], Limit(max_length=BUCKETS_MAX)] = []
 
 
-_Items = Limit(max_length=TALK_ITEMS_MAX)
+_Items = Limit(max_length=CONTROL_ITEMS_MAX)
 
 
-class Talk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ControlMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Everything small that one node has to tell another at this moment. May get lost."""
 
     sender: Member
@@ -174,7 +174,7 @@ class Talk(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     stepped_down: Annotated[list[SteppedDown], _Items] = []
 
 
-class Word(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class LeaseMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """What nodes tell each other while etcd is away; ``replicas.promises`` has the rules."""
 
     sender: Member
@@ -191,26 +191,29 @@ class Word(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     """The promise: by bucket, the revision of the record."""
 
 
-TALK, WORD = b"r", b"w"
+CONTROL_MESSAGE, QUORUM_LEASE = b"r", b"w"
 """Their kinds among the messages of ``transport.datagrams``. Older nodes pass over a Word."""
 
 _encoder = msgspec.msgpack.Encoder()
-_talks, _words = msgspec.msgpack.Decoder(Talk), msgspec.msgpack.Decoder(Word)
+_control_decoder, _lease_decoder = (
+    msgspec.msgpack.Decoder(ControlMessage),
+    msgspec.msgpack.Decoder(LeaseMessage),
+)
 _Message = TypeVar("_Message")
 
 
-def encode(message: Talk | Word) -> bytes:
+def encode(message: ControlMessage | LeaseMessage) -> bytes:
     return _encoder.encode(message)
 
 
-def decode(frame: bytes) -> Talk:
+def decode(frame: bytes) -> ControlMessage:
     """Raises ProtocolError."""
-    return _decoded(_talks, frame)
+    return _decoded(_control_decoder, frame)
 
 
-def decode_word(frame: bytes) -> Word:
+def decode_lease_message(frame: bytes) -> LeaseMessage:
     """Raises ProtocolError."""
-    return _decoded(_words, frame)
+    return _decoded(_lease_decoder, frame)
 
 
 def _decoded(decoder: msgspec.msgpack.Decoder[_Message], frame: bytes) -> _Message:

@@ -21,16 +21,16 @@ from p2pkv.placement.census import copies
 from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned, View
 from p2pkv.protocol.replica_messages import (
-    TALK_ITEMS_MAX,
+    CONTROL_ITEMS_MAX,
     Beacon,
     Commit,
+    ControlMessage,
     Grant,
     NewEpoch,
     NewEpochAck,
     PrepareAck,
     SteppedDown,
     SyncSession,
-    Talk,
 )
 from p2pkv.protocol.wire import Status
 from p2pkv.replicas.buckets_by_peer import BucketsByPeer
@@ -95,7 +95,7 @@ class Replicas:
         """Buckets of ours that will be served in a moment, here or elsewhere."""
         self.proposals: list[BucketChange] = []
         self.copies: list[Copy] = []
-        self.talks: dict[Member, list[Any]] = {}
+        self.control_messages: dict[Member, list[Any]] = {}
         self.dead: set[Member] = set()
         """Those that are thought to be gone: a hint, which lapses after ``slow_ns``."""
         self._suspected: dict[Member, int] = {}
@@ -292,29 +292,29 @@ class Replicas:
 
     # -- small messages
 
-    def take_talk(self, talk: Talk, now: int) -> None:
+    def take_control_message(self, control_message: ControlMessage, now: int) -> None:
         """Everything small that a member had to say. Of buckets that etcd has not told us of there
         is nothing to say."""
-        sender, by_bucket = talk.sender, self.by_bucket
-        if talk.to != self.me:
+        sender, by_bucket = control_message.sender, self.by_bucket
+        if control_message.to != self.me:
             return
         self._hear(sender, now)
-        for commit in talk.commits:
+        for commit in control_message.commits:
             if (replica := by_bucket.get(commit.bucket)) is not None:
                 replica.take_commit(sender, commit.epoch, commit.commit, now)
-        for offer in talk.new_epochs:
+        for offer in control_message.new_epochs:
             if (replica := by_bucket.get(offer.bucket)) is not None:
                 replica.take_new_epoch(sender, offer, now)
-        for ack in talk.new_epoch_acks:
+        for ack in control_message.new_epoch_acks:
             if (replica := by_bucket.get(ack.bucket)) is not None:
                 self._confirmed(replica, sender, ack, now)
-        for word in talk.stepped_down:
-            if (replica := by_bucket.get(word.bucket)) is not None:
-                replica.take_stepped_down(sender, word, now)
-        if talk.beacon is not None:
-            self._take_beacon(sender, talk.beacon, now)
-        if talk.grant is not None:
-            self._take_grant(sender, talk.grant)
+        for lease_message in control_message.stepped_down:
+            if (replica := by_bucket.get(lease_message.bucket)) is not None:
+                replica.take_stepped_down(sender, lease_message, now)
+        if control_message.beacon is not None:
+            self._take_beacon(sender, control_message.beacon, now)
+        if control_message.grant is not None:
+            self._take_grant(sender, control_message.grant)
         self.settle(now)
 
     def _confirmed(self, replica: Replica, sender: Member, ack: NewEpochAck, now: int) -> None:
@@ -346,15 +346,15 @@ class Replicas:
         grant = self.leases.extend(sender, beacon, now) if sender in self._checked else None
         grant = grant or self.leases.take_beacon(sender, beacon, accept, now)
         self._checked.add(sender)
-        self.talks.setdefault(sender, []).append(grant)
+        self.control_messages.setdefault(sender, []).append(grant)
 
-    def talk(self) -> list[Talk]:
+    def drain_control_messages(self) -> list[ControlMessage]:
         """The small messages that have come together, one for each peer where they fit."""
-        told, self.talks = self.talks, {}
+        told, self.control_messages = self.control_messages, {}
         return [
-            _talk(self.me, to, items[start : start + TALK_ITEMS_MAX])
+            _control_message(self.me, to, items[start : start + CONTROL_ITEMS_MAX])
             for to, items in told.items()
-            for start in range(0, len(items), TALK_ITEMS_MAX)
+            for start in range(0, len(items), CONTROL_ITEMS_MAX)
         ]
 
     # -- time
@@ -422,7 +422,9 @@ class Replicas:
             claims = self._buckets_by_peer.claims(member)
             if to_all or member not in self._informed:
                 self.unanswered.add(member)
-                self.talks.setdefault(member, []).append(self.leases.beacon(member, claims, now))
+                self.control_messages.setdefault(member, []).append(
+                    self.leases.beacon(member, claims, now)
+                )
             if member not in self._informed:
                 self._tell_commits(member, claims, self._committed, now)
                 if not self._commit_unacked.get(member) and self._grants_all_until(member):
@@ -440,7 +442,7 @@ class Replicas:
                 doubtful[bucket] = now
             if bucket in doubtful:
                 told[bucket] = applied
-                self.talks.setdefault(member, []).append(Commit(bucket, epoch, applied))
+                self.control_messages.setdefault(member, []).append(Commit(bucket, epoch, applied))
 
     def _promote(self, now: int) -> None:
         if not self._may_grant(now):
@@ -538,7 +540,7 @@ class Replicas:
         """See to it that it gets a beacon, if only one that claims nothing."""
         self._informed.discard(member)
         if member not in self._buckets_by_peer.claimed:
-            self.talks.setdefault(member, []).append(self.leases.beacon(member, {}, now))
+            self.control_messages.setdefault(member, []).append(self.leases.beacon(member, {}, now))
 
     def suspect(self, member: Member) -> None:
         """It is thought to be gone, until it is heard of again."""
@@ -581,7 +583,7 @@ class Replicas:
 
     def _carry_out(self, instruction: Instruction) -> None:
         if isinstance(instruction, Tell):
-            self.talks.setdefault(instruction.to, []).append(instruction.message)
+            self.control_messages.setdefault(instruction.to, []).append(instruction.message)
         elif isinstance(instruction, Changed):
             self._changed(instruction.bucket)
         elif isinstance(instruction, Propose):
@@ -630,7 +632,7 @@ class Replicas:
             assert {self.serve_until(b) for b in buckets} == {until}, f"{buckets}: leases (I7)"
 
 
-def _talk(me: Member, to: Member, items: Sequence[Any]) -> Talk:
+def _control_message(me: Member, to: Member, items: Sequence[Any]) -> ControlMessage:
     """Later beacons and grants replace earlier ones."""
     beacon: Beacon | None = None
     grant: Grant | None = None
@@ -651,4 +653,4 @@ def _talk(me: Member, to: Member, items: Sequence[Any]) -> Talk:
             acks.append(item)
         else:
             words.append(item)
-    return Talk(me, to, beacon, grant, commits, offers, acks, words)
+    return ControlMessage(me, to, beacon, grant, commits, offers, acks, words)

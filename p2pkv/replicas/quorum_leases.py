@@ -47,14 +47,14 @@ from p2pkv.membership.read_leases import grace_ns
 from p2pkv.placement.census import copies
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import BucketRecord, View
-from p2pkv.protocol.replica_messages import Word
+from p2pkv.protocol.replica_messages import LeaseMessage
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
 from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.replicas")
 
-WORDS_PER_TERM = 4
+LEASE_MESSAGES_PER_TERM = 4
 WITNESSES_MIN = 3
 """Of fewer, no majority outlives a death."""
 
@@ -92,7 +92,7 @@ class QuorumLeases:
         self._term_ns = term_ns
         self._round = 0
         self._bond: Bond | None = None
-        self._heard: dict[Member, tuple[Word, int]] = {}
+        self._heard: dict[Member, tuple[LeaseMessage, int]] = {}
         """The last word of each, and when it came."""
         self._said: object = None
         self._said_ns = 0
@@ -103,7 +103,7 @@ class QuorumLeases:
 
     # -- talking
 
-    def tick(self, view: View, now: int) -> list[Word]:
+    def tick(self, view: View, now: int) -> list[LeaseMessage]:
         """What is to be sent. To be called several times between two words."""
         if self._bond is not None:
             self._work_off(self._bond, view, now)
@@ -114,41 +114,50 @@ class QuorumLeases:
                 return []
             witnesses = registered(view)
             circle = xxh3_64_intdigest(msgspec.msgpack.encode((self._term_ns, sorted(witnesses))))
-            if all(self._word_of(m, circle) for m in witnesses - {self._me}):
+            if all(self._lease_message_of(m, circle) for m in witnesses - {self._me}):
                 self._bind(witnesses, circle)
         if self._bond is not None:
             witnesses = self._bond.witnesses
             circle = self._bond.circle if self._bond.round == self._round else 0
         state = self._round, circle, self._bond is None
-        if state == self._said and now - self._said_ns < self._term_ns // WORDS_PER_TERM:
+        if state == self._said and now - self._said_ns < self._term_ns // LEASE_MESSAGES_PER_TERM:
             return []
         self._said, self._said_ns = state, now
         records = self._bond.records if self._bond and circle else {}
         return [
-            self._word(to, now, asks=True, circle=circle, records=records.get(to, {}))
+            self._lease_message(to, now, asks=True, circle=circle, records=records.get(to, {}))
             for to in sorted(witnesses - {self._me})
         ]
 
-    def take(self, word: Word, view: View, now: int) -> list[Word]:
+    def take(self, lease_message: LeaseMessage, view: View, now: int) -> list[LeaseMessage]:
         """Another node's word, and what is to be sent upon it."""
-        last = self._heard.get(word.sender)
-        if word.to != self._me or (last and word.sent_ns < last[0].sent_ns):
+        last = self._heard.get(lease_message.sender)
+        if lease_message.to != self._me or (last and lease_message.sent_ns < last[0].sent_ns):
             return []
-        self._heard[word.sender] = word, now
-        self._round = max(self._round, word.round)
+        self._heard[lease_message.sender] = lease_message, now
+        self._round = max(self._round, lease_message.round)
         words = self.tick(view, now)
-        if word.asks and self._said is None:
-            return [self._word(word.sender, now, asks=False, circle=0, records={})]
+        if lease_message.asks and self._said is None:
+            return [
+                self._lease_message(lease_message.sender, now, asks=False, circle=0, records={})
+            ]
         return words
 
-    def _word(self, to: Member, now: int, asks: bool, circle: int, records: dict[int, int]) -> Word:
+    def _lease_message(
+        self, to: Member, now: int, asks: bool, circle: int, records: dict[int, int]
+    ) -> LeaseMessage:
         echo_ns = self._heard[to][0].sent_ns if to in self._heard else 0
-        return Word(self._me, to, now, echo_ns, self._round, asks, circle, records)
+        return LeaseMessage(self._me, to, now, echo_ns, self._round, asks, circle, records)
 
-    def _word_of(self, member: Member, circle: int) -> Word | None:
+    def _lease_message_of(self, member: Member, circle: int) -> LeaseMessage | None:
         """Its last, if it lacks etcd in our round and among our witnesses."""
-        word = self._heard[member][0] if member in self._heard else None
-        return word if word and (word.round, word.circle) == (self._round, circle) else None
+        lease_message = self._heard[member][0] if member in self._heard else None
+        return (
+            lease_message
+            if lease_message
+            and (lease_message.round, lease_message.circle) == (self._round, circle)
+            else None
+        )
 
     # -- being bound
 
@@ -219,13 +228,13 @@ class QuorumLeases:
         """The revision of the record that it leaves as it is."""
         if member == self._me:
             return bond.records.get(member, {}).get(bucket)
-        word = self._word_of(member, bond.circle)
-        return word.records.get(bucket) if word else None
+        lease_message = self._lease_message_of(member, bond.circle)
+        return lease_message.records.get(bucket) if lease_message else None
 
     def _is_upheld(self, bond: Bond, now: int) -> bool:
         if (self._round, self._contact_ns()) != (bond.round, bond.contact_ns):
             return False
-        words = (self._word_of(member, bond.circle) for member in bond.witnesses)
+        words = (self._lease_message_of(member, bond.circle) for member in bond.witnesses)
         others = sum(1 for w in words if w and w.echo_ns and now - w.echo_ns < self._term_ns)
         return _is_majority(others + 1, bond) and self._may_serve(now)
 

@@ -20,7 +20,14 @@ from p2pkv.membership.rhythm import Rhythm
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange, View
-from p2pkv.protocol.replica_messages import TALK, WORD, Word, decode, decode_word, encode
+from p2pkv.protocol.replica_messages import (
+    CONTROL_MESSAGE,
+    QUORUM_LEASE,
+    LeaseMessage,
+    decode,
+    decode_lease_message,
+    encode,
+)
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
@@ -137,9 +144,9 @@ class Replicator:
             return
         for member in replicas.due:
             self._sender(member, group).send(clock.monotonic())
-        if replicas.talks:
-            for talk in replicas.talk():
-                self._sockets.send(talk.to, TALK, encode(talk))
+        if replicas.control_messages:
+            for control_message in replicas.drain_control_messages():
+                self._sockets.send(control_message.to, CONTROL_MESSAGE, encode(control_message))
         if replicas.proposals and self._is_time_to_propose():
             self._proposing += 1
             changes = list({c.bucket: c for c in replicas.proposals}.values())  # the latest count
@@ -151,22 +158,24 @@ class Replicator:
 
     def take(self, frame: bytes) -> None:
         """Small messages came from a peer. Raises ProtocolError if it is none."""
-        talk = decode(frame)
-        if not self._cluster_view.is_newest(talk.sender):
+        control_message = decode(frame)
+        if not self._cluster_view.is_newest(control_message.sender):
             return
-        if self._ticker.take_talk(talk, clock.monotonic()):
+        if self._ticker.take_control_message(control_message, clock.monotonic()):
             self._on_granted()
         self.wake()
 
-    def take_word(self, frame: bytes) -> None:
+    def take_lease_message(self, frame: bytes) -> None:
         """The same for a word about promises."""
-        word = decode_word(frame)
-        if self._cluster_view.is_newest(word.sender):
-            self._say(self._quorum_leases.take(word, self._cluster_view.view, clock.monotonic()))
+        lease_message = decode_lease_message(frame)
+        if self._cluster_view.is_newest(lease_message.sender):
+            self._say(
+                self._quorum_leases.take(lease_message, self._cluster_view.view, clock.monotonic())
+            )
 
-    def _say(self, words: list[Word]) -> None:
-        for word in words:
-            self._sockets.send(word.to, WORD, encode(word))
+    def _say(self, words: list[LeaseMessage]) -> None:
+        for lease_message in words:
+            self._sockets.send(lease_message.to, QUORUM_LEASE, encode(lease_message))
         if self._quorum_leases.bound:
             self._rhythm.stir()
 

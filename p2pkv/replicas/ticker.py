@@ -7,7 +7,7 @@ from typing import Protocol
 from p2pkv.clock import seconds
 from p2pkv.membership.rhythm import Rhythm, Timer
 from p2pkv.placement.links import Verdicts
-from p2pkv.protocol.replica_messages import Talk
+from p2pkv.protocol.replica_messages import ControlMessage
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.types import Member
 
@@ -56,14 +56,14 @@ class Ticker:
             self._watchdog = rhythm.timers.call_later(self._leeway_s, rhythm.stir)
         return bool(late) or not idle
 
-    def take_talk(self, talk: Talk, now: int) -> bool:
+    def take_control_message(self, control_message: ControlMessage, now: int) -> bool:
         """Whether the leases of an idle node are all renewed by it."""
-        self._replicas.take_talk(talk, now)
+        self._replicas.take_control_message(control_message, now)
         if not self._rhythm.idle:
             return False
-        if talk.beacon:
+        if control_message.beacon:
             self._rhythm.join_in()
-        renewed = talk.grant is not None and not self._replicas.unanswered
+        renewed = control_message.grant is not None and not self._replicas.unanswered
         if renewed and self._watchdog:
             self._watchdog.cancel()
         return renewed

@@ -57,4 +57,4 @@ async def follow(file: KeyFile, listeners: Listeners, sessions: Sessions) -> Non
             listeners.server.drop_retired()
             sessions.suspend_retired(file.keys)
         listeners.gossip.follow_keys()
-        listeners.talks.follow_keys()
+        listeners.control_messages.follow_keys()

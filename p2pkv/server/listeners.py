@@ -24,14 +24,14 @@ Heard = tuple[Mapping[bytes, Callable[[bytes], None]], Callable[[Member], object
 
 class Listeners:
     """Control and data connections, and two sockets for what nodes tell each
-    other: ``gossip`` (who is alive) and ``talks`` (of replicas).
+    other: ``gossip`` (who is alive) and ``control_messages`` (of replicas).
 
     Listens at once, on ``config.bind``. Raises ConfigError where it cannot. ``token`` tells the
     messages of this cluster's nodes from others'.
     """
 
     def __init__(
-        self, config: NodeConfig, guard: Guard, token: bytes, gossip: Heard, talks: Heard
+        self, config: NodeConfig, guard: Guard, token: bytes, gossip: Heard, control_messages: Heard
     ) -> None:
         self.guard = guard
         self.context = new_context()
@@ -40,8 +40,13 @@ class Listeners:
             config.limits, stall_ns=stall_ns, connections_max=4 * config.sessions_max, guard=guard
         )
         self.gossip = Gossip(self.context, config.limits, token, *gossip, guard=guard)
-        self.talks = Gossip(
-            self.context, config.limits, token, *talks, guard=guard, port_name="replication"
+        self.control_messages = Gossip(
+            self.context,
+            config.limits,
+            token,
+            *control_messages,
+            guard=guard,
+            port_name="replication",
         )
         self.data = DataServer(config.read_threads, stall_ns, 2 * config.sessions_max, guard)
         self._config = config
@@ -56,7 +61,9 @@ class Listeners:
     def _bind(self) -> None:
         self.control_endpoint = self._listen(self.server.bind, "control_port")
         self.gossip_endpoint = self._listen(self.gossip.bind, "gossip_port")
-        self.talks_endpoint = self._listen(self.talks.bind, "replication_port")
+        self.control_messages_endpoint = self._listen(
+            self.control_messages.bind, "replication_port"
+        )
         self.data_endpoint = self._listen(self.data.bind, "data_port")
 
     def _listen(self, bind: Callable[[str, int], int], field: str) -> str:
@@ -79,7 +86,7 @@ class Listeners:
             control=(self.control_endpoint,),
             gossip=(self.gossip_endpoint,),
             data=(self.data_endpoint,),
-            replication=(self.talks_endpoint,),
+            replication=(self.control_messages_endpoint,),
             weight=config.weight,
             host=config.host,
             zone=config.zone,
@@ -93,17 +100,17 @@ class Listeners:
         self.server.start(frontend.on_message)
         self.data.start(handlers)
         self.gossip.start()
-        self.talks.start()
+        self.control_messages.start()
 
     def transfers(self) -> list[tuple[bytes, int]]:
         """Returns the sessions that are in the middle of a message, and when bytes last moved."""
         return self.server.transfers() + self.data.transfers()
 
     def close(self) -> None:
-        """What was said last on ``gossip`` and ``talks`` has a moment to leave."""
+        """What was said last on ``gossip`` and ``control_messages`` has a moment to leave."""
         self.guard.close()
         self.data.close()
         self.server.close()
         self.gossip.close()
-        self.talks.close()
+        self.control_messages.close()
         self.context.term()

@@ -34,7 +34,7 @@ BY_KEY = ("sizes", "starts", "lengths", "checksums", "offsets", "versions")
 GOSSIP: dict[bytes, Any] = {
     PACKET: messages.AnyPacket,
     fencing.HEARTBEAT: fencing.Heartbeat,
-    replica_messages.TALK: replica_messages.Talk,
+    replica_messages.CONTROL_MESSAGE: replica_messages.ControlMessage,
 }
 
 

@@ -10,7 +10,13 @@ from p2pkv.config import Limits
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.buffers import Run
-from p2pkv.protocol.replica_messages import Grant, NewEpochAck, PrepareAck, SyncSession, Talk
+from p2pkv.protocol.replica_messages import (
+    ControlMessage,
+    Grant,
+    NewEpochAck,
+    PrepareAck,
+    SyncSession,
+)
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
@@ -190,10 +196,14 @@ class Host:
         self.replicas.adopt({BucketId(b): record for b in buckets}, now)
         applied = self.replicas.logs.applied()
         acks = [NewEpochAck(b, 2, applied[b], SyncSession(2)) for b in buckets]
-        self.replicas.take_talk(Talk(B, A, new_epoch_acks=acks), now)
+        self.replicas.take_control_message(ControlMessage(B, A, new_epoch_acks=acks), now)
         self.replicas.tick(now)
-        [beacon] = [talk.beacon for talk in self.replicas.talk() if talk.beacon]
-        self.replicas.take_talk(Talk(B, A, grant=Grant(beacon.sent_ns)), now)
+        [beacon] = [
+            control_message.beacon
+            for control_message in self.replicas.drain_control_messages()
+            if control_message.beacon
+        ]
+        self.replicas.take_control_message(ControlMessage(B, A, grant=Grant(beacon.sent_ns)), now)
 
     @property
     def under_way(self) -> int:

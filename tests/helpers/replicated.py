@@ -10,7 +10,7 @@ from nodeside import batches
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
-from p2pkv.protocol.replica_messages import Op, OpKind, PrepareAck, SyncSession, Talk
+from p2pkv.protocol.replica_messages import ControlMessage, Op, OpKind, PrepareAck, SyncSession
 from p2pkv.replicas.local_replicas import Pace, Replicas
 from p2pkv.replication import Copy, Replica, Settings, Timing
 from p2pkv.replication_log import Arrival, Batch, LogOptions, Results
@@ -167,22 +167,26 @@ class Cluster:
 
     # -- messages
 
-    def talks(self, sender: Node) -> list[Talk]:
+    def control_messages(self, sender: Node) -> list[ControlMessage]:
         """What it has to say, taken from it; to be delivered by hand, or not."""
-        return sender.replicas.talk()
+        return sender.replicas.drain_control_messages()
 
-    def deliver(self, talks: Iterable[Talk], to: str = "abc") -> None:
-        for talk in talks:
-            if talk.to.node in to:
-                self.nodes[talk.to.node].replicas.take_talk(talk, self.now)
+    def deliver(self, control_messages: Iterable[ControlMessage], to: str = "abc") -> None:
+        for control_message in control_messages:
+            if control_message.to.node in to:
+                self.nodes[control_message.to.node].replicas.take_control_message(
+                    control_message, self.now
+                )
 
-    def talk(self, among: str = "abc") -> None:
+    def drain_control_messages(self, among: str = "abc") -> None:
         """Small messages go to and fro until there are none; those to others are lost."""
         for _ in range(20):
-            talks = [t for n in among if n in self.nodes for t in self.talks(self.nodes[n])]
-            if not talks:
+            control_messages = [
+                t for n in among if n in self.nodes for t in self.control_messages(self.nodes[n])
+            ]
+            if not control_messages:
                 return
-            self.deliver(talks, among)
+            self.deliver(control_messages, among)
         raise AssertionError("they never stop talking")
 
     def tick(self, among: str = "abc", by_ns: int = BEACON_NS) -> None:
@@ -191,7 +195,7 @@ class Cluster:
         for name in among:
             if name in self.nodes:
                 self.nodes[name].replicas.tick(self.now)
-        self.talk(among)
+        self.drain_control_messages(among)
 
     def replicate(self, sender: Node, to: str = "abc") -> None:
         """PREPAREs leave, arrive and are acknowledged; those to others are lost."""

@@ -316,15 +316,19 @@ class Cluster:
         except StopIteration as stop:
             return bool(stop.value)
 
-    def talk(self) -> None:
+    def drain_control_messages(self) -> None:
         """Small messages go to and fro until there are none."""
         for _ in range(20):
-            talks = [(n.me, t) for n in self.nodes.values() for t in n.replicas.talk()]
-            if not talks:
+            control_messages = [
+                (n.me, t) for n in self.nodes.values() for t in n.replicas.drain_control_messages()
+            ]
+            if not control_messages:
                 return
-            for sender, talk in talks:
-                if self.connected(sender, talk.to):
-                    self.nodes[talk.to].replicas.take_talk(talk, self.now)
+            for sender, control_message in control_messages:
+                if self.connected(sender, control_message.to):
+                    self.nodes[control_message.to].replicas.take_control_message(
+                        control_message, self.now
+                    )
         raise AssertionError("they never stop talking")
 
     def copy(self) -> None:
@@ -401,12 +405,12 @@ class Cluster:
         for node in self.nodes.values():
             node.replicas.tick(self.now)
             node.learning.reap(self.now)
-        self.talk()
+        self.drain_control_messages()
         self.replicate()
-        self.talk()
+        self.drain_control_messages()
         self.copy()
         self.decide()
-        self.talk()
+        self.drain_control_messages()
         self.validate()
 
     def run_until(self, condition: Callable[[], Any], ticks: int = 200) -> None:

@@ -84,7 +84,7 @@ class Ears:
             self.cluster.now += 25 * MILLISECOND_NS
             for name, link_monitor in self.of.items():
                 self._tick(name, link_monitor)
-            self.cluster.talk(self.together)
+            self.cluster.drain_control_messages(self.together)
 
     def _tick(self, name: str, link_monitor: LinkMonitor) -> None:
         replicas, now = self.cluster[name].replicas, self.cluster.now
@@ -93,7 +93,7 @@ class Ears:
                 link_monitor.take_pong(peer)
         replicas.tick(now, True, link_monitor.verdicts)
         if name not in self.together:
-            replicas.talk()
+            replicas.drain_control_messages()
         if name in self.with_etcd:
             if link_monitor.is_report_due():
                 self.view.links.pop(NodeId(name), None)

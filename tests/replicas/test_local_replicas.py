@@ -7,7 +7,7 @@ import pytest
 from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster
 
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.protocol.replica_messages import Op, OpKind, Talk
+from p2pkv.protocol.replica_messages import ControlMessage, Op, OpKind
 from p2pkv.protocol.wire import Status
 from p2pkv.replication import Role
 
@@ -31,12 +31,12 @@ def test_an_idle_primary_sends_beacons_only_to_renew_its_leases(pair: Cluster) -
     pair.now += 3 * BEACON_NS
     replicas.tick(pair.now, idle=True)
     assert replicas.calm
-    assert not replicas.talks
+    assert not replicas.control_messages
     assert replicas.late(pair.now, 2 * BEACON_NS) == {pair["b"].me}
     replicas.renew_leases()
     replicas.tick(pair.now, idle=True)
     assert replicas.unanswered == {pair["b"].me}
-    pair.talk("ab")
+    pair.drain_control_messages("ab")
     assert not replicas.unanswered
     assert replicas.serve_until(BUCKET) == pair.now + LEASE_NS
 
@@ -57,10 +57,12 @@ def test_every_message_survives_its_encoding() -> None:
 def test_a_talk_for_another_life_is_passed_over(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.replicas.tick(pair.now + BEACON_NS)
-    [talk] = pair.talks(a)
-    other = msgspec.structs.replace(talk, to=msgspec.structs.replace(talk.to, boot=9))
-    b.replicas.take_talk(other, pair.now)
-    assert not pair.talks(b)
+    [control_message] = pair.control_messages(a)
+    other = msgspec.structs.replace(
+        control_message, to=msgspec.structs.replace(control_message.to, boot=9)
+    )
+    b.replicas.take_control_message(other, pair.now)
+    assert not pair.control_messages(b)
 
 
 def test_a_commit_is_told_again_until_a_beacon_is_answered(pair: Cluster) -> None:
@@ -74,7 +76,7 @@ def test_a_commit_is_told_again_until_a_beacon_is_answered(pair: Cluster) -> Non
     assert b.objects.applied == ["k"]
     pair.tick("a")
     a.replicas.tick(pair.now + 2 * BEACON_NS)
-    assert all(not t.commits for t in pair.talks(a)), "it goes on telling what is known"
+    assert all(not t.commits for t in pair.control_messages(a)), "it goes on telling what is known"
 
 
 def test_what_was_not_delivered_is_sent_again(pair: Cluster) -> None:
@@ -94,7 +96,7 @@ def test_what_was_not_delivered_is_sent_again(pair: Cluster) -> None:
 def test_a_hint_of_death_ends_when_the_member_is_heard_of(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.replicas.suspect(b.me)
-    a.replicas.take_talk(Talk(b.me, a.me), pair.now)
+    a.replicas.take_control_message(ControlMessage(b.me, a.me), pair.now)
     assert not a.replicas.dead
 
 
@@ -160,7 +162,7 @@ def test_of_two_that_are_cut_off_from_each_other_the_primary_is_first(pair: Clus
         pair.now += TICK_NS
         for node in pair:
             node.replicas.tick(pair.now)
-            pair.talks(node)  # nothing of it arrives
+            pair.control_messages(node)  # nothing of it arrives
             if node.replicas.proposals:
                 first_ns.setdefault(node.me.node, pair.now)
     assert first_ns["b"] - first_ns["a"] >= 150 * MILLISECOND_NS

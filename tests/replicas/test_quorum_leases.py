@@ -13,7 +13,7 @@ from replicating import AWAY_NS, BEACON_NS, BUCKETS, TERM_NS, Cluster, keys_in
 from p2pkv.errors import ProtocolError
 from p2pkv.placement.records import Meta, NodeRecord, View
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import Talk, decode_word, encode
+from p2pkv.protocol.replica_messages import ControlMessage, decode_lease_message, encode
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import BootId, Member
 
@@ -51,12 +51,17 @@ class Outage:
             words = [
                 w for node in speaking for w in node.quorum_leases.tick(self.view, cluster.now)
             ]
-            for word in words:
-                if cluster.connected(word.sender, word.to) and word.to not in self.older:
-                    words += cluster[word.to].quorum_leases.take(word, self.view, cluster.now)
+            for lease_message in words:
+                if (
+                    cluster.connected(lease_message.sender, lease_message.to)
+                    and lease_message.to not in self.older
+                ):
+                    words += cluster[lease_message.to].quorum_leases.take(
+                        lease_message, self.view, cluster.now
+                    )
             for node in cluster.nodes.values():
                 node.replicas.tick(cluster.now)
-            cluster.talk()
+            cluster.drain_control_messages()
 
     def lose(self, *members: Member) -> None:
         """Once the promises are given."""
@@ -164,4 +169,4 @@ def test_a_lone_survivor_waits_until_one_is_forgotten(
 
 def test_what_is_no_word_is_refused() -> None:
     with pytest.raises(ProtocolError):
-        decode_word(encode(Talk(A, B)))
+        decode_lease_message(encode(ControlMessage(A, B)))

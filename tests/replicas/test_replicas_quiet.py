@@ -67,9 +67,11 @@ class Pair:
             self.now += STEP
             for me in alive:
                 self.nodes[me].tick(self.now)
-                for talk in self.nodes[me].talk():
-                    if talk.to in alive:
-                        self.nodes[talk.to].take_talk(talk, self.now)
+                for control_message in self.nodes[me].drain_control_messages():
+                    if control_message.to in alive:
+                        self.nodes[control_message.to].take_control_message(
+                            control_message, self.now
+                        )
 
 
 @pytest.fixture

@@ -11,13 +11,13 @@ from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, memb
 from p2pkv.protocol.replica_messages import (
     Beacon,
     Commit,
+    ControlMessage,
     Grant,
     NewEpoch,
     NewEpochAck,
     PrepareAck,
     SteppedDown,
     SyncSession,
-    Talk,
 )
 from p2pkv.protocol.wire import Status
 from p2pkv.replication import Role
@@ -157,9 +157,11 @@ def offer(cluster: Cluster, to: Node, **changes: Any) -> list[NewEpochAck]:
     fields: dict[str, Any] = {"bucket": BUCKET, "epoch": 2, "base": 0, "origins": []}
     message = NewEpoch(**{**fields, **changes})
     sender = cluster["a"].me
-    to.replicas.take_talk(Talk(sender, to.me, new_epochs=[message]), cluster.now)
-    talks = cluster.talks(to)
-    return [ack for talk in talks for ack in talk.new_epoch_acks]
+    to.replicas.take_control_message(
+        ControlMessage(sender, to.me, new_epochs=[message]), cluster.now
+    )
+    control_messages = cluster.control_messages(to)
+    return [ack for control_message in control_messages for ack in control_message.new_epoch_acks]
 
 
 def test_a_new_epoch_is_confirmed_once_its_record_is_known(pair: Cluster) -> None:
@@ -219,8 +221,10 @@ def test_a_confirmation_from_elsewhere_counts_for_nothing(pair: Cluster) -> None
     pair.set_record(epoch=2)
     a.learns_record()
     for sender, epoch in [(member("x"), 2), (pair["b"].me, 1)]:
-        a.replicas.take_talk(
-            Talk(sender, a.me, new_epoch_acks=[NewEpochAck(BUCKET, epoch, 0, SyncSession(epoch))]),
+        a.replicas.take_control_message(
+            ControlMessage(
+                sender, a.me, new_epoch_acks=[NewEpochAck(BUCKET, epoch, 0, SyncSession(epoch))]
+            ),
             pair.now,
         )
     assert a.replica.role is Role.RECONCILING
@@ -246,10 +250,13 @@ def test_a_claim_that_etcd_does_not_allow_changes_nothing(pair: Cluster, epoch: 
             offer = NewEpoch(BUCKET, epoch, 0, [])
             commit = Commit(BUCKET, epoch, 1 << 61)
             gone = SteppedDown(BUCKET, epoch)
-            node.replicas.take_talk(
-                Talk(sender, node.me, claims, None, [commit], [offer], [], [gone]), pair.now
+            node.replicas.take_control_message(
+                ControlMessage(sender, node.me, claims, None, [commit], [offer], [], [gone]),
+                pair.now,
             )
-            (grant,) = (m for m in node.replicas.talks.pop(sender) if isinstance(m, Grant))
+            (grant,) = (
+                m for m in node.replicas.control_messages.pop(sender) if isinstance(m, Grant)
+            )
             assert grant.refused == [BUCKET, BUCKET + 1]
     assert set(a.replicas.by_bucket) == set(b.replicas.by_bucket) == {BUCKET}
     for _ in range(2 * LEASE_NS // BEACON_NS):
@@ -260,10 +267,10 @@ def test_a_claim_that_etcd_does_not_allow_changes_nothing(pair: Cluster, epoch: 
 def test_a_claim_counts_once_its_record_is_here(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     pair.set_record(epoch=2, primary=b.me)
-    claim = Talk(b.me, a.me, Beacon(1, {BUCKET: 2}))
+    claim = ControlMessage(b.me, a.me, Beacon(1, {BUCKET: 2}))
     for refused in ([BUCKET], []):
-        a.replicas.take_talk(claim, pair.now)
-        assert a.replicas.talks.pop(b.me)[-1] == Grant(1, refused)
+        a.replicas.take_control_message(claim, pair.now)
+        assert a.replicas.control_messages.pop(b.me)[-1] == Grant(1, refused)
         a.learns_record()
 
 

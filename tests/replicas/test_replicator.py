@@ -24,7 +24,7 @@ from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor, Patience
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import Beacon, Grant, Talk, decode, encode
+from p2pkv.protocol.replica_messages import Beacon, ControlMessage, Grant, decode, encode
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.replicator import Replicator
@@ -64,8 +64,8 @@ def test_a_bucket_with_much_to_send_takes_turns_with_the_others() -> None:
 
 
 def test_what_replicas_say_survives_its_encoding() -> None:
-    talk = Talk(A, B, Beacon(7, {3: 4}), Grant(5, [1, 2]))
-    assert decode(encode(talk)) == talk
+    control_message = ControlMessage(A, B, Beacon(7, {3: 4}), Grant(5, [1, 2]))
+    assert decode(encode(control_message)) == control_message
 
 
 @pytest.mark.parametrize(
@@ -73,10 +73,10 @@ def test_what_replicas_say_survives_its_encoding() -> None:
     [
         b"",
         b"garbage",
-        encode(Talk(A, B))[:-1],
-        encode(Talk(A, B)) + b"\0",
-        encode(Talk(A, B, Beacon(7, {1 << 20: 4}))),
-        encode(Talk(A, B, Beacon(-1, {}))),
+        encode(ControlMessage(A, B))[:-1],
+        encode(ControlMessage(A, B)) + b"\0",
+        encode(ControlMessage(A, B, Beacon(7, {1 << 20: 4}))),
+        encode(ControlMessage(A, B, Beacon(-1, {}))),
     ],
     ids=["nothing", "garbage", "cut off", "too long", "no such bucket", "negative"],
 )

@@ -73,7 +73,7 @@ def test_a_value_of_three_messages_is_acknowledged_with_both_copies(cluster: Clu
 def test_nothing_is_acknowledged_by_being_staged(cluster: Cluster) -> None:
     written, batch = put_of(cluster[A])
     assert cluster.stage(cluster[A], batch)
-    cluster.talk()
+    cluster.drain_control_messages()
     assert written.pending
     assert KEY not in cluster[B].content()
     assert cluster.prepare(cluster[A], batch) is not None
@@ -228,7 +228,7 @@ def test_a_backup_that_gets_pieces_slowly_stays_in_sync(cluster: Cluster) -> Non
             cluster.now += BEACON_NS
             for each in cluster.nodes.values():
                 each.replicas.tick(cluster.now)
-            cluster.talk()
+            cluster.drain_control_messages()
         return cluster.send(node, B, Kind.STAGE, body, frames)
 
     assert cluster.send_staged(node, batch, slow)

@@ -54,7 +54,7 @@ def test_a_confirmation_from_before_does_not_count_for_a_copy_under_way() -> Non
     cluster.set_record(epoch=2)
     for node in cluster:
         node.learns_record()
-    cluster.talk()
+    cluster.drain_control_messages()
     late = NewEpochAck(BUCKET, 2, b.replica.log.last, b.replica.session)
     cluster.set_record(in_sync=(a.me,))
     for node in cluster:

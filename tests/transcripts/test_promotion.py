@@ -35,7 +35,7 @@ def test_who_is_promoted_serves_only_after_the_old_primary_cannot(three: Cluster
     three.set_record(epoch=2, primary=b.me, in_sync=(b.me, c.me))
     for node in (b, c):
         node.learns_record()
-    three.talk("bc")
+    three.drain_control_messages("bc")
     assert a.serves
     assert b.replica.role is Role.GRACE
     until = a.replicas.serve_until(BUCKET)
@@ -145,9 +145,9 @@ def test_the_old_primary_is_answered_nothing_once_the_epoch_is_known(three: Clus
     assert b.takes(batch, a) == []
     three.tick("a", BEACON_NS)
     a.replicas.tick(three.now + BEACON_NS)
-    three.deliver(three.talks(a), "b")
-    [talk] = three.talks(b)[:1]
-    assert talk.grant is None or BUCKET in talk.grant.refused
+    three.deliver(three.control_messages(a), "b")
+    [control_message] = three.control_messages(b)[:1]
+    assert control_message.grant is None or BUCKET in control_message.grant.refused
 
 
 def test_a_prepare_whose_bytes_arrive_after_the_new_epoch_is_not_taken(three: Cluster) -> None:
@@ -195,17 +195,17 @@ def test_a_bucket_that_is_handed_over_is_served_at_once(three: Cluster) -> None:
     b = three["b"]
     for name in "bc":
         three[name].learns_record()
-    three.talk()
+    three.drain_control_messages()
     assert b.replica.active
 
 
 def test_without_the_word_of_the_old_primary_its_grants_have_to_lapse(three: Cluster) -> None:
     handed_over(three)
     b = three["b"]
-    assert [t for t in three.talks(three["a"]) if t.stepped_down]  # lost
+    assert [t for t in three.control_messages(three["a"]) if t.stepped_down]  # lost
     for name in "bc":
         three[name].learns_record()
-    three.talk()
+    three.drain_control_messages()
     assert not b.replica.active
     for _ in range(2 * LEASE_NS // BEACON_NS):
         three.tick()
@@ -218,7 +218,7 @@ def test_the_word_of_a_primary_long_gone_does_not_shorten_the_waiting(three: Clu
     three.set_record(epoch=3, primary=b.me, in_sync=(b.me, three["c"].me))
     for name in "bc":
         three[name].learns_record()
-    three.talk("bc")
+    three.drain_control_messages("bc")
     b.replica.take_stepped_down(three["c"].me, SteppedDown(BUCKET, 1), three.now)
     assert b.replica.role is Role.GRACE
 
@@ -299,7 +299,7 @@ def test_an_eligible_member_that_is_named_no_more_is_not_taken_back() -> None:
     cluster.decide(a)
     a.replica._take_back(b.me, cluster.now)
     a.replicas.settle(cluster.now)
-    cluster.talk("ab")
+    cluster.drain_control_messages("ab")
     assert a.replica.followers[b.me].confirmed
     cluster.tick("a")
     assert cluster.decide(a).record.eligible == ()

@@ -16,7 +16,7 @@ from p2pkv.testing.sim.audit import Violation
 from p2pkv.testing.sim.clients import check_histories
 from p2pkv.testing.sim.node import SimNode
 from p2pkv.testing.sim.simulation import Simulation
-from p2pkv.testing.sim.world import REQUESTS, TALKS, WAYS, Wire
+from p2pkv.testing.sim.world import CONTROL_MESSAGES, REQUESTS, WAYS, Wire
 
 GIVE_WAY_NS = 2 * measures.SLOW_NS
 """From the last link's failure until others serve."""
@@ -91,7 +91,7 @@ class BadLinks(Simulation):
         """A node comes that nobody reaches."""
         *others, joiner = self.nodes
         for other in others:
-            ways = self.world.rng.choice([WAYS, (TALKS,), (REQUESTS,)])
+            ways = self.world.rng.choice([WAYS, (CONTROL_MESSAGES,), (REQUESTS,)])
             self.network.part({(other.number, joiner.number, way) for way in ways})
         joiner.boot()
         for _ in range(3 * measures.SLOW_NS // 2 // measures.CHECK_NS):

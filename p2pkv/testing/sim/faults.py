@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, WAYS, Wire
+from p2pkv.testing.sim.world import CONTROL_MESSAGES, REPLIES, REQUESTS, WAYS, Wire
 
 if TYPE_CHECKING:
     from p2pkv.placement.records import Versioned
@@ -83,7 +83,7 @@ class Faults:
         """In one direction or both, some connections or all, in silence or with a reset."""
         rng = self.world.rng
         ends = rng.sample([(one, other), (other, one)], rng.choice([1, 2]))
-        ways = rng.choice([WAYS, WAYS, (TALKS,), (REQUESTS,), (REPLIES,)])
+        ways = rng.choice([WAYS, WAYS, (CONTROL_MESSAGES,), (REQUESTS,), (REPLIES,)])
         wires = {(a.number, b.number, way) for a, b in ends for way in ways}
         self.world.note("cut", sorted(wires))
         self.around.network.part(wires)

@@ -223,11 +223,11 @@ def nolease() -> list[Patch]:
 
 @mutant("a grant counts from its arrival (I7)")
 def leasefromack() -> list[Patch]:
-    take_talk, take_grant = Replicas.take_talk, Leases.take_grant
+    take_control_message, take_grant = Replicas.take_control_message, Leases.take_grant
 
-    def talk(self: Any, message: Any, now: int) -> None:
+    def control_message(self: Any, message: Any, now: int) -> None:
         self.leases.arrived_ns = now
-        take_talk(self, message, now)
+        take_control_message(self, message, now)
 
     def grant(self: Any, sender: Any, message: Any) -> bool:
         taken = take_grant(self, sender, message)
@@ -235,7 +235,7 @@ def leasefromack() -> list[Patch]:
             self._held[sender].until_ns = self.arrived_ns + self.lease_ns
         return taken
 
-    return [(Replicas, "take_talk", talk), (Leases, "take_grant", grant)]
+    return [(Replicas, "take_control_message", control_message), (Leases, "take_grant", grant)]
 
 
 @mutant("what was granted need not lapse, neither before promotion nor before serving (I8)")
@@ -491,7 +491,7 @@ def anyrecord() -> list[Patch]:
     quorum_leased = QuorumLeases._quorum_leased
 
     def of_ours(self: Any, member: Any, bucket: int, bond: Any) -> Any:
-        heard = self._word_of(member, bond.circle)
+        heard = self._lease_message_of(member, bond.circle)
         return quorum_leased(self, self._me if heard else member, bucket, bond)
 
     return [(QuorumLeases, "_quorum_leased", of_ours)]

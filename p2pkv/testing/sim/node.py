@@ -24,7 +24,14 @@ from p2pkv.placement.records import (
     View,
     difference,
 )
-from p2pkv.protocol.replica_messages import PrepareAck, Talk, Word, decode, decode_word, encode
+from p2pkv.protocol.replica_messages import (
+    ControlMessage,
+    LeaseMessage,
+    PrepareAck,
+    decode,
+    decode_lease_message,
+    encode,
+)
 from p2pkv.protocol.wire import Replicate, Status
 from p2pkv.replicas.local_replicas import Pace, Replicas
 from p2pkv.replicas.quorum_leases import QuorumLeases
@@ -37,13 +44,13 @@ from p2pkv.testing.sim.beliefs import Beliefs
 from p2pkv.testing.sim.copying import Copier, Piece, Student
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.objects import VALUE_BYTES, Content, FullObjects, SimObjects, changed
-from p2pkv.testing.sim.world import REPLIES, REQUESTS, TALKS, Network, Pending, World
+from p2pkv.testing.sim.world import CONTROL_MESSAGES, REPLIES, REQUESTS, Network, Pending, World
 from p2pkv.types import BucketId, Member, NodeId, Revision
 
 LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 
 WAY_OF = {
-    "take_talk": TALKS, "take_word": TALKS, "take_batch": REQUESTS, "take_piece": REQUESTS,
+    "take_control_message": CONTROL_MESSAGES, "take_lease_message": CONTROL_MESSAGES, "take_batch": REQUESTS, "take_piece": REQUESTS,
     "take_acks": REPLIES, "take_piece_ack": REPLIES,
     "take_request": REQUESTS, "take_reply": REPLIES,
 }  # fmt: skip
@@ -386,12 +393,16 @@ class Life:
         for member in replicas.due if replicas.shared else ():
             while batch := replicas.logs.next_batch(member, self.now):
                 self._send_batch(batch)
-        if not (replicas.talks or replicas.proposals or replicas.copies):
+        if not (replicas.control_messages or replicas.proposals or replicas.copies):
             return
-        for talk in replicas.talk():
-            if talk.grant and self.fenced(self.now):
+        for control_message in replicas.drain_control_messages():
+            if control_message.grant and self.fenced(self.now):
                 raise Violation(f"fenced: {self.me} grants")
-            self.send(talk.to, "take_talk", decode(encode(talk)) if self.plan.round_trips else talk)
+            self.send(
+                control_message.to,
+                "take_control_message",
+                decode(encode(control_message)) if self.plan.round_trips else control_message,
+            )
         proposals, self.replicas.proposals = self.replicas.proposals, []
         for change in proposals:
             self.propose(change)
@@ -432,23 +443,32 @@ class Life:
         self.replicas.suspect(member)
         self._rhythm.stir()
 
-    def take_talk(self, talk: Talk) -> None:
-        for word in talk.stepped_down:
-            self._beliefs.released.add((word.bucket, word.epoch + 1))
+    def take_control_message(self, control_message: ControlMessage) -> None:
+        for lease_message in control_message.stepped_down:
+            self._beliefs.released.add((lease_message.bucket, lease_message.epoch + 1))
         said: Any
-        for said in (*talk.new_epochs, *talk.new_epoch_acks, *talk.stepped_down):
+        for said in (
+            *control_message.new_epochs,
+            *control_message.new_epoch_acks,
+            *control_message.stepped_down,
+        ):
             self._keep_echo(
-                said.bucket, (type(said), said.epoch, talk.sender), self.take_talk, talk
+                said.bucket,
+                (type(said), said.epoch, control_message.sender),
+                self.take_control_message,
+                control_message,
             )
-        self._ticker.take_talk(talk, self.now)
+        self._ticker.take_control_message(control_message, self.now)
 
-    def take_word(self, word: Word) -> None:
-        if not self.is_older and self.cluster_view.is_newest(word.sender):
-            self._say(self.quorum_leases.take(word, self.view, self.now))
+    def take_lease_message(self, lease_message: LeaseMessage) -> None:
+        if not self.is_older and self.cluster_view.is_newest(lease_message.sender):
+            self._say(self.quorum_leases.take(lease_message, self.view, self.now))
 
-    def _say(self, words: list[Word]) -> None:
-        for word in words:
-            self.send(word.to, "take_word", decode_word(encode(word)))
+    def _say(self, words: list[LeaseMessage]) -> None:
+        for lease_message in words:
+            self.send(
+                lease_message.to, "take_lease_message", decode_lease_message(encode(lease_message))
+            )
         if self.quorum_leases.bound:
             self._rhythm.stir()
 

@@ -13,7 +13,7 @@ from p2pkv.clock import MILLISECOND_NS
 
 TRACE_MAX = 4000
 
-TALKS, REQUESTS, REPLIES = WAYS = "talks", "requests", "replies"
+CONTROL_MESSAGES, REQUESTS, REPLIES = WAYS = "talks", "requests", "replies"
 """Small messages; the sender's own data connection; the one that the receiver made."""
 Wire = tuple[int, int, str]
 """From a node, to a node, by one of the ways."""
