@@ -710,7 +710,7 @@ class Node:
 
     def _on_ring_change(self) -> None:
         self._router.install(self._cluster_view.table(), trusted=True)
-        self._rhythm.stir()
+        self._rhythm.wake()
         self._planner.wake()
         self._replicator.wake()
 
@@ -730,7 +730,7 @@ class Node:
 
     def _on_member(self, event: Event) -> None:
         """Somebody is suspected, dead, gone or back: a reason to look, and no more than that."""
-        self._rhythm.stir()
+        self._rhythm.wake()
         self._planner.wake()
         if isinstance(event, Left):
             self._suspect_gone([event.member])

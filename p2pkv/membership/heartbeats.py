@@ -52,7 +52,7 @@ class Heartbeats:
                 self._fencing.told(entry.member, Revision(entry.digest.revision))
             heartbeat = self._fencing.beat(clock.monotonic(), self._contact_ns())
             if heartbeat is not None:
-                rhythm.stir()
+                rhythm.wake()
                 self.sent_total += 1
                 self._gossip.send_all(HEARTBEAT, encode(heartbeat))
             await pause(self._every_s)

@@ -14,7 +14,7 @@ from typing import Protocol
 IDLE_BEATS = 8
 """Without clients, until a node is idle."""
 REST_BEATS = 3
-"""Without a ``stir``, until an idle node rests."""
+"""Without a ``wake``, until an idle node rests."""
 
 Pause = Callable[[float], Awaitable[None]]
 
@@ -42,7 +42,7 @@ class Rhythm:
         self.timers: Timers = timers or asyncio.get_running_loop()
         self._usage = usage
         self._last_usage: object = None
-        self._used = self._stirred = 0
+        self._used = self._woken = 0
         self._sleepers: dict[Callable[[], None], int] = {}
         """With the beat that ends their pause."""
         self._timer: Timer | None = None
@@ -54,7 +54,7 @@ class Rhythm:
 
     @property
     def resting(self) -> bool:
-        return self.idle and self.beats - self._stirred >= REST_BEATS
+        return self.idle and self.beats - self._woken >= REST_BEATS
 
     async def run(self) -> None:
         """Beat until cancelled."""
@@ -67,7 +67,7 @@ class Rhythm:
             self._beaten_s = math.inf
 
     async def pause(self, seconds: float, stretch: float = 1) -> None:
-        """Sleep. At rest about ``stretch`` times as long, until a beat or a ``stir``."""
+        """Sleep. At rest about ``stretch`` times as long, until a beat or a ``wake``."""
         if not self.resting:
             await asyncio.sleep(seconds)
             return
@@ -81,9 +81,9 @@ class Rhythm:
     def stretched(self, stretch: float) -> Pause:
         return lambda seconds: self.pause(seconds, stretch)
 
-    def stir(self) -> None:
+    def wake(self) -> None:
         """Something has happened: all tasks go back to their own pace."""
-        self._stirred = self.beats
+        self._woken = self.beats
         if self._sleepers:
             self._wake(math.inf)
 
@@ -100,7 +100,7 @@ class Rhythm:
         self.beats += 1
         if (usage := self._usage()) != self._last_usage:
             self._last_usage, self._used = usage, self.beats
-            self.stir()
+            self.wake()
         self._wake(self.beats)
 
     def _wake(self, beat: float) -> None:

@@ -47,8 +47,8 @@ CONTACT_MAX_NS = 2 * clock.SECOND_NS
 """A bucket is not handed over if etcd was last heard from longer ago: it would stay stopped."""
 LATE_BEACONS = 1.5
 """A peer whose word is so many beacon intervals late is knocked at."""
-KNOCK_TIMEOUT_S = 0.25
-KNOCK_STRETCH_MAX = 8
+TCP_PROBE_TIMEOUT_S = 0.25
+TCP_PROBE_STRETCH_MAX = 8
 """Where many are late, all may be overloaded: each is knocked at more seldom."""
 GATHER_NS, GATHER_MAX_NS = 20 * clock.MILLISECOND_NS, clock.SECOND_NS
 """For each node of the cluster, and at most."""
@@ -98,7 +98,7 @@ class Replicator:
         self._quorum_leases = quorum_leases
         self._proposing = self._decided_ns = 0
         self._senders: dict[Member, Sender] = {}
-        self._knocking: set[Member] = set()
+        self._tcp_probes: set[Member] = set()
         self._group: asyncio.TaskGroup | None = None
         self._flush_wanted = False
 
@@ -120,7 +120,9 @@ class Replicator:
         rhythm, beacon_s = self._rhythm, self._config.beacon_s
         self._say(self._quorum_leases.tick(self._cluster_view.view, now))
         if self._ticker.tick(now, self._etcd_answers(now)):
-            self._knock(now, (rhythm.beat_s if rhythm.idle else beacon_s) + LATE_BEACONS * beacon_s)
+            self._tcp_probe(
+                now, (rhythm.beat_s if rhythm.idle else beacon_s) + LATE_BEACONS * beacon_s
+            )
         self._learning.reap(now)
         for member in self._senders.keys() - self._replicas.partners:
             self._senders.pop(member).close()
@@ -177,13 +179,13 @@ class Replicator:
         for lease_message in words:
             self._sockets.send(lease_message.to, QUORUM_LEASE, encode(lease_message))
         if self._quorum_leases.bound:
-            self._rhythm.stir()
+            self._rhythm.wake()
 
     def broke(self, member: Member) -> None:
         """The connection to a peer broke: see whether it is gone."""
-        if self._group is not None and member not in self._knocking:
-            self._knocking.add(member)
-            self._group.create_task(self._knock_at(member))
+        if self._group is not None and member not in self._tcp_probes:
+            self._tcp_probes.add(member)
+            self._group.create_task(self._tcp_probe_at(member))
 
     def _sender(self, to: Member, group: asyncio.TaskGroup) -> Sender:
         if to not in self._senders:
@@ -244,15 +246,15 @@ class Replicator:
         over = [m for m in self._replicas.remembered if boots.get(m.node, m.boot) > m.boot]
         self._replicas.forget(over)
 
-    def _knock(self, now: int, limit_s: float) -> None:
+    def _tcp_probe(self, now: int, limit_s: float) -> None:
         """Look after peers that are silent. A refused connection is a process that is gone."""
         assert self._group is not None
         for member in self._replicas.silent(now, clock.seconds(limit_s)):
-            if member not in self._knocking:
-                self._knocking.add(member)
-                self._group.create_task(self._knock_at(member))
+            if member not in self._tcp_probes:
+                self._tcp_probes.add(member)
+                self._group.create_task(self._tcp_probe_at(member))
 
-    async def _knock_at(self, member: Member) -> None:
+    async def _tcp_probe_at(self, member: Member) -> None:
         try:
             record = self._cluster_view.address_of(member)
             if record is None or not record.control:
@@ -260,12 +262,12 @@ class Replicator:
             writer: asyncio.StreamWriter | None = None
             try:
                 address = parse_endpoint(record.control[0])
-                async with asyncio.timeout(KNOCK_TIMEOUT_S):
+                async with asyncio.timeout(TCP_PROBE_TIMEOUT_S):
                     _, writer = await asyncio.open_connection(*address)
             except (ConnectionRefusedError, ConnectionResetError):
                 log.warning("%s is gone: it refuses connections", member)
                 self._replicas.suspect(member)
-                self._rhythm.stir()
+                self._rhythm.wake()
             except (OSError, TimeoutError, ValueError):
                 pass  # it may be only far away, or slow, or its address is none
             if writer is not None:
@@ -273,10 +275,10 @@ class Replicator:
                 with suppress(OSError):
                     await writer.wait_closed()
             await asyncio.sleep(
-                self._config.beacon_s / 2 * min(len(self._knocking), KNOCK_STRETCH_MAX)
+                self._config.beacon_s / 2 * min(len(self._tcp_probes), TCP_PROBE_STRETCH_MAX)
             )
         finally:
-            self._knocking.discard(member)
+            self._tcp_probes.discard(member)
 
 
 def _can_wait(change: BucketChange, view: View) -> bool:

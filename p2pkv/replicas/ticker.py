@@ -51,9 +51,9 @@ class Ticker:
             replicas.renew_leases()
         replicas.tick(now, etcd_answers, self._prober.tick(now, late), idle)
         if late or not (replicas.calm and self._prober.calm):
-            rhythm.stir()
+            rhythm.wake()
         elif rhythm.resting and replicas.unanswered:
-            self._watchdog = rhythm.timers.call_later(self._leeway_s, rhythm.stir)
+            self._watchdog = rhythm.timers.call_later(self._leeway_s, rhythm.wake)
         return bool(late) or not idle
 
     def take_control_message(self, control_message: ControlMessage, now: int) -> bool:

@@ -11,7 +11,7 @@ from p2pkv.membership.rhythm import IDLE_BEATS, Rhythm
 HOUR_S = 3600
 
 
-@pytest.mark.parametrize("cause", ["time", "stir", "client"])
+@pytest.mark.parametrize("cause", ["time", "wake", "client"])
 async def test_a_pause_at_rest_is_stretched_until_something_happens(cause: str) -> None:
     requests = 0
     rhythm = Rhythm(HOUR_S, lambda: requests)
@@ -29,8 +29,8 @@ async def test_a_pause_at_rest_is_stretched_until_something_happens(cause: str) 
     rhythm.beat()
     if cause == "time":
         rhythm.beat()
-    elif cause == "stir":
-        rhythm.stir()
+    elif cause == "wake":
+        rhythm.wake()
     await asyncio.sleep(0)
     assert pause.done()
     assert (rhythm.idle, rhythm.resting) == (cause != "client", cause == "time")

@@ -60,7 +60,7 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
     memcpy(asker.session, c->session, sizeof asker.session);
     memcpy(outcome->owner, &asker, sizeof asker);
     p2pkv_outcome_end(service->logs, outcome);
-    return c->stirred = true;
+    return c->needs_flush = true;
 }
 
 /* A wire.Statuses without its room. */
@@ -143,7 +143,7 @@ bool p2pkv_feed_send(Connection *c, uint64_t now) {
 
 bool p2pkv_feed_take(Connection *c, struct iovec body, uint64_t now) {
     struct p2pkv_flight *flight = c->frame.number ? flight_of(c->feed, c->frame.number) : NULL;
-    c->stirred = true;
+    c->needs_flush = true;
     if (!flight || c->frame.kind != P2PKV_KIND_REPLICATED || c->frame.payload_bytes ||
         !p2pkv_take_acks(c->service->logs, c->partner.member, body, now))
         return false;

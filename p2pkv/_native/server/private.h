@@ -22,7 +22,7 @@ struct poller {
     int epoll, wake;
     pthread_t thread;
     bool started;
-    bool stirred; /* one of its connections was, since the last flush */
+    bool needs_flush; /* one of its connections was, since the last flush */
     _Atomic uint64_t busy_ns;
     struct counter request_counters[COUNTED_KINDS][P2PKV_TRANSPORTS];
 };

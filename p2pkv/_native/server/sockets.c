@@ -123,7 +123,7 @@ enum ending peer_turn(struct peer *peer, struct poller *by, bool readable) {
         ending = peer_send(peer);
     if (!ending && held_back) /* no event tells of what is in the buffer already */
         ending = work(peer, by, p2pkv_now_ns());
-    by->stirred |= c->stirred, c->stirred = false;
+    by->needs_flush |= c->needs_flush, c->needs_flush = false;
     return ending;
 }
 

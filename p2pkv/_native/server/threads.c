@@ -110,12 +110,12 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending) {
 
 /* After a round, so that the writes of all its connections leave together. */
 static void flush(struct poller *by) {
-    if (by->stirred && !feeds_flush(by)) {
+    if (by->needs_flush && !feeds_flush(by)) {
         struct p2pkv_items events = {.count = 1};
         p2pkv_add_uints(&events.packed, (uint64_t[]){P2PKV_EVENT_LOGS, 0}, 2);
         post(by->server, &events);
     }
-    by->stirred = false;
+    by->needs_flush = false;
 }
 
 /* Within how long its next request may be hoped for. */

@@ -357,7 +357,7 @@ class Life:
         may_be_lost = self.now - self.contact_ns > 0.9 * measures.RESET_AFTER_NS
         self.replicas.follow_history(self.view, self.now, may_be_lost)
         self.replicas.adopt(news, self.now)
-        self._rhythm.stir()
+        self._rhythm.wake()
         for bucket in news:
             self._echo(bucket)
 
@@ -441,7 +441,7 @@ class Life:
 
     def hear_of_death(self, member: Member) -> None:
         self.replicas.suspect(member)
-        self._rhythm.stir()
+        self._rhythm.wake()
 
     def take_control_message(self, control_message: ControlMessage) -> None:
         for lease_message in control_message.stepped_down:
@@ -470,7 +470,7 @@ class Life:
                 lease_message.to, "take_lease_message", decode_lease_message(encode(lease_message))
             )
         if self.quorum_leases.bound:
-            self._rhythm.stir()
+            self._rhythm.wake()
 
     def _send_batch(self, batch: Batch) -> None:
         logs = self.replicas.logs
