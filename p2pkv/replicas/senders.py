@@ -44,7 +44,7 @@ class Flow(NamedTuple):
     arrived: int = 0
 
 
-class Feed(Protocol):
+class ReplicationStream(Protocol):
     """A connection on which native threads send batches and take their answers."""
 
     @property
@@ -58,7 +58,9 @@ class Feed(Protocol):
 class Threads(Protocol):
     """The node's native server."""
 
-    def feed(self, sock: socket.socket, to: Member, source: bytes) -> Feed | None:
+    def replication_stream(
+        self, sock: socket.socket, to: Member, source: bytes
+    ) -> ReplicationStream | None:
         """Takes over a socket whose preface is sent. ``source``: ``Logs.source``, or empty."""
 
     def flush(self) -> None:
@@ -86,8 +88,8 @@ class Sender:
         self._group = group
         self._wake = wake
         self._piece_bytes = piece_bytes
-        self._feed: Feed | None = None
-        self._feed_is_near = False
+        self._stream: ReplicationStream | None = None
+        self._stream_is_local = False
         self._opening: asyncio.Task[None] | None = None
         self._drained: asyncio.Event | None = None
         """A feed waits for what is under way, which it would overtake."""
@@ -103,8 +105,8 @@ class Sender:
 
     def send(self, now: int) -> None:
         """Begin with what no feed takes."""
-        if self._feed and self._feed.ended:
-            self._feed, self._reopen_ns = None, now + REOPEN_NS
+        if self._stream and self._stream.ended:
+            self._stream, self._reopen_ns = None, now + REOPEN_NS
         while now >= self._retry_ns and (which := self._room()):
             batch = self._logs.next_batch(self._to, now, located=self._is_near(now), which=which)
             if batch is None:
@@ -118,14 +120,14 @@ class Sender:
                 self._group.create_task(self._send_staged(batch))
 
     def _room(self) -> Batching:
-        messages = not (self._feed or self._drained) and len(self._posted) < BATCHES_MAX
+        messages = not (self._stream or self._drained) and len(self._posted) < BATCHES_MAX
         staged = len(self._staging) < BATCHES_MAX
         return Batching(Batching.MESSAGES * messages | Batching.STAGED * staged)
 
     def _is_near(self, now: int) -> bool:
         """Whether it takes values from this node's memory by itself."""
-        if self._feed:
-            return self._feed_is_near
+        if self._stream:
+            return self._stream_is_local
         return now >= self._apart_ns and self._driver.shares_memory(self._to)
 
     # -- by the event loop
@@ -187,9 +189,9 @@ class Sender:
                     if self._posted:
                         self._drained = asyncio.Event()
                         await self._drained.wait()
-                    self._feed_is_near = self._is_near(clock.monotonic())
-                    source = self._logs.source if self._feed_is_near else b""
-                    self._feed = self._threads.feed(sock.dup(), self._to, source)
+                    self._stream_is_local = self._is_near(clock.monotonic())
+                    source = self._logs.source if self._stream_is_local else b""
+                    self._stream = self._threads.replication_stream(sock.dup(), self._to, source)
         finally:
             self._opening = self._drained = None
             self._reopen_ns = clock.monotonic() + REOPEN_NS
@@ -200,8 +202,8 @@ class Sender:
         if self._opening:
             self._opening.cancel()
             self._opening = None
-        if self._feed:
-            self._feed.drop()
+        if self._stream:
+            self._stream.drop()
         for posted in self._posted:
             self._driver.give_up(posted)
 
@@ -209,12 +211,12 @@ class Sender:
 
     def tick(self, now: int) -> None:
         """What gets on over a slow way is as good as an answer; standing still is not (I14)."""
-        wanted = not (self._feed or self._opening) and now >= self._reopen_ns
+        wanted = not (self._stream or self._opening) and now >= self._reopen_ns
         if wanted and (way := self._driver.way_in(self._to)):
             self._opening = self._group.create_task(self._open(*way))
         if self._staging:
             self._watch_pieces(now)
-        before, flow = self._flow, self._feed.flow() if self._feed else self._own_flow()
+        before, flow = self._flow, self._stream.flow() if self._stream else self._own_flow()
         self._flow = flow
         if flow.answered == flow.sent or flow.answered != before.answered:
             self._moved_ns = now

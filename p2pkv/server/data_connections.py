@@ -59,7 +59,7 @@ _answer: Final = builtin("p2pkv_py_server_answer")
 _drop: Final = builtin("p2pkv_py_server_drop")
 _introduce: Final = builtin("p2pkv_py_server_introduce")
 _flush: Final = builtin("p2pkv_py_server_flush")
-_feed_state: Final = builtin("p2pkv_py_server_feed_state")
+_stream_state: Final = builtin("p2pkv_py_server_feed_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
 _transfers: Final = builtin("p2pkv_py_server_transfers")
 _request_counters: Final = builtin("p2pkv_py_server_tallies")
@@ -96,7 +96,7 @@ class DataServer:
         self._listeners: list[socket.socket] = []
         self._acceptors: list[Acceptor] = []
         self._peers: dict[int, _Peer] = {}
-        self._feeds: dict[int, _Feed] = {}
+        self._streams: dict[int, _ReplicationStream] = {}
         self._server = 0
         self._pid = os.getpid()
 
@@ -143,12 +143,14 @@ class DataServer:
             self.dropped += 1
             sock.close()
 
-    def feed(self, sock: socket.socket, to: Member, source: bytes) -> _Feed | None:
+    def replication_stream(
+        self, sock: socket.socket, to: Member, source: bytes
+    ) -> _ReplicationStream | None:
         """See ``senders.Threads``."""
         with suppress(OSError):
             if self._server and (id := _add(self._server, sock.fileno(), _prepare(sock), 0, b"")):
-                self._feeds[id] = _Feed(self._server, id, sock, to, source)
-                return self._feeds[id]
+                self._streams[id] = _ReplicationStream(self._server, id, sock, to, source)
+                return self._streams[id]
         sock.close()
         return None
 
@@ -173,8 +175,8 @@ class DataServer:
     def _take(self, event: events.Event) -> None:
         if isinstance(event, events.LogsWait):
             self._handlers.journal.wake()
-        elif event.connection in self._feeds:  # it has ended
-            self._feeds.pop(event.connection).close()
+        elif event.connection in self._streams:  # it has ended
+            self._streams.pop(event.connection).close()
             self._handlers.journal.wake()
         elif isinstance(event, events.Sent):
             self._peers[event.connection].sent()
@@ -215,8 +217,8 @@ class DataServer:
             _stop(server, self._handlers.core)
             while self._peers:
                 self._peers.popitem()[1].close(proven=False)
-            while self._feeds:
-                self._feeds.popitem()[1].close()
+            while self._streams:
+                self._streams.popitem()[1].close()
         while self._acceptors:
             self._acceptors.pop().close()
         for listener in self._listeners:
@@ -235,7 +237,7 @@ def _prepare(sock: socket.socket) -> Transport:
     return Transport.UNIX if sock.family == socket.AF_UNIX else Transport.LOOPBACK
 
 
-class _Feed:
+class _ReplicationStream:
     """Keeps what native code uses of Python's for a ``senders.Feed``."""
 
     def __init__(
@@ -246,7 +248,7 @@ class _Feed:
         _introduce(server, id, number_of(to), source, 0, 0, True)
 
     def flow(self) -> Flow:
-        return Flow() if self.ended else Flow(*_feed_state(*self._name))
+        return Flow() if self.ended else Flow(*_stream_state(*self._name))
 
     def drop(self) -> None:
         if not self.ended:

@@ -129,7 +129,7 @@ async def running(feed: bool) -> AsyncIterator[Primary]:
                 primary = Primary(node, raw, backup, driver, group)
                 if feed:
                     primary.sender.tick(monotonic())
-                    await until(lambda: primary.sender._feed, "a feed")
+                    await until(lambda: primary.sender._stream, "a feed")
                 yield primary
                 primary.sender.close()
     finally:

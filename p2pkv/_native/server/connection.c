@@ -259,7 +259,7 @@ static struct iovec body_of(const Connection *c) {
 }
 
 static enum p2pkv_step take_replicated(Connection *c, uint64_t now) {
-    return p2pkv_feed_take(c, body_of(c), now) ? P2PKV_STEP_WENT_ON : P2PKV_STEP_BROKEN;
+    return p2pkv_stream_take(c, body_of(c), now) ? P2PKV_STEP_WENT_ON : P2PKV_STEP_BROKEN;
 }
 
 static enum p2pkv_step begin_replicate(Connection *c, uint64_t now) {
@@ -294,7 +294,7 @@ static enum p2pkv_step take_request(Connection *c, const uint8_t *message, size_
     c->began = now, c->body.length = 0;
     struct iovec body = body_of(c);
     bool known = c->frame.version == P2PKV_WIRE_VERSION;
-    if (c->feed)
+    if (c->stream)
         step = known ? locked(take_replicated, c, now) : P2PKV_STEP_BROKEN;
     else if (known && c->partner.member && c->frame.kind == P2PKV_KIND_REPLICATE)
         step = locked(begin_replicate, c, now);
@@ -356,7 +356,7 @@ bool p2pkv_is_busy(const Connection *c) {
 }
 
 bool p2pkv_is_client(const Connection *c) {
-    return c->state != P2PKV_AT_PREFACE && c->session[0] != NODE && !c->feed;
+    return c->state != P2PKV_AT_PREFACE && c->session[0] != NODE && !c->stream;
 }
 
 void p2pkv_shrink(Connection *c) {

@@ -82,7 +82,7 @@ struct p2pkv_connection { /* zeroed at first, but for the first three */
 
     struct p2pkv_partner partner;
     struct p2pkv_arrival *arrival; /* the REPLICATE in work */
-    struct p2pkv_feed *feed;       /* if this node is the one that asks */
+    struct p2pkv_stream *stream;       /* if this node is the one that asks */
     bool needs_flush; /* the logs may have something for other connections; for the caller to clear */
 
     struct p2pkv_items events; /* for the caller to take */

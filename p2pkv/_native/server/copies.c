@@ -102,10 +102,10 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
 
 /* -- a feed */
 
-static struct p2pkv_flight *flight_of(struct p2pkv_feed *feed, uint64_t number) {
-    for (size_t i = 0; i < P2PKV_FEED_BATCHES; i++)
-        if (feed->flights[i].number == number)
-            return &feed->flights[i];
+static struct p2pkv_flight *flight_of(struct p2pkv_stream *stream, uint64_t number) {
+    for (size_t i = 0; i < P2PKV_STREAM_BATCHES; i++)
+        if (stream->flights[i].number == number)
+            return &stream->flights[i];
     return NULL;
 }
 
@@ -117,7 +117,7 @@ static bool flight_begin(Connection *c, struct p2pkv_flight *flight) {
         payload[count] = (struct iovec){p2pkv_arena(c->service->store) + v->offset, v->bytes};
         count += v->bytes > 0;
     }
-    flight->number = ++c->feed->sent;
+    flight->number = ++c->stream->sent;
     struct iovec body = {batch->body.bytes, batch->body.length};
     bool queued = p2pkv_queue(c, P2PKV_KIND_REPLICATE, flight->number, body, payload, count);
     free(batch->body.bytes);
@@ -130,8 +130,8 @@ static void flight_end(Connection *c, struct p2pkv_flight *flight) {
     flight->number = 0;
 }
 
-bool p2pkv_feed_send(Connection *c, uint64_t now) {
-    for (struct p2pkv_flight *flight; (flight = flight_of(c->feed, 0));) {
+bool p2pkv_stream_send(Connection *c, uint64_t now) {
+    for (struct p2pkv_flight *flight; (flight = flight_of(c->stream, 0));) {
         if (!p2pkv_next_batch(c->service->logs, c->partner.member, c->partner.source,
                               P2PKV_SEND_MESSAGES, &flight->batch, now))
             break;
@@ -141,14 +141,14 @@ bool p2pkv_feed_send(Connection *c, uint64_t now) {
     return true;
 }
 
-bool p2pkv_feed_take(Connection *c, struct iovec body, uint64_t now) {
-    struct p2pkv_flight *flight = c->frame.number ? flight_of(c->feed, c->frame.number) : NULL;
+bool p2pkv_stream_take(Connection *c, struct iovec body, uint64_t now) {
+    struct p2pkv_flight *flight = c->frame.number ? flight_of(c->stream, c->frame.number) : NULL;
     c->needs_flush = true;
     if (!flight || c->frame.kind != P2PKV_KIND_REPLICATED || c->frame.payload_bytes ||
         !p2pkv_take_acks(c->service->logs, c->partner.member, body, now))
         return false;
     flight_end(c, flight);
-    c->feed->answered++;
+    c->stream->answered++;
     return true;
 }
 
@@ -203,10 +203,10 @@ void p2pkv_backup_finish(Connection *c) {
 void p2pkv_copies_end(Connection *c) {
     if (c->arrival)
         p2pkv_arrival_end(c->service->logs, c->arrival);
-    for (size_t i = 0; c->feed && i < P2PKV_FEED_BATCHES; i++)
-        flight_end(c, &c->feed->flights[i]);
-    if (c->feed && c->feed->answered < c->feed->sent)
+    for (size_t i = 0; c->stream && i < P2PKV_STREAM_BATCHES; i++)
+        flight_end(c, &c->stream->flights[i]);
+    if (c->stream && c->stream->answered < c->stream->sent)
         p2pkv_not_delivered(c->service->logs, c->partner.member);
-    free(c->feed);
-    c->arrival = NULL, c->feed = NULL;
+    free(c->stream);
+    c->arrival = NULL, c->stream = NULL;
 }

@@ -5,7 +5,7 @@
  * Where connections meet the replication logs, under the store's lock:
  *
  *     client's connection   p2pkv_log_write                                 p2pkv_answer_finished
- *     primary's feed             p2pkv_feed_send                    p2pkv_feed_take
+ *     primary's feed             p2pkv_stream_send                    p2pkv_stream_take
  *     backup's connection             p2pkv_backup_begin, _fill, _finish
  *
  * A *feed* is a data connection that a primary has opened to a backup, for REPLICATE alone.
@@ -17,7 +17,7 @@
 struct p2pkv_connection;
 struct p2pkv_service;
 
-enum { P2PKV_FEED_BATCHES = 4 }; /* under way at once */
+enum { P2PKV_STREAM_BATCHES = 4 }; /* under way at once */
 
 /* The node at the other end, as Python has introduced it. Python keeps what this points to. */
 struct p2pkv_partner {
@@ -26,12 +26,12 @@ struct p2pkv_partner {
     struct iovec memory; /* that arena, as a backup has mapped it */
 };
 
-struct p2pkv_feed {
+struct p2pkv_stream {
     uint64_t sent, answered; /* batches */
     struct p2pkv_flight {
         uint64_t number; /* number 0: none */
         struct p2pkv_batch batch;
-    } flights[P2PKV_FEED_BATCHES];
+    } flights[P2PKV_STREAM_BATCHES];
 };
 
 /* -- a client's writes */
@@ -52,8 +52,8 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
 
 /* -- a feed. False: it is to be ended. */
 
-bool p2pkv_feed_send(struct p2pkv_connection *c, uint64_t now);
-bool p2pkv_feed_take(struct p2pkv_connection *c, struct iovec body, uint64_t now);
+bool p2pkv_stream_send(struct p2pkv_connection *c, uint64_t now);
+bool p2pkv_stream_take(struct p2pkv_connection *c, struct iovec body, uint64_t now);
 
 /* -- a backup's end */
 

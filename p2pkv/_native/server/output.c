@@ -64,7 +64,7 @@ bool p2pkv_queue(struct p2pkv_connection *c, uint8_t kind, uint64_t number, stru
         return false;
     for (size_t i = 0; i < count; i++)
         answer->pieces[answer->count++] = (struct piece){payload[i], 0};
-    answer->lent = count > 0 && !c->feed; /* a feed holds its values until their answer */
+    answer->lent = count > 0 && !c->stream; /* a feed holds its values until their answer */
     return true;
 }
 

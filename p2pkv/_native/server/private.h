@@ -39,7 +39,7 @@ struct peer {
     uint64_t progress; /* when bytes last went either way */
     int on_way;        /* bytes that the peer's kernel had not acknowledged when last asked */
     uint64_t sent_bytes;
-    struct peer *next_feed;
+    struct peer *next_stream;
 };
 
 /* Slots outlive their peers, so an event for one that has ended finds another id. An id is the
@@ -59,7 +59,7 @@ struct p2pkv_server {
     struct slot *slots;
     size_t slots_used, slots_max;
     uint32_t serial;
-    struct peer *feeds; /* under the store's lock */
+    struct peer *streams; /* under the store's lock */
 
     pthread_mutex_t events_lock;
     struct p2pkv_items events;
@@ -85,8 +85,8 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending);
 /* -- feeds.c */
 
 /* `p2pkv_server_flush`, by any poller. False: Python has to do the rest. */
-bool feeds_flush(struct poller *by);
-void feed_forget(Server *server, struct peer *peer);
+bool streams_flush(struct poller *by);
+void stream_forget(Server *server, struct peer *peer);
 
 /* -- sockets.c, under the slot's lock */
 

@@ -350,8 +350,8 @@ METHOD(server_flush) {
     Py_RETURN_NONE;
 }
 
-METHOD(server_feed_state) {
-    struct p2pkv_feed_state state = p2pkv_server_feed_state(server, number(args[1]));
+METHOD(server_stream_state) {
+    struct p2pkv_stream_state state = p2pkv_server_stream_state(server, number(args[1]));
     return Py_BuildValue("KKKK", state.sent, state.answered, state.queued, state.arrived);
 }
 

@@ -48,16 +48,16 @@ void p2pkv_server_answer(struct p2pkv_server *server, uint64_t id, uint8_t kind,
                          struct iovec body, const struct iovec *payload, size_t count);
 void p2pkv_server_drop(struct p2pkv_server *server, uint64_t id);
 
-/* Says which node is at the other end. `feed`: this one has connected, and sent the preface. */
+/* Says which node is at the other end. `stream`: this one has connected, and sent the preface. */
 void p2pkv_server_introduce(struct p2pkv_server *server, uint64_t id, struct p2pkv_partner partner,
-                            bool feed);
+                            bool stream);
 /* Sends what the logs have for feeds and clients. */
 void p2pkv_server_flush(struct p2pkv_server *server);
 
-struct p2pkv_feed_state { /* senders.Flow */
+struct p2pkv_stream_state { /* senders.Flow */
     uint64_t sent, answered, queued, arrived;
 };
-struct p2pkv_feed_state p2pkv_server_feed_state(struct p2pkv_server *server, uint64_t id);
+struct p2pkv_stream_state p2pkv_server_stream_state(struct p2pkv_server *server, uint64_t id);
 
 struct p2pkv_survey {
     uint64_t busy, reading;  /* connections; those that have had a read answered here */

@@ -93,8 +93,8 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending) {
         ending = DROPPED;
     if (ending) {
         unwatch(peer);
-        if (c->feed)
-            feed_forget(server, peer);
+        if (c->stream)
+            stream_forget(server, peer);
         p2pkv_connection_end(c);
         struct p2pkv_packer *out = p2pkv_add_event(c, P2PKV_EVENT_ENDED, 2);
         p2pkv_add_uint(out, ending);
@@ -110,7 +110,7 @@ void peer_leave(Server *server, struct peer *peer, enum ending ending) {
 
 /* After a round, so that the writes of all its connections leave together. */
 static void flush(struct poller *by) {
-    if (by->needs_flush && !feeds_flush(by)) {
+    if (by->needs_flush && !streams_flush(by)) {
         struct p2pkv_items events = {.count = 1};
         p2pkv_add_uints(&events.packed, (uint64_t[]){P2PKV_EVENT_LOGS, 0}, 2);
         post(by->server, &events);
@@ -275,7 +275,7 @@ void p2pkv_server_transfers(Server *server, struct p2pkv_packer *out) {
         if (peer == NULL)
             continue;
         const struct p2pkv_connection *c = &peer->connection;
-        if (p2pkv_is_busy(c) && c->state != P2PKV_AT_PREFACE && !c->feed) {
+        if (p2pkv_is_busy(c) && c->state != P2PKV_AT_PREFACE && !c->stream) {
             p2pkv_add_array(&all.packed, 2);
             p2pkv_add_bytes(&all.packed, c->session, sizeof c->session);
             p2pkv_add_uint(&all.packed, peer->progress);

@@ -6,45 +6,45 @@ enum { DUE_MAX = 1024 }; /* feeds that get their batches in one go; answers brin
 
 /* -- which connection feeds whom, under the store's lock */
 
-static uint64_t feed_to(Server *server, p2pkv_member member) {
-    for (const struct peer *peer = server->feeds; peer; peer = peer->next_feed)
+static uint64_t stream_to(Server *server, p2pkv_member member) {
+    for (const struct peer *peer = server->streams; peer; peer = peer->next_stream)
         if (peer->connection.partner.member == member)
             return peer->connection.id;
     return 0;
 }
 
-void feed_forget(Server *server, struct peer *peer) {
+void stream_forget(Server *server, struct peer *peer) {
     p2pkv_lock(server->service->store);
-    struct peer **link = &server->feeds;
+    struct peer **link = &server->streams;
     while (*link != peer)
-        link = &(*link)->next_feed;
-    *link = peer->next_feed;
+        link = &(*link)->next_stream;
+    *link = peer->next_stream;
     p2pkv_unlock(server->service->store);
 }
 
-void p2pkv_server_introduce(Server *server, uint64_t id, struct p2pkv_partner partner, bool feed) {
+void p2pkv_server_introduce(Server *server, uint64_t id, struct p2pkv_partner partner, bool stream) {
     struct peer *peer = peer_enter(server, id);
     if (peer == NULL)
         return;
     struct p2pkv_connection *c = &peer->connection;
     c->partner = partner;
-    if (feed && c->state == P2PKV_AT_PREFACE && (c->feed = calloc(1, sizeof *c->feed))) {
+    if (stream && c->state == P2PKV_AT_PREFACE && (c->stream = calloc(1, sizeof *c->stream))) {
         c->state = P2PKV_AT_HEAD;
         p2pkv_lock(server->service->store);
-        peer->next_feed = server->feeds, server->feeds = peer;
+        peer->next_stream = server->streams, server->streams = peer;
         p2pkv_unlock(server->service->store);
     }
-    peer_leave(server, peer, feed && !c->feed ? DROPPED : GOES_ON);
+    peer_leave(server, peer, stream && !c->stream ? DROPPED : GOES_ON);
 }
 
-struct p2pkv_feed_state p2pkv_server_feed_state(Server *server, uint64_t id) {
-    struct p2pkv_feed_state state = {0};
+struct p2pkv_stream_state p2pkv_server_stream_state(Server *server, uint64_t id) {
+    struct p2pkv_stream_state state = {0};
     struct peer *peer = peer_enter(server, id);
     if (peer == NULL)
         return state;
-    const struct p2pkv_feed *feed = peer->connection.feed;
+    const struct p2pkv_stream *stream = peer->connection.stream;
     uint64_t queued = peer->sent_bytes + peer->connection.out.bytes;
-    state = (struct p2pkv_feed_state){feed->sent, feed->answered, queued, peer_arrived(peer)};
+    state = (struct p2pkv_stream_state){stream->sent, stream->answered, queued, peer_arrived(peer)};
     peer_leave(server, peer, GOES_ON);
     return state;
 }
@@ -56,7 +56,7 @@ static void send_batches(Server *server, uint64_t id) {
     if (peer == NULL)
         return;
     p2pkv_lock(server->service->store);
-    bool queued = p2pkv_feed_send(&peer->connection, p2pkv_now_ns());
+    bool queued = p2pkv_stream_send(&peer->connection, p2pkv_now_ns());
     p2pkv_unlock(server->service->store);
     peer_leave(server, peer, queued ? peer_send(peer) : DROPPED);
 }
@@ -67,7 +67,7 @@ static bool send_due(Server *server) {
     bool all = true;
     void *cursor = NULL;
     for (p2pkv_member to; count < DUE_MAX && (to = p2pkv_next_due(server->service->logs, &cursor));)
-        if ((due[count] = feed_to(server, to)))
+        if ((due[count] = stream_to(server, to)))
             count++;
         else
             all = false;
@@ -89,7 +89,7 @@ static void answer(struct poller *by, const struct p2pkv_asker *asker,
                         (struct iovec){body->bytes, body->length}, NULL, 0);
 }
 
-bool feeds_flush(struct poller *by) {
+bool streams_flush(struct poller *by) {
     struct p2pkv_service *service = by->server->service;
     struct p2pkv_packer body = {0};
     p2pkv_lock(service->store);
@@ -107,5 +107,5 @@ bool feeds_flush(struct poller *by) {
 }
 
 void p2pkv_server_flush(Server *server) {
-    feeds_flush(&server->pollers[0]);
+    streams_flush(&server->pollers[0]);
 }
