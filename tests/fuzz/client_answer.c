@@ -15,20 +15,20 @@ int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t size) {
     struct call call = {.routes = &routes, .kind = CALL_GET + bytes[0] % 4, .request = 1};
     struct item items[KEYS], *of_share[KEYS];
     struct iovec iov[1 + KEYS];
-    struct share share = {.count = 1 + bytes[0] / 4 % KEYS, .items = of_share, .iov = iov};
+    struct subrequest subrequest = {.count = 1 + bytes[0] / 4 % KEYS, .items = of_share, .iov = iov};
     for (size_t i = 0; i < KEYS; i++)
         *(of_share[i] = &items[i]) = (struct item){.value.iov_len = TARGET};
-    share.buffer_bytes = call_buffer_bytes(&call, &share);
-    share.moved = least(size - 1, share.buffer_bytes);
-    share.buffer = memcpy(malloc(share.moved), bytes + 1, share.moved);
-    if (call_read_answer(&call, &share) > 0) {
+    subrequest.buffer_bytes = call_buffer_bytes(&call, &subrequest);
+    subrequest.moved = least(size - 1, subrequest.buffer_bytes);
+    subrequest.buffer = memcpy(malloc(subrequest.moved), bytes + 1, subrequest.moved);
+    if (call_read_answer(&call, &subrequest) > 0) {
         uint64_t all = iov[0].iov_len;
-        for (size_t i = 0; i < share.count && call.kind == CALL_GET; i++) {
+        for (size_t i = 0; i < subrequest.count && call.kind == CALL_GET; i++) {
             assert(items[i].told <= (items[i].found ? TARGET : 0));
             all += items[i].told;
         }
-        assert(all == share.message.bytes && iov[0].iov_len <= share.moved && share.moved <= all);
+        assert(all == subrequest.message.bytes && iov[0].iov_len <= subrequest.moved && subrequest.moved <= all);
     }
-    free(share.buffer);
+    free(subrequest.buffer);
     return 0;
 }

@@ -31,7 +31,7 @@ static int takes_get(const struct call *call, const p2pkv_client_connection *con
            (connection->arena && connection->has_disk && !call_has_options(call));
 }
 
-static struct share *share_of(struct call *call, const struct item *item) {
+static struct subrequest *subrequest_of(struct call *call, const struct item *item) {
     const p2pkv_client_routes *routes = call->routes;
     int32_t member = routes->owners[p2pkv_bucket_of(item->key, item->key_bytes, routes->buckets)];
     p2pkv_client_connection *connection = member < 0 ? NULL : routes->connections[member];
@@ -40,32 +40,32 @@ static struct share *share_of(struct call *call, const struct item *item) {
         return NULL;
     if (!connection->takes_hints && call_is_hinted(call))
         return NULL;
-    if (connection->share >= call->shares ||
-        call->share[connection->share].connection != connection) {
-        connection->share = (uint32_t)call->shares++;
-        call->share[connection->share] = (struct share){.connection = connection, .member = member};
+    if (connection->subrequest >= call->subrequests ||
+        call->subrequest[connection->subrequest].connection != connection) {
+        connection->subrequest = (uint32_t)call->subrequests++;
+        call->subrequest[connection->subrequest] = (struct subrequest){.connection = connection, .member = member};
     }
-    return &call->share[connection->share];
+    return &call->subrequest[connection->subrequest];
 }
 
 static void divide(struct call *call) {
     for (struct item *item = call->items; item < call->items + call->count; item++) {
-        struct share *share = item->share = share_of(call, item);
-        if (!share)
+        struct subrequest *subrequest = item->subrequest = subrequest_of(call, item);
+        if (!subrequest)
             continue;
-        share->count++;
-        share->key_bytes += item->key_bytes;
-        share->bytes += item->value.iov_len;
-        share->extents += extent_of(item->value.iov_len);
+        subrequest->count++;
+        subrequest->key_bytes += item->key_bytes;
+        subrequest->bytes += item->value.iov_len;
+        subrequest->extents += extent_of(item->value.iov_len);
     }
 }
 
 /* Gives each share its items, pieces and buffer. Whether there is memory for them. */
 static int lay_out(struct call *call) {
     size_t buffers = 0;
-    for (struct share *share = call->share; share < call->share + call->shares; share++) {
-        buffers += share->buffer_bytes = call_buffer_bytes(call, share);
-        call->pieces += 1 + share->count;
+    for (struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++) {
+        buffers += subrequest->buffer_bytes = call_buffer_bytes(call, subrequest);
+        call->pieces += 1 + subrequest->count;
     }
     call->iov = malloc(call->pieces * (sizeof(struct iovec) + sizeof(struct item *)) + buffers);
     if (!call->iov)
@@ -73,14 +73,14 @@ static int lay_out(struct call *call) {
     struct iovec *iov = memset(call->iov, 0, call->pieces * sizeof *iov);
     struct item **items = (void *)(iov + call->pieces);
     uint8_t *buffer = (void *)(items + call->pieces);
-    for (struct share *share = call->share; share < call->share + call->shares; share++) {
-        share->iov = iov, share->items = items, share->buffer = buffer;
-        iov += 1 + share->count, items += share->count, buffer += share->buffer_bytes;
-        share->count = 0;
+    for (struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++) {
+        subrequest->iov = iov, subrequest->items = items, subrequest->buffer = buffer;
+        iov += 1 + subrequest->count, items += subrequest->count, buffer += subrequest->buffer_bytes;
+        subrequest->count = 0;
     }
     for (struct item *item = call->items; item < call->items + call->count; item++)
-        if (item->share)
-            item->share->items[item->share->count++] = item;
+        if (item->subrequest)
+            item->subrequest->items[item->subrequest->count++] = item;
     return 1;
 }
 
@@ -91,19 +91,19 @@ static int was_left(const p2pkv_client_connection *connection, int64_t now) {
 }
 
 /* Whether one message is all that it takes. */
-static int begin_put(struct call *call, struct share *share) {
-    p2pkv_client_connection *connection = share->connection;
-    share->way = p2pkv_client_way(connection, share->bytes, share->extents);
-    int filled = share->way == P2PKV_WAY_FILL;
+static int begin_put(struct call *call, struct subrequest *subrequest) {
+    p2pkv_client_connection *connection = subrequest->connection;
+    subrequest->way = p2pkv_client_way(connection, subrequest->bytes, subrequest->extents);
+    int filled = subrequest->way == P2PKV_WAY_FILL;
     uint64_t *total = filled ? &call->copied : &call->sent;
     uint64_t allowed = (filled ? call->routes->copied_max : call->routes->sent_max) - *total;
-    if ((!filled && share->way != P2PKV_WAY_SEND) ||
-        share->bytes > least(allowed, call->routes->message_bytes_max) ||
+    if ((!filled && subrequest->way != P2PKV_WAY_SEND) ||
+        subrequest->bytes > least(allowed, call->routes->message_bytes_max) ||
         was_left(connection, call->began))
         return 0;
-    *total += share->bytes;
-    share->reservation_start = connection->room.start;
-    share->reservation_size = p2pkv_client_note_put(connection, share->bytes, share->extents);
+    *total += subrequest->bytes;
+    subrequest->reservation_start = connection->room.start;
+    subrequest->reservation_size = p2pkv_client_note_put(connection, subrequest->bytes, subrequest->extents);
     connection->unanswered = call->request;
     if (filled)
         connection->room.request = call->request;
@@ -113,17 +113,17 @@ static int begin_put(struct call *call, struct share *share) {
 int call_route(struct call *call) {
     int any = 0;
     divide(call);
-    if (!call->shares || (call->meets_late && call->kind == CALL_GET) || !lay_out(call))
+    if (!call->subrequests || (call->meets_late && call->kind == CALL_GET) || !lay_out(call))
         return 0;
-    for (struct share *share = call->share; share < call->share + call->shares; share++) {
-        if (share->count > call->routes->keys_max ||
-            (call->kind == CALL_PUT && !begin_put(call, share)))
+    for (struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++) {
+        if (subrequest->count > call->routes->keys_max ||
+            (call->kind == CALL_PUT && !begin_put(call, subrequest)))
             continue;
-        call_write_request(call, share);
+        call_write_request(call, subrequest);
         call->routes->gets += call->kind == CALL_GET;
-        share->stage = SENDING;
-        share->connection->used_ns = call->began;
-        share->connection->busy = any = 1;
+        subrequest->stage = SENDING;
+        subrequest->connection->used_ns = call->began;
+        subrequest->connection->busy = any = 1;
     }
     return any;
 }
@@ -143,10 +143,10 @@ static int wait_for(struct call *call, int fd, short events, int64_t spin_ns) {
 }
 
 /* Polling spares the wake-up of an idle core. Where cores are busy it only takes others' time. */
-static int wait_for_answer(struct call *call, struct share *share) {
-    p2pkv_client_connection *connection = share->connection;
+static int wait_for_answer(struct call *call, struct subrequest *subrequest) {
+    p2pkv_client_connection *connection = subrequest->connection;
     uint32_t vain = connection->vain_spins++;
-    int64_t spin_ns = call->routes->spin_ns + SPIN_KEY_NS * least(share->count, SPIN_KEYS_MAX);
+    int64_t spin_ns = call->routes->spin_ns + SPIN_KEY_NS * least(subrequest->count, SPIN_KEYS_MAX);
     if (vain >= SPIN_HOPE && vain % SPIN_RETRY)
         spin_ns = 0;
     int64_t began = p2pkv_now_ns();
@@ -157,28 +157,28 @@ static int wait_for_answer(struct call *call, struct share *share) {
 }
 
 /* Sends or receives up to the end of `pieces`. Whether it came so far. */
-static int move(struct call *call, struct share *share, const struct p2pkv_pieces *pieces) {
-    int fd = share->connection->fd, sending = share->stage == SENDING;
+static int move(struct call *call, struct subrequest *subrequest, const struct p2pkv_pieces *pieces) {
+    int fd = subrequest->connection->fd, sending = subrequest->stage == SENDING;
     int64_t spin_ns = call->routes->sleep_ns ? 0 : call->routes->spin_ns;
-    while (share->moved < pieces->bytes && !share->stopped) {
+    while (subrequest->moved < pieces->bytes && !subrequest->stopped) {
         int64_t n =
-            (sending ? p2pkv_send_some : p2pkv_recv_some)(fd, (uintptr_t)pieces, share->moved);
+            (sending ? p2pkv_send_some : p2pkv_recv_some)(fd, (uintptr_t)pieces, subrequest->moved);
         if (n > 0)
-            share->moved += (uint64_t)n;
+            subrequest->moved += (uint64_t)n;
         else if (n != -EAGAIN || !wait_for(call, fd, sending ? POLLOUT : POLLIN, spin_ns))
-            share->stopped = 1;
+            subrequest->stopped = 1;
     }
-    return !share->stopped;
+    return !subrequest->stopped;
 }
 
-static void fill_reservation(const struct call *call, const struct share *share) {
+static void fill_reservation(const struct call *call, const struct subrequest *subrequest) {
     int streaming = call->copied >= call->routes->streaming_min;
-    char *to = (char *)share->connection->arena + share->reservation_start;
-    p2pkv_touch(to, share->extents);
-    for (size_t i = 0; i < share->count; i++) {
-        struct iovec value = share->items[i]->value;
+    char *to = (char *)subrequest->connection->arena + subrequest->reservation_start;
+    p2pkv_touch(to, subrequest->extents);
+    for (size_t i = 0; i < subrequest->count; i++) {
+        struct iovec value = subrequest->items[i]->value;
         if (call->routes->sums_puts)
-            call_write_checksum(share, i, p2pkv_copy_summed(to + EXTENT_HEADER, value, streaming));
+            call_write_checksum(subrequest, i, p2pkv_copy_summed(to + EXTENT_HEADER, value, streaming));
         else if (value.iov_len)
             p2pkv_copy_run(to + EXTENT_HEADER, value.iov_base, value.iov_len, streaming);
         to += extent_of(value.iov_len);
@@ -187,100 +187,100 @@ static void fill_reservation(const struct call *call, const struct share *share)
         p2pkv_copy_fence();
 }
 
-static void sum_values(const struct share *share) {
-    for (size_t i = 0; i < share->count; i++) {
-        struct iovec value = share->items[i]->value;
-        call_write_checksum(share, i, p2pkv_hash(value.iov_base, value.iov_len));
+static void sum_values(const struct subrequest *subrequest) {
+    for (size_t i = 0; i < subrequest->count; i++) {
+        struct iovec value = subrequest->items[i]->value;
+        call_write_checksum(subrequest, i, p2pkv_hash(value.iov_base, value.iov_len));
     }
 }
 
-static void send_request(struct call *call, struct share *share) {
-    if (share->way == P2PKV_WAY_FILL)
-        fill_reservation(call, share);
+static void send_request(struct call *call, struct subrequest *subrequest) {
+    if (subrequest->way == P2PKV_WAY_FILL)
+        fill_reservation(call, subrequest);
     else if (call->kind == CALL_PUT && call->routes->sums_puts)
-        sum_values(share);
-    if (!move(call, share, &share->message))
+        sum_values(subrequest);
+    if (!move(call, subrequest, &subrequest->message))
         return;
-    share->stage = AWAITING;
-    share->moved = 0;
-    share->iov[0].iov_len = share->buffer_bytes;
+    subrequest->stage = AWAITING;
+    subrequest->moved = 0;
+    subrequest->iov[0].iov_len = subrequest->buffer_bytes;
 }
 
 /* Python reads such a value again, and finds out where it went wrong. */
-static void leave_corrupt(const struct share *share) {
-    for (size_t i = 0; i < share->count; i++) {
-        struct item *item = share->items[i];
+static void leave_corrupt(const struct subrequest *subrequest) {
+    for (size_t i = 0; i < subrequest->count; i++) {
+        struct item *item = subrequest->items[i];
         if (item->checksum && item->checksum != p2pkv_hash(item->value.iov_base, item->told))
-            item->share = NULL;
+            item->subrequest = NULL;
     }
 }
 
-static void finish(struct share *share) {
-    p2pkv_client_connection *connection = share->connection;
-    leave_corrupt(share);
-    if (share->way == P2PKV_WAY_FILL)
-        p2pkv_client_set_reservation(connection, share->reservation_start, share->reservation_size);
-    share->stage = ANSWERED;
+static void finish(struct subrequest *subrequest) {
+    p2pkv_client_connection *connection = subrequest->connection;
+    leave_corrupt(subrequest);
+    if (subrequest->way == P2PKV_WAY_FILL)
+        p2pkv_client_set_reservation(connection, subrequest->reservation_start, subrequest->reservation_size);
+    subrequest->stage = ANSWERED;
     connection->unanswered = 0;
     connection->busy = 0;
 }
 
-static void receive_head(struct call *call, struct share *share) {
+static void receive_head(struct call *call, struct subrequest *subrequest) {
     int taken = 0;
-    while (!taken && wait_for_answer(call, share)) {
-        ssize_t n = recv(share->connection->fd, share->buffer + share->moved,
-                         share->buffer_bytes - share->moved, MSG_DONTWAIT);
+    while (!taken && wait_for_answer(call, subrequest)) {
+        ssize_t n = recv(subrequest->connection->fd, subrequest->buffer + subrequest->moved,
+                         subrequest->buffer_bytes - subrequest->moved, MSG_DONTWAIT);
         if (n <= 0)
             return;
-        share->moved += (uint64_t)n;
-        taken = call_read_answer(call, share);
+        subrequest->moved += (uint64_t)n;
+        taken = call_read_answer(call, subrequest);
     }
     if (taken > 0 && call->kind != CALL_GET) {
-        finish(share);
+        finish(subrequest);
     } else if (taken > 0) {
-        share->stage = RECEIVING;
-        call->sent += share->message.bytes - share->iov[0].iov_len;
+        subrequest->stage = RECEIVING;
+        call->sent += subrequest->message.bytes - subrequest->iov[0].iov_len;
     }
 }
 
 void call_ask(struct call *call) {
-    for (struct share *share = call->share; share < call->share + call->shares; share++)
-        if (share->stage == SENDING)
-            send_request(call, share);
-    for (struct share *share = call->share; share < call->share + call->shares; share++)
-        if (share->stage == AWAITING)
-            receive_head(call, share);
+    for (struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++)
+        if (subrequest->stage == SENDING)
+            send_request(call, subrequest);
+    for (struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++)
+        if (subrequest->stage == AWAITING)
+            receive_head(call, subrequest);
 }
 
 uint64_t call_place(struct call *call) {
     uint64_t missing = 0;
-    for (struct share *share = call->share; share < call->share + call->shares; share++) {
-        if (share->stage != RECEIVING)
+    for (struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++) {
+        if (subrequest->stage != RECEIVING)
             continue;
-        uint64_t at = share->iov[0].iov_len;
-        for (size_t i = 0; i < share->count; i++) {
-            const struct item *item = share->items[i];
-            share->iov[1 + i] = (struct iovec){item->value.iov_base, item->told};
-            if (at < share->moved && item->told)
-                memcpy(item->value.iov_base, share->buffer + at,
-                       least(item->told, share->moved - at));
+        uint64_t at = subrequest->iov[0].iov_len;
+        for (size_t i = 0; i < subrequest->count; i++) {
+            const struct item *item = subrequest->items[i];
+            subrequest->iov[1 + i] = (struct iovec){item->value.iov_base, item->told};
+            if (at < subrequest->moved && item->told)
+                memcpy(item->value.iov_base, subrequest->buffer + at,
+                       least(item->told, subrequest->moved - at));
             at += item->told;
         }
-        missing += at - share->moved;
-        if (at == share->moved)
-            finish(share);
+        missing += at - subrequest->moved;
+        if (at == subrequest->moved)
+            finish(subrequest);
     }
     return missing;
 }
 
 void call_receive(struct call *call, size_t end) {
-    for (struct share *share = call->share; share < call->share + call->shares; share++) {
-        if (share->stage != RECEIVING)
+    for (struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++) {
+        if (subrequest->stage != RECEIVING)
             continue;
-        struct p2pkv_pieces part = {.iov = share->iov};
-        while (part.count < share->message.count && part.iov + part.count < call->iov + end)
+        struct p2pkv_pieces part = {.iov = subrequest->iov};
+        while (part.count < subrequest->message.count && part.iov + part.count < call->iov + end)
             part.bytes += part.iov[part.count++].iov_len;
-        if (move(call, share, &part) && share->moved == share->message.bytes)
-            finish(share);
+        if (move(call, subrequest, &part) && subrequest->moved == subrequest->message.bytes)
+            finish(subrequest);
     }
 }

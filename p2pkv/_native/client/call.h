@@ -16,7 +16,7 @@ struct item {
     const char *key;
     size_t key_bytes;
     struct iovec value; /* to be put; or where it goes, and how much fits there */
-    struct share *share; /* NULL: it is left to Python */
+    struct subrequest *subrequest; /* NULL: it is left to Python */
     int found;
     uint64_t told;     /* the size of its value; of a put, its copies */
     uint64_t checksum; /* of a value that is read; 0: none */
@@ -25,7 +25,7 @@ struct item {
 enum stage { UNSENT, SENDING, AWAITING, RECEIVING, ANSWERED };
 
 /* The keys of one owner. */
-struct share {
+struct subrequest {
     p2pkv_client_connection *connection;
     int32_t member;
     enum stage stage;
@@ -49,9 +49,9 @@ struct call {
     struct iovec options; /* packed: those of a put; of a read with any, its body without keys */
     int64_t began, until;
     uint64_t copied, sent;
-    size_t count, shares, pieces;
+    size_t count, subrequests, pieces;
     struct item *items;
-    struct share *share;
+    struct subrequest *subrequest;
     struct iovec *iov; /* of all shares; one allocation with their items and buffers */
 };
 
@@ -65,14 +65,14 @@ static inline uint64_t least(uint64_t a, uint64_t b) {
 int call_has_options(const struct call *call);
 int call_is_hinted(const struct call *call);
 /* Bytes that are enough for the head of its request, and of a plain answer. */
-size_t call_buffer_bytes(const struct call *call, const struct share *share);
-void call_write_request(const struct call *call, struct share *share);
+size_t call_buffer_bytes(const struct call *call, const struct subrequest *subrequest);
+void call_write_request(const struct call *call, struct subrequest *subrequest);
 /* Fills in the checksum of one value of a put. */
-void call_write_checksum(const struct share *share, size_t item, uint64_t checksum);
+void call_write_checksum(const struct subrequest *subrequest, size_t item, uint64_t checksum);
 
 /* Takes the answer that the `moved` bytes in the buffer begin. 1: the items are told, and the
  * message is the answer; 0: more has to come; -1: it is no plain one. */
-int call_read_answer(const struct call *call, struct share *share);
+int call_read_answer(const struct call *call, struct subrequest *subrequest);
 
 /* -- call.c, in this order */
 

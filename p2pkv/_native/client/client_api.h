@@ -19,7 +19,7 @@ typedef struct {
     uint64_t unanswered; /* a direct put that may have left, of which no operation knows yet */
     int64_t used_ns;
     uint32_t vain_spins; /* waits since the last one that polling was enough for */
-    uint32_t share;      /* its number in the call under way */
+    uint32_t subrequest;      /* its number in the call under way */
     int takes_hints;     /* see protocol/hints.py */
     int has_disk;        /* then its index tells no miss */
 } p2pkv_client_connection;

@@ -60,7 +60,7 @@ static int take_items(struct call *call, struct held *held, PyObject *keys, PyOb
 /* -- the call */
 
 static enum stage stage_of(const struct item *item) {
-    return item->share ? item->share->stage : UNSENT;
+    return item->subrequest ? item->subrequest->stage : UNSENT;
 }
 
 static int make_values(struct call *call, struct held *held) {
@@ -131,29 +131,29 @@ static PyObject *with(PyObject *list, PyObject *more) {
 }
 
 /* A copy of the bytes of its message from `start` to `end`. */
-static PyObject *part_of(const struct share *share, uint64_t start, uint64_t end) {
+static PyObject *part_of(const struct subrequest *subrequest, uint64_t start, uint64_t end) {
     PyObject *part = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(end - start));
     struct p2pkv_cursor at = {0, 0};
-    p2pkv_advance(&share->message, &at, start);
+    p2pkv_advance(&subrequest->message, &at, start);
     for (uint64_t done = 0, n; part != NULL && start + done < end; done += n) {
-        struct iovec piece = share->iov[at.index];
+        struct iovec piece = subrequest->iov[at.index];
         n = least(piece.iov_len - at.offset, end - start - done);
         memcpy(PyBytes_AsString(part) + done, (char *)piece.iov_base + at.offset, n);
-        p2pkv_advance(&share->message, &at, n);
+        p2pkv_advance(&subrequest->message, &at, n);
     }
     return part;
 }
 
 /* (member, numbers of its keys, what is unsent of the request, what has come of the answer) */
-static PyObject *under_way(const struct call *call, const struct share *share) {
-    int sending = share->stage == SENDING;
+static PyObject *under_way(const struct call *call, const struct subrequest *subrequest) {
+    int sending = subrequest->stage == SENDING;
     PyObject *items = PyList_New(0);
-    for (size_t i = 0; i < share->count; i++)
-        items = with(items, PyLong_FromSsize_t(share->items[i] - call->items));
+    for (size_t i = 0; i < subrequest->count; i++)
+        items = with(items, PyLong_FromSsize_t(subrequest->items[i] - call->items));
     return Py_BuildValue(
-        "iNNN", share->member, items,
-        part_of(share, share->moved, sending ? share->message.bytes : share->moved),
-        part_of(share, 0, sending ? 0 : share->moved));
+        "iNNN", subrequest->member, items,
+        part_of(subrequest, subrequest->moved, sending ? subrequest->message.bytes : subrequest->moved),
+        part_of(subrequest, 0, sending ? 0 : subrequest->moved));
 }
 
 static PyObject *unfinished(const struct call *call, PyObject *results) {
@@ -161,9 +161,9 @@ static PyObject *unfinished(const struct call *call, PyObject *results) {
     for (size_t i = 0; i < call->count; i++)
         if (stage_of(&call->items[i]) == UNSENT)
             unsent = with(unsent, PyLong_FromSize_t(i));
-    for (const struct share *share = call->share; share < call->share + call->shares; share++)
-        if (share->stage != UNSENT && share->stage != ANSWERED)
-            requests = with(requests, under_way(call, share));
+    for (const struct subrequest *subrequest = call->subrequest; subrequest < call->subrequest + call->subrequests; subrequest++)
+        if (subrequest->stage != UNSENT && subrequest->stage != ANSWERED)
+            requests = with(requests, under_way(call, subrequest));
     return Py_BuildValue("NNNL", results, unsent, requests, (long long)call->began);
 }
 
@@ -180,13 +180,13 @@ static PyObject *outcome(const struct call *call, const struct held *held) {
 }
 
 static PyObject *carry_out(struct call *call, PyObject *keys, PyObject *buffers) {
-    size_t shares = least(call->count, call->routes->members);
+    size_t subrequests = least(call->count, call->routes->members);
     struct held *held = PyMem_Calloc(1, call->count * (sizeof *held + sizeof *call->items) +
-                                            shares * sizeof *call->share);
+                                            subrequests * sizeof *call->subrequest);
     if (held == NULL)
         return PyErr_NoMemory();
     call->items = (void *)(held + call->count);
-    call->share = (void *)(call->items + call->count);
+    call->subrequest = (void *)(call->items + call->count);
     PyObject *result = NULL;
     if (!take_items(call, held, keys, buffers) || !call_route(call)) {
         PyErr_Clear();
