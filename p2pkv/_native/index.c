@@ -99,7 +99,7 @@ uint32_t p2pkv_chain_search(const struct p2pkv_index *index, const struct p2pkv_
 }
 
 bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *key,
-                      struct p2pkv_sight *sight) {
+                      struct p2pkv_lookup_result *lookup) {
     for (int i = 0; i < FIND_TRIES; i++) {
         const struct p2pkv_chain *chain = p2pkv_chain_of(index, p2pkv_chain_hash(key));
         uint32_t seq = atomic_load_explicit(&chain->seq, memory_order_acquire);
@@ -110,7 +110,7 @@ bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *k
         uint64_t until = atomic_load(&p2pkv_serving_deadlines(index)[key->bucket]);
         if (entry->expires_at && entry->expires_at < until)
             until = entry->expires_at;
-        *sight = (struct p2pkv_sight){at, entry->offset, entry->size, entry->version, until};
+        *lookup = (struct p2pkv_lookup_result){at, entry->offset, entry->size, entry->version, until};
         atomic_thread_fence(memory_order_acquire);
         if (atomic_load_explicit(&chain->seq, memory_order_relaxed) == seq)
             return true;
@@ -118,10 +118,10 @@ bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *k
     return false;
 }
 
-bool p2pkv_sight_holds(const struct p2pkv_sight *sight, const void *arena) {
+bool p2pkv_lookup_still_valid(const struct p2pkv_lookup_result *lookup, const void *arena) {
     struct p2pkv_value_header header;
     atomic_thread_fence(memory_order_acquire);
-    memcpy(&header, (const char *)arena + sight->offset - P2PKV_VALUE_HEADER, sizeof header);
+    memcpy(&header, (const char *)arena + lookup->offset - P2PKV_VALUE_HEADER, sizeof header);
     return header.magic == P2PKV_VALUE_MAGIC && header.state == P2PKV_VALUE_COMMITTED &&
-           header.version == sight->version && header.size == sight->size;
+           header.version == lookup->version && header.size == lookup->size;
 }

@@ -163,20 +163,20 @@ uint32_t p2pkv_chain_search(const struct p2pkv_index *index, const struct p2pkv_
 /* -- reading: any thread of any process, no locks */
 
 /* What the index said of a key at one moment. It counts if `p2pkv_index_now` is before `until`. */
-struct p2pkv_sight {
+struct p2pkv_lookup_result {
     uint32_t entry; /* 0: there was no such key */
     uint64_t offset, size, version, until;
 };
 
 /* False: the chain kept changing. */
 bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *key,
-                      struct p2pkv_sight *sight);
+                      struct p2pkv_lookup_result *lookup);
 
 /* Returns the node's clock, which is `ahead_ns` ahead of ours; UINT64_MAX if the node has ended. */
 uint64_t p2pkv_index_now(const struct p2pkv_index *index, int64_t ahead_ns);
 
 /* Whether the bytes that were copied from the arena were this value all the time. */
-bool p2pkv_sight_holds(const struct p2pkv_sight *sight, const void *arena);
+bool p2pkv_lookup_still_valid(const struct p2pkv_lookup_result *lookup, const void *arena);
 
 static inline uint16_t p2pkv_second(uint64_t now) {
     return (uint16_t)(now / 1000000000 % UINT16_MAX + 1);

@@ -25,7 +25,7 @@ struct maps {
 };
 
 struct found {
-    struct p2pkv_sight sight;
+    struct p2pkv_lookup_result lookup;
     const struct map *map; /* whose word it is; NULL: the owner is to be asked */
     bool there;            /* false: the map's node serves the bucket, and has no such key */
     uint64_t now;
@@ -86,12 +86,12 @@ static const struct p2pkv_chain *chain_of(const struct found *found, const struc
 /* For a key whose bucket no node of this host serves. */
 static void find_hot(const struct maps *maps, struct p2pkv_key key, struct found *found) {
     for (const struct map *map = maps->map; map < maps->map + maps->count; map++) {
-        struct p2pkv_sight sight;
+        struct p2pkv_lookup_result lookup;
         key.bucket = (uint32_t)map->index->layout.buckets;
         if (map->hot && p2pkv_serving_deadlines(map->index)[key.bucket] &&
-            p2pkv_index_find(map->index, &key, &sight) && sight.entry &&
-            by_our_clock(map, sight.until) > by_our_clock(found->map, found->sight.until))
-            found->map = map, found->sight = sight;
+            p2pkv_index_find(map->index, &key, &lookup) && lookup.entry &&
+            by_our_clock(map, lookup.until) > by_our_clock(found->map, found->lookup.until))
+            found->map = map, found->lookup = lookup;
     }
 }
 
@@ -111,16 +111,16 @@ static void find_chunk(const struct maps *maps, PyObject *keys, Py_ssize_t first
             __builtin_prefetch(p2pkv_entries(found[i].map->index) +
                                chain_of(&found[i], &chunk[i])->first);
     for (Py_ssize_t i = 0; i < n; i++) {
-        if (found[i].map && !p2pkv_index_find(found[i].map->index, &chunk[i], &found[i].sight))
+        if (found[i].map && !p2pkv_index_find(found[i].map->index, &chunk[i], &found[i].lookup))
             found[i].map = NULL;
-        if (found[i].map && !found[i].sight.until)
+        if (found[i].map && !found[i].lookup.until)
             find_hot(maps, chunk[i], &found[i]);
-        found[i].there = found[i].map && found[i].sight.entry;
+        found[i].there = found[i].map && found[i].lookup.entry;
     }
 }
 
-static bool is_within(const struct p2pkv_sight *sight, uint64_t bytes) {
-    return sight->offset >= P2PKV_VALUE_HEADER && sight->offset + sight->size <= bytes;
+static bool is_within(const struct p2pkv_lookup_result *lookup, uint64_t bytes) {
+    return lookup->offset >= P2PKV_VALUE_HEADER && lookup->offset + lookup->size <= bytes;
 }
 
 /* Drops what does not count by clocks that are read now. */
@@ -131,8 +131,8 @@ static void keep_fresh(const struct maps *maps, struct found *found, Py_ssize_t 
             if (one->map != map)
                 continue;
             one->now = now = now ? now : p2pkv_index_now(map->index, map->ahead_ns);
-            if (now >= one->sight.until ||
-                (one->there && !is_within(&one->sight, map->arena_bytes)))
+            if (now >= one->lookup.until ||
+                (one->there && !is_within(&one->lookup, map->arena_bytes)))
                 one->map = NULL;
         }
     }
@@ -151,7 +151,7 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
         uint64_t of[2] = {0, 0}, bytes = 0;
         for (Py_ssize_t i = 0; i < n; i++)
             if (found[i].map == &maps->map[m])
-                of[found[i].there]++, bytes += found[i].sight.size;
+                of[found[i].there]++, bytes += found[i].lookup.size;
         count(&counts->calls, values && of[0] + of[1]);
         count(&counts->bytes, values ? bytes : 0);
         count(values ? &counts->misses : &counts->absent, of[0]);
@@ -223,9 +223,9 @@ static int reading_begin(struct reading *r, PyObject *packed, PyObject *keys) {
 }
 
 static void reading_add(struct reading *r, const struct found *found, void *target) {
-    size_t size = (size_t)found->sight.size;
+    size_t size = (size_t)found->lookup.size;
     r->to[r->count] = (struct iovec){target, size};
-    r->from[r->count] = (struct iovec){found->map->arena + found->sight.offset, size};
+    r->from[r->count] = (struct iovec){found->map->arena + found->lookup.offset, size};
     r->bytes += size;
     r->count++;
 }
@@ -272,7 +272,7 @@ static void reading_copy(struct reading *r) {
 }
 
 static bool is_corrupt(const struct found *found, uint64_t sum) {
-    const struct p2pkv_value_header *header = (void *)(found->map->arena + found->sight.offset);
+    const struct p2pkv_value_header *header = (void *)(found->map->arena + found->lookup.offset);
     uint64_t checksum = __atomic_load_n(&header[-1].checksum, __ATOMIC_RELAXED);
     return checksum && checksum != sum;
 }
@@ -287,12 +287,12 @@ static void reading_run(struct reading *r) {
         if (map == NULL || !found->there)
             continue;
         bool corrupt = r->sums && is_corrupt(found, r->sums[copied++]);
-        bool torn = !p2pkv_sight_holds(&found->sight, map->arena);
+        bool torn = !p2pkv_lookup_still_valid(&found->lookup, map->arena);
         count(&p2pkv_counts(map->index)->torn, torn);
         if (torn || corrupt)
             found->map = NULL;
         else
-            p2pkv_note_read(map->index, found->sight.entry, found->now);
+            p2pkv_note_read(map->index, found->lookup.entry, found->now);
     }
     count_answers(&r->maps, r->found, r->n, 1);
 }
@@ -332,7 +332,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObj
     }
     for (Py_ssize_t i = 0; i < r.n; i++) {
         struct found *found = &r.found[i];
-        if (found->map == NULL || (found->there && found->sight.size > bytes_max - r.bytes)) {
+        if (found->map == NULL || (found->there && found->lookup.size > bytes_max - r.bytes)) {
             found->map = NULL;
             continue;
         }
@@ -341,7 +341,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObj
         if (target == NULL || p2pkv_take_target(target, &buffers[i])) {
             PyErr_Clear();
             found->map = NULL;
-        } else if (found->there && (uint64_t)buffers[i].len < found->sight.size) {
+        } else if (found->there && (uint64_t)buffers[i].len < found->lookup.size) {
             found->map = NULL;
         } else if (found->there) {
             reading_add(&r, found, buffers[i].buf);
@@ -355,7 +355,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_get_into(PyObject *packed, PyObject *keys, PyObj
     for (Py_ssize_t i = 0; i < r.n && result != NULL; i++) {
         PyObject *size;
         if (r.found[i].map != NULL && r.found[i].there) {
-            size = PyLong_FromUnsignedLongLong(r.found[i].sight.size);
+            size = PyLong_FromUnsignedLongLong(r.found[i].lookup.size);
         } else {
             Py_INCREF(Py_None);
             size = Py_None;
@@ -382,8 +382,8 @@ P2PKV_EXPORT PyObject *p2pkv_py_get(PyObject *packed, PyObject *keys, unsigned l
     for (Py_ssize_t i = 0; i < r.n && result != NULL; i++) {
         struct found *found = &r.found[i];
         PyObject *value = Py_None;
-        if (found->map != NULL && found->there && found->sight.size <= bytes_max - r.bytes) {
-            value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)found->sight.size);
+        if (found->map != NULL && found->there && found->lookup.size <= bytes_max - r.bytes) {
+            value = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)found->lookup.size);
             if (value != NULL)
                 reading_add(&r, found, PyBytes_AsString(value));
         } else {
@@ -428,16 +428,16 @@ P2PKV_EXPORT PyObject *p2pkv_py_places(PyObject *packed, PyObject *keys) {
         count_answers(&maps, found, some, 1);
         for (Py_ssize_t i = 0; i < some && result != NULL; i++) {
             const struct map *map = found[i].map;
-            const struct p2pkv_sight *sight = &found[i].sight;
+            const struct p2pkv_lookup_result *lookup = &found[i].lookup;
             PyObject *place = Py_None;
             if (map == NULL) {
                 Py_INCREF(place);
             } else {
-                p2pkv_note_read(map->index, sight->entry, found[i].now);
+                p2pkv_note_read(map->index, lookup->entry, found[i].now);
                 place = Py_BuildValue("nKKK", (Py_ssize_t)(map - maps.map),
-                                      (unsigned long long)sight->offset,
-                                      (unsigned long long)sight->size,
-                                      (unsigned long long)sight->version);
+                                      (unsigned long long)lookup->offset,
+                                      (unsigned long long)lookup->size,
+                                      (unsigned long long)lookup->version);
             }
             if (place == NULL || PyList_SetItem(result, first + i, place))
                 Py_CLEAR(result);

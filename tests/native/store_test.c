@@ -103,13 +103,13 @@ static void *read_unlocked(void *memory) {
         char bytes[128];
         unsigned number = i / 2 % (i % 2 ? KEYS : KEPT);
         struct p2pkv_key key = key_of(number, bytes);
-        struct p2pkv_sight sight;
-        if (!p2pkv_index_find((const void *)(arena + ARENA), &key, &sight) || !sight.until)
+        struct p2pkv_lookup_result lookup;
+        if (!p2pkv_index_find((const void *)(arena + ARENA), &key, &lookup) || !lookup.until)
             continue;
-        assert(sight.entry || number >= KEPT);
-        memcpy(value, arena + sight.offset, sight.size);
-        if (sight.entry && p2pkv_sight_holds(&sight, arena))
-            assert(is_whole(value, number, sight.size) && ++hits);
+        assert(lookup.entry || number >= KEPT);
+        memcpy(value, arena + lookup.offset, lookup.size);
+        if (lookup.entry && p2pkv_lookup_still_valid(&lookup, arena))
+            assert(is_whole(value, number, lookup.size) && ++hits);
     }
     return NULL;
 }
