@@ -63,7 +63,7 @@ _claim: Final = builtin("p2pkv_py_session_claim")
 _remember: Final = builtin("p2pkv_py_session_remember")
 
 
-class Fate(IntEnum):
+class ReplyState(IntEnum):
     """What is known of a write."""
 
     NEW = 0
@@ -197,15 +197,15 @@ class Session:
     def claim(self, request: int) -> Response | Deferred | None:
         """The answer of a write that is not to be run. None: it is new, and the caller's alone to
         run; ``remember`` or ``disclaim`` it then."""
-        known = self._call(_claim, request, Fate.UNDER_WAY)
+        known = self._call(_claim, request, ReplyState.UNDER_WAY)
         if not known:
             return None
-        fate, kind, body = decode(known)
-        if fate == Fate.ANSWERED:
+        reply_state, kind, body = decode(known)
+        if reply_state == ReplyState.ANSWERED:
             return kind, decode_body(kind, body), ()
-        if fate == Fate.UNDER_WAY:
+        if reply_state == ReplyState.UNDER_WAY:
             return self._under_way.get(request) or self._repeats.setdefault(request, Deferred())
-        return CANCELLED if fate == Fate.CANCELLED else FORGOTTEN
+        return CANCELLED if reply_state == ReplyState.CANCELLED else FORGOTTEN
 
     def answer_repeats(self) -> None:
         """Those of writes that a thread had under way, as far as they have finished."""
@@ -215,7 +215,7 @@ class Session:
 
     def disclaim(self, request: int) -> None:
         """It was refused as a whole, and may come again."""
-        self._call(_remember, request, Fate.NEW, 0, b"")
+        self._call(_remember, request, ReplyState.NEW, 0, b"")
 
     def remember(self, request: int, answer: Response | Deferred) -> None:
         """Keep a write's answer for a repeated request."""
@@ -224,12 +224,12 @@ class Session:
             answer.then(partial(self.remember, request))
         else:
             self._under_way.pop(request, None)
-            self._call(_remember, request, Fate.ANSWERED, answer[0], encode(answer[1]))
+            self._call(_remember, request, ReplyState.ANSWERED, answer[0], encode(answer[1]))
 
     def cancel(self, requests: Iterable[int]) -> None:
         """Run none of these writes that has not been begun, on whatever connection it comes."""
         for request in requests:
-            self._call(_claim, request, Fate.CANCELLED)
+            self._call(_claim, request, ReplyState.CANCELLED)
 
     def close(self) -> None:
         """Native threads know it no more."""

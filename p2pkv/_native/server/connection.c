@@ -115,7 +115,7 @@ static enum p2pkv_step answer(Connection *c, uint8_t kind) {
 }
 
 static bool is_new(const Connection *c, const struct p2pkv_session *session) {
-    return session != NULL && p2pkv_recall(session, c->frame.number)->fate == P2PKV_WRITE_NEW;
+    return session != NULL && p2pkv_recall(session, c->frame.number)->reply_state == P2PKV_WRITE_NEW;
 }
 
 struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
@@ -134,8 +134,8 @@ static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
 static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
     /* A repeat is told of no reservation, which may be another's by then. */
     p2pkv_add_outcome(&c->body, &c->request, (struct p2pkv_reservation){0});
-    enum p2pkv_fate fate = c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
-    p2pkv_remember(session, c->frame.number, fate, P2PKV_KIND_STATUSES, c->body.bytes,
+    enum p2pkv_reply_state reply_state = c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+    p2pkv_remember(session, c->frame.number, reply_state, P2PKV_KIND_STATUSES, c->body.bytes,
                    c->body.length);
     c->acknowledges = true;
     return answer_outcome(c, now);

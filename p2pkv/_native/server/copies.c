@@ -91,9 +91,9 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
     size_t results = body->length;
     p2pkv_add_uints(body, (uint64_t[]){0, 0}, 2);
     struct p2pkv_session *session = &service->sessions->all[asker->session_hint];
-    enum p2pkv_fate fate = body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+    enum p2pkv_reply_state reply_state = body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
     if (session->open && !memcmp(session->id, asker->session, sizeof session->id))
-        p2pkv_remember(session, asker->number, fate, P2PKV_KIND_STATUSES, body->bytes,
+        p2pkv_remember(session, asker->number, reply_state, P2PKV_KIND_STATUSES, body->bytes,
                        body->length);
     body->length = results;
     p2pkv_add_uints(body, (uint64_t[]){asker->reservation_start, asker->room_bytes}, 2);

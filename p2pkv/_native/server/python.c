@@ -131,17 +131,17 @@ BINDING(session_heard) {
 
 /* (..., number, fate): gives a new write this fate. Else (fate, kind, body) of what is known. */
 BINDING(session_claim) {
-    uint64_t write = number(args[3]), fate = number(args[4]);
+    uint64_t write = number(args[3]), reply_state = number(args[4]);
     struct p2pkv_session *session = lock_session(args);
     struct p2pkv_packer out = {0};
     if (session == NULL)
         return NULL;
     const struct p2pkv_write *known = p2pkv_recall(session, write);
-    if (known->fate == P2PKV_WRITE_NEW) {
-        p2pkv_remember(session, write, fate, 0, NULL, 0);
+    if (known->reply_state == P2PKV_WRITE_NEW) {
+        p2pkv_remember(session, write, reply_state, 0, NULL, 0);
     } else {
         p2pkv_add_array(&out, 3);
-        p2pkv_add_uint(&out, known->fate);
+        p2pkv_add_uint(&out, known->reply_state);
         p2pkv_add_uint(&out, known->kind);
         p2pkv_add_bytes(&out, known->body, known->length);
     }
@@ -151,12 +151,12 @@ BINDING(session_claim) {
 
 /* (..., number, fate, kind, body) */
 BINDING(session_remember) {
-    uint64_t write = number(args[3]), fate = number(args[4]), kind = number(args[5]);
+    uint64_t write = number(args[3]), reply_state = number(args[4]), kind = number(args[5]);
     struct iovec body = bytes(args[6]);
     struct p2pkv_session *session = lock_session(args);
     if (session == NULL)
         return NULL;
-    p2pkv_remember(session, write, fate, (uint8_t)kind, body.iov_base, body.iov_len);
+    p2pkv_remember(session, write, reply_state, (uint8_t)kind, body.iov_base, body.iov_len);
     p2pkv_unlock(address(args[0]));
     Py_RETURN_NONE;
 }

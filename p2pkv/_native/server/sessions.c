@@ -7,8 +7,8 @@ enum { CANCELS_MAX = 1024 }; /* wire.CANCELS_MAX; they take no answer's place */
 
 /* -- writes */
 
-static size_t *count_of(struct p2pkv_session *session, enum p2pkv_fate fate) {
-    return fate == P2PKV_WRITE_CANCELLED ? &session->cancelled : &session->answers;
+static size_t *count_of(struct p2pkv_session *session, enum p2pkv_reply_state reply_state) {
+    return reply_state == P2PKV_WRITE_CANCELLED ? &session->cancelled : &session->answers;
 }
 
 static void erase(struct p2pkv_session *session, uint64_t number) {
@@ -20,7 +20,7 @@ static void erase(struct p2pkv_session *session, uint64_t number) {
     *(before ? &before->next : &session->oldest) = write->next;
     if (write == session->newest)
         session->newest = before;
-    --*count_of(session, write->fate);
+    --*count_of(session, write->reply_state);
     free(write);
 }
 
@@ -31,8 +31,8 @@ static void forget(struct p2pkv_session *session, uint64_t number) {
 }
 
 const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint64_t number) {
-    static const struct p2pkv_write unknown = {.fate = P2PKV_WRITE_NEW};
-    static const struct p2pkv_write forgotten = {.fate = P2PKV_WRITE_FORGOTTEN};
+    static const struct p2pkv_write unknown = {.reply_state = P2PKV_WRITE_NEW};
+    static const struct p2pkv_write forgotten = {.reply_state = P2PKV_WRITE_FORGOTTEN};
     if (number <= session->highest)
         for (const struct p2pkv_write *write = session->oldest; write; write = write->next)
             if (write->number == number)
@@ -40,25 +40,25 @@ const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint
     return number > 0 && number <= session->forgotten ? &forgotten : &unknown;
 }
 
-void p2pkv_remember(struct p2pkv_session *session, uint64_t number, enum p2pkv_fate fate,
+void p2pkv_remember(struct p2pkv_session *session, uint64_t number, enum p2pkv_reply_state reply_state,
                     uint8_t kind, const void *body, size_t length) {
     if (number > session->highest)
         session->highest = number;
     else
         erase(session, number);
-    if (number == 0 || fate == P2PKV_WRITE_NEW)
+    if (number == 0 || reply_state == P2PKV_WRITE_NEW)
         return;
     struct p2pkv_write *write = malloc(sizeof *write + length);
     if (write == NULL) {
         forget(session, number);
         return;
     }
-    *write = (struct p2pkv_write){NULL, number, fate, kind, length};
+    *write = (struct p2pkv_write){NULL, number, reply_state, kind, length};
     if (length > 0)
         memcpy(write->body, body, length);
     *(session->newest ? &session->newest->next : &session->oldest) = write;
     session->newest = write;
-    ++*count_of(session, fate);
+    ++*count_of(session, reply_state);
     while (session->answers > session->answers_max || session->cancelled > CANCELS_MAX)
         forget(session, session->oldest->number);
 }

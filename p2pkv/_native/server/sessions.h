@@ -13,7 +13,7 @@
 
 enum { P2PKV_SESSION_ID = 16, P2PKV_SESSION_TOKEN = 16 };
 
-enum p2pkv_fate { /* of a write: sessions.Fate */
+enum p2pkv_reply_state { /* of a write: sessions.Fate */
     P2PKV_WRITE_NEW,
     P2PKV_WRITE_UNDER_WAY,
     P2PKV_WRITE_ANSWERED,
@@ -24,7 +24,7 @@ enum p2pkv_fate { /* of a write: sessions.Fate */
 struct p2pkv_write {
     struct p2pkv_write *next;
     uint64_t number;
-    enum p2pkv_fate fate;
+    enum p2pkv_reply_state reply_state;
     uint8_t kind; /* of its answer */
     size_t length;
     uint8_t body[];
@@ -60,7 +60,7 @@ struct p2pkv_session *p2pkv_session_named(struct p2pkv_sessions *sessions, const
 const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint64_t number);
 
 /* Sets a write's fate, with its answer if it has one. NEW: it was not run after all. */
-void p2pkv_remember(struct p2pkv_session *session, uint64_t number, enum p2pkv_fate fate,
+void p2pkv_remember(struct p2pkv_session *session, uint64_t number, enum p2pkv_reply_state reply_state,
                     uint8_t kind, const void *body, size_t length);
 
 #endif
