@@ -299,11 +299,11 @@ class Replica:
                 return  # an in-sync member without data cannot be: it is out by its progress
             self.log.open_bucket(record.epoch)
             self.generation = record.generation
-        self._begin_tenure(record, now)
+        self._begin_primary_epoch(record, now)
 
     def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:
         resigned = self.tenure if self.handing == record.primary else 0
-        self._end_tenure(now)
+        self._end_primary_epoch(now)
         spared, self._spared = self._spared, None
         if resigned and record.epoch == resigned + 1:
             self.out.append(Tell(record.primary, SteppedDown(self.bucket, Epoch(resigned))))
@@ -370,7 +370,7 @@ class Replica:
 
     def _invalidate(self, now: int, lost: bool) -> None:
         """The data here is nobody's any more."""
-        self._end_tenure(now)
+        self._end_primary_epoch(now)
         self.synced = self.generation = 0
         self._copy_floor = max(self._copy_floor, self.session)
         self._configure(now)
@@ -582,8 +582,8 @@ class Replica:
 
     # -- a new primary brings the others into step
 
-    def _begin_tenure(self, record: BucketRecord, now: int) -> None:
-        self._end_tenure(now, resumed=True)
+    def _begin_primary_epoch(self, record: BucketRecord, now: int) -> None:
+        self._end_primary_epoch(now, resumed=True)
         self.tenure = self.synced = record.epoch
         self.session = SyncSession(record.epoch)
         self.followers = {m: Follower(now) for m in record.in_sync if m != self.me}
@@ -591,7 +591,7 @@ class Replica:
         self._reconcile_to = self.log.last
         self._offer_epoch(now)
 
-    def _end_tenure(self, now: int, resumed: bool = False) -> None:
+    def _end_primary_epoch(self, now: int, resumed: bool = False) -> None:
         """``resumed``: another one follows at once, in which the log is committed, so that who
         waits for it need not be told that its outcome is unknown."""
         if not self.tenure:

@@ -180,7 +180,7 @@ class _Peer:
         """Between these two it knew, without a break, of a recent contact of ours."""
 
 
-class _Tenure:
+class _PrimaryTerm:
     """When a node was registered, as revisions of etcd; rather later than it was."""
 
     __slots__ = ("gone_ns", "joined", "left")
@@ -209,7 +209,7 @@ class Fencing:
         self._vouching = config.etcd_loss == "serve"
 
         self._peers: dict[NodeId, _Peer] = {}
-        self._tenures: dict[NodeId, _Tenure] = {}
+        self._primary_terms: dict[NodeId, _PrimaryTerm] = {}
         self._registered: dict[NodeId, BootId] = {}
         self._revision: Revision | None = None
         self._history_from = Revision(0)
@@ -240,14 +240,14 @@ class Fencing:
         self._check_registration(current, revision)
         if gap or self._revision is None:
             self._history_from = revision
-            for tenure in self._tenures.values():
+            for tenure in self._primary_terms.values():
                 tenure.gone_ns = None
         self._revision = revision
         for node in self._registered.keys() - current.keys():
-            self._tenures[node].left = revision
+            self._primary_terms[node].left = revision
         for node, boot in current.items():
             if self._registered.get(node) != boot:
-                self._tenures[node] = _Tenure(revision)
+                self._primary_terms[node] = _PrimaryTerm(revision)
                 self._meet(Member(node, boot))
         self._registered = current
         if current.get(self.me.node) == self.me.boot:
@@ -262,7 +262,7 @@ class Fencing:
     def _check_registration(self, current: Mapping[NodeId, BootId], revision: Revision) -> None:
         if self._revision is not None and revision < self._revision:
             raise InvalidArgument(f"revision = {revision}: must be at least {self._revision}")
-        if len(self._tenures.keys() | current.keys()) > MEMBERS_MAX:
+        if len(self._primary_terms.keys() | current.keys()) > MEMBERS_MAX:
             raise InvalidArgument(f"members: must be at most {MEMBERS_MAX} with those that left")
 
     def _meet(self, member: Member) -> None:
@@ -272,13 +272,13 @@ class Fencing:
 
     def _note_departures(self, now: int) -> None:
         """Of too many, drop those that left first; who was lost before them stays undeclared."""
-        departed = [(t.left, n, t) for n, t in self._tenures.items() if t.left is not None]
+        departed = [(t.left, n, t) for n, t in self._primary_terms.items() if t.left is not None]
         excess = len(departed) - DEPARTED_MAX
         for i, (revision, node, tenure) in enumerate(sorted(departed, key=lambda d: d[:2])):
             if tenure.gone_ns is None:
                 tenure.gone_ns = now
             elif i < excess and self._lasted(tenure.gone_ns, now):
-                del self._tenures[node]
+                del self._primary_terms[node]
                 self._peers.pop(node, None)
                 self._history_from = max(self._history_from, revision)
 
@@ -448,11 +448,11 @@ class Fencing:
         return silent and not self.may_serve(now, last_etcd_contact_ns)
 
     def _is_departed(self, owner: Member) -> bool:
-        tenure = self._tenures.get(owner.node)
+        tenure = self._primary_terms.get(owner.node)
         return tenure is not None and tenure.left is not None
 
     def _is_lost(self, owner: Member, now: int) -> bool:
-        tenure, peer = self._tenures[owner.node], self._peers.get(owner.node)
+        tenure, peer = self._primary_terms[owner.node], self._peers.get(owner.node)
         if tenure.gone_ns is None or not self._lasted(tenure.gone_ns, now):
             return False
         if peer is None or peer.boot != owner.boot or peer.revision < self._history_from:
@@ -462,10 +462,10 @@ class Fencing:
     def _half_informed(self, revision: Revision, now: int) -> bool:
         """Whether at least half of all that were registered at ``revision`` or later have been so
         ever since, and have known of our contact with etcd for as long as it takes."""
-        all_since = sum(t.left is None or t.left > revision for t in self._tenures.values())
+        all_since = sum(t.left is None or t.left > revision for t in self._primary_terms.values())
         informed = sum(
             tenure.left is None and tenure.joined <= revision and self._is_informed(node, now)
-            for node, tenure in self._tenures.items()
+            for node, tenure in self._primary_terms.items()
         )
         return 2 * informed >= all_since
 

@@ -62,7 +62,7 @@ class Auditor:
         self.evicted: set[int] = set()
         """Values that some node has evicted: any copy may lack these, and no others."""
         self._booted: set[Member] = set()
-        self._tenures: dict[tuple[int, int], Member] = {}
+        self._primary_terms: dict[tuple[int, int], Member] = {}
         etcd.on_record.append(self.recorded)
 
     def _history(self, bucket: int, generation: int) -> History:
@@ -192,7 +192,7 @@ class Auditor:
         for bucket, replica in life.replicas.by_bucket.items():
             self._check_quorum_leases(replica)
             if replica.tenure:
-                owner = self._tenures.setdefault((bucket, replica.tenure), life.me)
+                owner = self._primary_terms.setdefault((bucket, replica.tenure), life.me)
                 if owner != life.me:
                     raise Violation(
                         f"two-primaries: {owner} and {life.me}, epoch {replica.tenure} of {bucket}"

@@ -106,13 +106,13 @@ def noepoch() -> list[Patch]:
 
 @mutant("a new primary serves before the others know of it (I9)")
 def servebeforerec() -> list[Patch]:
-    begin = Replica._begin_tenure
+    begin = Replica._begin_primary_epoch
 
     def serving(self: Any, record: Any, now: int) -> None:
         begin(self, record, now)
         self.active = True
 
-    return [(Replica, "_begin_tenure", serving)]
+    return [(Replica, "_begin_primary_epoch", serving)]
 
 
 # -- the ack set
@@ -540,13 +540,13 @@ def skippedepoch() -> list[Patch]:
 
 @mutant("a new primary notes its epoch before it has committed what it inherits")
 def earlynote() -> list[Patch]:
-    begin = Replica._begin_tenure
+    begin = Replica._begin_primary_epoch
 
     def beginning(self: Any, record: Any, now: int) -> None:
         self.log.note_epoch(record.epoch)
         begin(self, record, now)
 
-    return [(Replica, "_begin_tenure", beginning)]
+    return [(Replica, "_begin_primary_epoch", beginning)]
 
 
 @mutant("a learner trusts its disk")
