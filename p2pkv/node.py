@@ -42,7 +42,7 @@ from p2pkv.placement import discovery, joining
 from p2pkv.placement.authority import Authority, EtcdAuthority
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.elected_planner import ElectedPlanner
-from p2pkv.placement.link_monitor import LinkMonitor, Patience
+from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import Meta, View
@@ -471,9 +471,9 @@ class Node:
         self._copier = Copier(
             config, self._store, replicas, driver, random, copied, self._has_disk, left.note
         )
-        patience = Patience.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
+        timeouts = LinkTimeouts.within(clock.seconds(config.slow_s), clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
-            replicas, patience, self._listeners.data.remote_client_ns, clock.monotonic()
+            replicas, timeouts, self._listeners.data.remote_client_ns, clock.monotonic()
         )
         self._link_prober = LinkProber(member, self._link_monitor, driver, authority, self._random)
         self._replicator: Replicator = Replicator(

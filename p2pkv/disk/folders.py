@@ -46,7 +46,7 @@ SEGMENTS_WANTED: Final = 32
 """A small disk has smaller segments, so that not much of it gives way at once."""
 SPARE: Final = 256
 """One part in so many is added for keys and footer. Else 64 MiB would hold one value of 32 MiB."""
-PATIENCE_NS: Final = 5 * clock.SECOND_NS
+TIMEOUT_NS: Final = 5 * clock.SECOND_NS
 BLOCKS_MAX: Final = 1 << 28
 """A new disk has live bits for at most so many blocks."""
 ENTRIES_MAX: Final = 1 << 32
@@ -527,7 +527,7 @@ def _open(identity: Identity, folders: list[Path], held: ExitStack, **more: int)
         "wall": time.time_ns(),
         "now": clock.monotonic(),
         "random": secrets.randbits(64),
-        "patience": PATIENCE_NS,
+        "patience": TIMEOUT_NS,
         "threads": True,
     }
     release = held.pop_all().close

@@ -9,7 +9,7 @@ from p2pkv.clock import SECOND_NS, Clock, seconds
 
 log = logging.getLogger("p2pkv.etcd")
 
-PATIENCE_NS = seconds(2)
+TIMEOUT_NS = seconds(2)
 """An outage without a refusal is told after this long: members restart, and elect a leader."""
 NEWS_NS = seconds(10)
 """At least so long between two lines."""
@@ -45,7 +45,7 @@ class Outage:
         if now - last_ns > FORGOTTEN_NS:
             since_ns = now
         self._failing[call] = since_ns, now
-        if not self.silent and (refused or now - since_ns >= PATIENCE_NS):
+        if not self.silent and (refused or now - since_ns >= TIMEOUT_NS):
             self._tell(reason, since_ns, now)
         return (now - since_ns) / SECOND_NS
 

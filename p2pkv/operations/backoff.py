@@ -16,17 +16,17 @@ ATTEMPT_MIN_NS = 20 * MILLISECOND_NS
 """No attempt follows a long pause with less time left: it would end without an answer, and hide
 what the node has been saying, or make a refused write Indeterminate."""
 
-PATIENCE_FIRST_NS = 5 * SECOND_NS
+WAIT_FIRST_NS = 5 * SECOND_NS
 """So long an owner may be silent before the ring is looked at; doubled each time, since it may
 only be busy."""
-PATIENCE_WITH_COPIES_NS = 1 * SECOND_NS
+WAIT_WITH_COPIES_NS = 1 * SECOND_NS
 """The same where a copy could answer, or take over."""
-PATIENCE_PARTS = 3
+WAIT_PARTS = 3
 """A read that a copy may answer gives its owner at most this part of the time that is left, so that
 the copy gets its chance."""
-PATIENCE_IN_FAILOVER_NS = 250 * MILLISECOND_NS
+WAIT_IN_FAILOVER_NS = 250 * MILLISECOND_NS
 """For an owner that has just ceased to take connections: the ring may name another any moment."""
-PATIENCE_CUT_OFF_NS = 10 * MILLISECOND_NS
+WAIT_CUT_OFF_NS = 10 * MILLISECOND_NS
 """For one that has taken none for long, before a call fails because of it: enough to connect."""
 
 ROUTES_TIMEOUT_NS = 1 * SECOND_NS
@@ -44,9 +44,9 @@ def backoff_ns(attempt: int, random: Random) -> int:
     return random.randint(cap // 2, cap)
 
 
-def read_patience(*, backups: bool, any_copy: bool) -> tuple[int, int]:
+def read_wait_ns(*, backups: bool, any_copy: bool) -> tuple[int, int]:
     """How long an owner may be silent after a read: nanoseconds, and which part of the time that
     is left."""
     if not backups:
-        return PATIENCE_FIRST_NS, 1
-    return PATIENCE_WITH_COPIES_NS, PATIENCE_PARTS if any_copy else 1
+        return WAIT_FIRST_NS, 1
+    return WAIT_WITH_COPIES_NS, WAIT_PARTS if any_copy else 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from p2pkv.operations.backoff import PATIENCE_PARTS
+from p2pkv.operations.backoff import WAIT_PARTS
 from p2pkv.operations.hot_keys import FRESH_NS, Shares, choose
 from p2pkv.operations.node_health import USUAL_MIN_NS
 from p2pkv.operations.routing import Context, Table
@@ -43,7 +43,7 @@ def _refresh(ctx: Context, primaries: Sequence[Member]) -> Operation[None]:
         return
     for primary, told in due.items():
         hot.take(primary, told.shares, now)  # other calls go on with that meanwhile
-    until = now + min(USUAL_MIN_NS, (ctx.deadline - now) // PATIENCE_PARTS)
+    until = now + min(USUAL_MIN_NS, (ctx.deadline - now) // WAIT_PARTS)
     answers = yield Exchange([Request(p, Kind.HOLDERS, wire.Empty()) for p in due], until)
     for primary, answer in zip(due, answers, strict=True):
         if isinstance(answer, Reply) and answer.kind == Kind.SHARES:

@@ -13,15 +13,15 @@ from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
 from p2pkv.operations.backoff import (
     ATTEMPT_MIN_NS,
-    PATIENCE_CUT_OFF_NS,
-    PATIENCE_FIRST_NS,
-    PATIENCE_IN_FAILOVER_NS,
     REPORT_INTERVAL_NS,
     REPORT_TIMEOUT_NS,
     ROUTES_TIMEOUT_NS,
     SEARCH_NS,
+    WAIT_CUT_OFF_NS,
+    WAIT_FIRST_NS,
+    WAIT_IN_FAILOVER_NS,
     backoff_ns,
-    read_patience,
+    read_wait_ns,
 )
 from p2pkv.operations.hedging import Hedging, which_copies
 from p2pkv.operations.hot_keys import HotKeys
@@ -132,8 +132,8 @@ class Table:
         return [m for m in self.members if self.endpoints[m]]
 
     def patience(self, any_copy: bool) -> tuple[int, int]:
-        """``read_patience`` in this ring."""
-        return read_patience(backups=bool(self.backups), any_copy=any_copy)
+        """``read_wait_ns`` in this ring."""
+        return read_wait_ns(backups=bool(self.backups), any_copy=any_copy)
 
     def split(self, buckets: Sequence[int], items: Sequence[int]) -> dict[int, list[int]]:
         """Items by index of their bucket's owner; -1: no owner."""
@@ -361,7 +361,7 @@ class Context:
         self.waits = waits
         self._limits = limits
         self.attempt = 0
-        self.patience = PATIENCE_FIRST_NS
+        self.patience = WAIT_FIRST_NS
         self.brief: int | None = None
         """The silence that ends the next exchange alone, if that is shorter; 0 once it has been."""
         self.bucket_count = 0
@@ -385,8 +385,8 @@ class Context:
         """This one gets less time: somebody else could answer, now (``any_copy``) or soon."""
         if self.router.table is None:
             return
-        patience_ns, part = self.router.table.patience(any_copy)
-        self.patience = min(self.patience, patience_ns)
+        wait_ns, part = self.router.table.patience(any_copy)
+        self.patience = min(self.patience, wait_ns)
         if part > 1:
             left = max(0, self.deadline - self.clock())
             self.patience = min(self.patience, left // part)
@@ -410,7 +410,7 @@ class Context:
         if not pings or self.expired():
             return
         began = self.clock()
-        answers = yield Exchange(pings, min(self.deadline, began + PATIENCE_CUT_OFF_NS))
+        answers = yield Exchange(pings, min(self.deadline, began + WAIT_CUT_OFF_NS))
         for ping, answer in zip(pings, answers, strict=True):
             # So brief an attempt proves no absence, and must not put the next full one off.
             if not (isinstance(answer, Lost) and answer.unconnected):
@@ -440,7 +440,7 @@ class Context:
         began = self.clock()
         silence_ns = self.brief or self.patience
         if failover := bool(self.router.absences) and self._await_failover(asked, began):
-            silence_ns = min(silence_ns, PATIENCE_IN_FAILOVER_NS)
+            silence_ns = min(silence_ns, WAIT_IN_FAILOVER_NS)
         exchange = Exchange(asked, self.deadline, hedge, silence_ns)
         answers = (yield from self._with_riders(exchange)) if self.riders else (yield exchange)
         self._note(asked, answers, began, cut_short=failover)

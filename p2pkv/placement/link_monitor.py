@@ -43,7 +43,7 @@ class Beacons(Protocol):
         """See to it that it gets a beacon."""
 
 
-class Patience(msgspec.Struct, frozen=True, kw_only=True):
+class LinkTimeouts(msgspec.Struct, frozen=True, kw_only=True):
     """How long each step takes. ``probe_ns``, ``mute_ns`` and ``settle_ns`` make ``slow_ns``."""
 
     probe_ns: int
@@ -58,7 +58,7 @@ class Patience(msgspec.Struct, frozen=True, kw_only=True):
     """The same if we are cut off, as the fault is likely ours; and how long a word is good for."""
 
     @classmethod
-    def within(cls, slow_ns: int, beacon_ns: int) -> Patience:
+    def within(cls, slow_ns: int, beacon_ns: int) -> LinkTimeouts:
         """For a verdict ``slow_ns`` after a fault, if beacons are frequent enough for that."""
         return cls(
             probe_ns=min(slow_ns // 8, 2 * beacon_ns),
@@ -104,7 +104,7 @@ class LinkMonitor:
     """See the module. ``clients_ns()``: when a client of another host was last heard."""
 
     def __init__(
-        self, replicas: Beacons, patience: Patience, clients_ns: Callable[[], int], now: int
+        self, replicas: Beacons, timeouts: LinkTimeouts, clients_ns: Callable[[], int], now: int
     ) -> None:
         self.verdicts: dict[Member, Verdict] = {}
         self.calm = False
@@ -112,7 +112,7 @@ class LinkMonitor:
         self.links = Links(View())
         self._me = replicas.me
         self._replicas = replicas
-        self._patience = patience
+        self._timeouts = timeouts
         self._clients_ns = clients_ns
         self._peers: dict[Member, _Link] = {}
         self._now = 0
@@ -181,7 +181,7 @@ class LinkMonitor:
     def is_report_due(self) -> bool:
         """Whether to write ``report`` now: it is new, or was written and has not shown up."""
         report = self.report
-        late = self._now - self._written_ns > self._patience.answer_ns
+        late = self._now - self._written_ns > self._timeouts.answer_ns
         if report == self._written and (report == self._reported or not late):
             return False
         self._written, self._written_ns = report, self._now
@@ -223,23 +223,23 @@ class LinkMonitor:
     def _advance(self, now: int, dozing: bool) -> None:
         """``dozing``: ticks are far apart on purpose."""
         passed, self._ticked_ns = now - self._ticked_ns, now
-        patience = self._patience
-        self._now += min(passed, (patience.mute_ns if dozing else patience.answer_ns) // 2)
-        if passed > patience.mute_ns and not dozing:  # to the replicas everybody seems silent
+        timeouts = self._timeouts
+        self._now += min(passed, (timeouts.mute_ns if dozing else timeouts.answer_ns) // 2)
+        if passed > timeouts.mute_ns and not dozing:  # to the replicas everybody seems silent
             for link in self._peers.values():
                 link.trusted_ns, link.probed_ns = _NEVER, -_NEVER
 
     def _leniency(self, link: _Link) -> int:
         """See ``CROWD_MAX``."""
-        is_new = self._now - link.met_ns < self._crowd * self._patience.slow_ns
+        is_new = self._now - link.met_ns < self._crowd * self._timeouts.slow_ns
         return self._crowd if is_new else 1
 
     def _is_due(self, link: _Link, watched: bool, stretch: int) -> bool:
-        interval = self._patience.probe_ns * self._leniency(link)
+        interval = self._timeouts.probe_ns * self._leniency(link)
         if not link.tried:
             interval //= 4  # the planner waits for it
         elif not watched and link.beacon_ns == link.ping_ns == _NEVER:
-            interval = self._patience.probe_ns * stretch * self._turns
+            interval = self._timeouts.probe_ns * stretch * self._turns
         return self._now - link.probed_ns >= interval or link.probed_ns < self._swept_ns
 
     def _probe(self, member: Member, link: _Link, now: int) -> None:
@@ -247,7 +247,7 @@ class LinkMonitor:
         if (
             missed
             and self._leniency(link) == 1
-            and self._now - link.probed_ns >= self._patience.probe_ns
+            and self._now - link.probed_ns >= self._timeouts.probe_ns
         ):
             self._alarm()
         link.probed_ns = self._now
@@ -257,7 +257,7 @@ class LinkMonitor:
 
     def _alarm(self) -> None:
         self._alarm_ns, self._clients = self._now, False
-        if self._now - self._swept_ns >= (self._crowd - 1) * self._patience.probe_ns:
+        if self._now - self._swept_ns >= (self._crowd - 1) * self._timeouts.probe_ns:
             self._swept_ns = self._now
 
     def _listen(self, member: Member, link: _Link) -> None:
@@ -265,7 +265,7 @@ class LinkMonitor:
         granted_ns = self._replicas.leases.heard_ns(member)
         if granted_ns > link.granted_ns:
             link.granted_ns, link.beacon_ns = granted_ns, _NEVER
-        mute_since = self._now - self._patience.mute_ns * self._leniency(link)
+        mute_since = self._now - self._timeouts.mute_ns * self._leniency(link)
         if link.beacon_ns > mute_since and member in self._replicas.dead:
             link.beacon_ns = mute_since
             link.refuses |= not link.question
@@ -278,7 +278,7 @@ class LinkMonitor:
         if link.trusted_ns == _NEVER and link.probed_ns != -_NEVER and not link.asks:
             link.spoke_ns = _NEVER
             if link.beacon_ns == link.ping_ns == _NEVER or link.tried:
-                link.tried, link.trusted_ns = True, self._now + self._patience.settle_ns
+                link.tried, link.trusted_ns = True, self._now + self._timeouts.settle_ns
 
     # -- judging
 
@@ -288,11 +288,11 @@ class LinkMonitor:
 
     def _judge(self, member: Member, link: _Link, partner: bool) -> Verdict:
         """Of a peer whose link is broken."""
-        now, patience = self._now, self._patience
+        now, timeouts = self._now, self._timeouts
         link.trusted_ns = _NEVER
         if not link.question or link.answer == link.question:
             link.spoke_ns = min(link.spoke_ns, now + self._head_start(member, link))
-            if link.question and partner and now - link.asked_ns > patience.slow_ns:
+            if link.question and partner and now - link.asked_ns > timeouts.slow_ns:
                 self._ask(link)  # we may be waiting for one that has died since
         elif now - link.asked_ns > self._time_to_answer():
             link.tried, link.spoke_ns = True, _NEVER
@@ -306,7 +306,7 @@ class LinkMonitor:
             link.outranked_ns = self._now
         else:
             since = max(since, link.outranked_ns)
-        if self._now - since < self._patience.settle_ns:
+        if self._now - since < self._timeouts.settle_ns:
             return Verdict.OPEN
         link.tried = True
         return verdict
@@ -315,8 +315,8 @@ class LinkMonitor:
         """A link that refuses is reported so much sooner than others, which fail in silence."""
         theirs = self.links.reports.get(member.node)
         early = link.refuses or (theirs is not None and self._me in theirs.refusing)
-        return self._patience.mute_ns if early else 0
+        return self._timeouts.mute_ns if early else 0
 
     def _time_to_answer(self) -> int:
         cut_off = self.links.is_cut_off(self._me.node)
-        return self._patience.slow_ns if cut_off else self._patience.answer_ns
+        return self._timeouts.slow_ns if cut_off else self._timeouts.answer_ns

@@ -35,7 +35,7 @@ GIVEN_UP_MAX = 16384
 """Objects that this node gave up as a backup and may want back as primary."""
 PINS_IN_TURN = 1024
 """Passed to a learner at once: the log has room for so many beside the clients' writes."""
-PINS_PATIENCE_NS = 5 * SECOND_NS
+PINS_TIMEOUT_NS = 5 * SECOND_NS
 """So long a bucket is not handed over while none of its pins gets through."""
 
 
@@ -250,7 +250,7 @@ class Journal:
             if (ttl_ms := (self._pins.end_of(*pin) - now) // MILLISECOND_NS) > 0:
                 turn.append((ttl_ms, *pin))
         if replica and (progress or not turn):
-            replica.stays_until_ns = now + PINS_PATIENCE_NS if turn else 0
+            replica.stays_until_ns = now + PINS_TIMEOUT_NS if turn else 0
         if not turn:
             del self._unpassed[bucket]
             return

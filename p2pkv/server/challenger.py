@@ -10,7 +10,7 @@ from collections.abc import Callable
 from p2pkv.protocol import wire
 from p2pkv.server.sessions import Sessions
 from p2pkv.transport import challenge, stream
-from p2pkv.transport.guard import Guard, Refusal, Refused, Stranger
+from p2pkv.transport.guard import Guard, Refusal, Refused, Unauthenticated
 
 
 class Challenger:
@@ -25,7 +25,7 @@ class Challenger:
         self._admit = admit
         self._received = bytearray()
         self._session = self._expected = b""
-        self._stranger = Stranger(guard, "data", sock, self._close)
+        self._unauthenticated = Unauthenticated(guard, "data", sock, self._close)
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(sock.fileno(), self._readable)
 
@@ -38,7 +38,7 @@ class Challenger:
         except BlockingIOError:
             return
         except Refused as e:
-            self._stranger.expel(e.reason)
+            self._unauthenticated.expel(e.reason)
         except OSError:
             self._close()
         else:
@@ -66,7 +66,7 @@ class Challenger:
             raise Refused(Refusal.NO_SESSION)
 
     def _stop(self) -> None:
-        self._stranger.leave()
+        self._unauthenticated.leave()
         self._loop.remove_reader(self._sock.fileno())
 
     def _close(self) -> None:

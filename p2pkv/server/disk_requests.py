@@ -31,7 +31,7 @@ from p2pkv.store.objects import COLD, extent_bytes
 from p2pkv.store.store import Store
 from p2pkv.store.tier import Tier
 
-PATIENCE_MS: Final = 3000
+TIMEOUT_MS: Final = 3000
 """A request waits so long for its loads. It is a miss if the disk was silent meanwhile. If the disk
 was only busy, the client is told to ask again, which it does until its own deadline."""
 BACKLOG_POLL_S: Final = 0.002
@@ -148,7 +148,7 @@ class DiskRequests:
             self._tier.loads.withdraw(go_on)
             go_on([] if busy or kind in wire.MUTATING else body.keys)
 
-        wait_s = (within_ms or PATIENCE_MS) / 1000
+        wait_s = (within_ms or TIMEOUT_MS) / 1000
         timer = asyncio.get_running_loop().call_later(wait_s, overdue, self._tier.loads.finished)
         self._ask(sizes, go_on, now)
         return answer

@@ -27,7 +27,7 @@ from p2pkv.types import Member
 
 PRIMARIES_MAX = 32
 RENEW_NS = HOT_LEASE_NS // 5
-PATIENCE_NS = 5 * SECOND_NS
+TIMEOUT_NS = 5 * SECOND_NS
 """For a fetch, and for a silent primary before its copies are dropped."""
 FETCH_BYTES = 16 * MiB
 
@@ -85,7 +85,7 @@ class HotHolder:
     async def _renew(self, primary: Member, holder: Holder, fetches: asyncio.TaskGroup) -> None:
         """Asks at the endpoint, so by a link on which no values are in the way."""
         heard, fetch = monotonic(), None
-        while monotonic() - heard < PATIENCE_NS and (endpoint := self._router.endpoint(primary)):
+        while monotonic() - heard < TIMEOUT_NS and (endpoint := self._router.endpoint(primary)):
             asked = holder.ask(monotonic())
             self._reads += sum(asked.body.reads.values())
             request = Request(endpoint, Kind.RENEW_HOT, asked.body)
@@ -110,7 +110,7 @@ class HotHolder:
         get = GetBatch([item.key for item in items], (), copy, list(map(store.value, items)))
         try:
             request = get.request(primary, range(len(items)))
-            exchange = Exchange.between_nodes([request], monotonic(), PATIENCE_NS)
+            exchange = Exchange.between_nodes([request], monotonic(), TIMEOUT_NS)
             (answer,) = await self._driver.carry_out(exchange)
             if isinstance(answer, Reply):
                 with suppress(ProtocolError):

@@ -19,7 +19,7 @@ from p2pkv.testing.rounds import Round
 from p2pkv.testing.targets import OwnCluster
 from p2pkv.testing.workers import Workers
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 """A fault is kept up so much longer for the cluster to get around it: twice ``rebuild_delay_s``."""
 GRACE_S = 5.0
 """From SIGTERM to SIGKILL."""
@@ -78,7 +78,7 @@ def _isolate(this: Round, hosts: OwnCluster) -> None:
     hosts.drop(_data_links(this))
     probe = this.probe()
     this.last()
-    this.expect(probe.join(PATIENCE_S), "nobody else served its buckets")
+    this.expect(probe.join(TIMEOUT_S), "nobody else served its buckets")
 
 
 def _isolate_and_end(this: Round, hosts: OwnCluster) -> None:
@@ -99,7 +99,7 @@ def _split(this: Round, hosts: OwnCluster) -> None:
     hosts.drop(directions(cut, this.victim, other, hosts.nodes()))
     this.probe()
     this.last()
-    this.expect(this.repaired(PATIENCE_S), "no copies were made elsewhere")
+    this.expect(this.repaired(TIMEOUT_S), "no copies were made elsewhere")
 
 
 def _flap(this: Round, hosts: OwnCluster) -> None:
@@ -145,11 +145,11 @@ def _join_hidden(this: Round, hosts: OwnCluster) -> None:
         return sum(m.node == name for m in observer.primaries().values()) > ceil(BUCKETS_KEPT)
 
     with _joined(this, hosts, apart_from=[CLIENTS]) as name:
-        this.expect(observer.wait(has_share, PATIENCE_S), "it was not given its share on trust")
-        this.expect(observer.wait(lambda: not has_share(), PATIENCE_S), "it kept its share")
+        this.expect(observer.wait(has_share, TIMEOUT_S), "it was not given its share on trust")
+        this.expect(observer.wait(lambda: not has_share(), TIMEOUT_S), "it kept its share")
         this.scene.say(f"{name} is reached after {this.elapsed_s():.1f} s")
         hosts.network.heal()
-        this.expect(observer.wait(has_share, PATIENCE_S), "it did not get its share again")
+        this.expect(observer.wait(has_share, TIMEOUT_S), "it did not get its share again")
 
 
 @contextmanager

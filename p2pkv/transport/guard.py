@@ -20,7 +20,7 @@ from p2pkv.errors import ProtocolError
 
 log = logging.getLogger("p2pkv.node")
 
-STRANGERS_MAX = 1024
+UNAUTHENTICATED_MAX = 1024
 PROOF_S = 5.0
 TELL_S = 60.0
 """So often the log tells of refusals for one reason."""
@@ -48,7 +48,7 @@ class Guard:
     def __init__(self, file: KeyFile) -> None:
         self.keyed = bool(file.path)
         self.refusals = dict.fromkeys(product(PORTS, Refusal), 0) if self.keyed else {}
-        self.strangers: dict[Stranger, None] = {}
+        self.strangers: dict[Unauthenticated, None] = {}
         """Oldest first."""
         self._file = file
         self._told_s = dict.fromkeys(Refusal, -TELL_S)
@@ -78,7 +78,7 @@ class Guard:
             stranger.close()
 
 
-class Stranger:
+class Unauthenticated:
     """``close`` ends its connection. Raises OSError if that is gone already."""
 
     def __init__(
@@ -90,7 +90,7 @@ class Stranger:
         self._peer = "a local peer" if sock.family == socket.AF_UNIX else sock.getpeername()[0]
         self.close = close
         self._timer = asyncio.get_running_loop().call_later(PROOF_S, self.expel, Refusal.TOO_SLOW)
-        if len(guard.strangers) >= STRANGERS_MAX:
+        if len(guard.strangers) >= UNAUTHENTICATED_MAX:
             next(iter(guard.strangers)).expel(Refusal.CROWDED)
         guard.strangers[self] = None
 

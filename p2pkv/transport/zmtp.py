@@ -39,7 +39,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import Run
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, Outgoing
-from p2pkv.transport.guard import Guard, Refusal, Refused, Stranger
+from p2pkv.transport.guard import Guard, Refusal, Refused, Unauthenticated
 from p2pkv.transport.stream import configure, room
 from p2pkv.transport.zeromq import HANDSHAKE_MS, NODE, frame_bytes_max
 
@@ -71,7 +71,7 @@ REUSED_MAX = 4 << 20
 for each 4 KiB; larger ones in memory that is only taken as their bytes come."""
 REUSED_TOTAL_MAX = 64 << 20
 """So much of that at the same time, as nothing but their senders' word says that they will come."""
-STRANGER_BYTES = 1024
+UNAUTHENTICATED_BYTES = 1024
 """Who has yet to prove a key has so large a buffer; no handshake is longer."""
 IGNORED_MAX = 64 << 10
 """So much is read and thrown away of a peer that was refused."""
@@ -389,13 +389,13 @@ class _GuardedPeer(_Peer):
     def __init__(
         self, sock: socket.socket, server: ServerSocket, loop: asyncio.AbstractEventLoop, last: bool
     ) -> None:
-        self._stranger = Stranger(server.guard, server.port_name, sock, self.close)
+        self._unauthenticated = Unauthenticated(server.guard, server.port_name, sock, self.close)
         self._keyless = False
         self._curve: Curve | None = None
         self._refusal = b""
         self._ignored = 0
         super().__init__(sock, server, loop, last)
-        self._buffer = memoryview(bytearray(STRANGER_BYTES))
+        self._buffer = memoryview(bytearray(UNAUTHENTICATED_BYTES))
 
     # -- admission
 
@@ -433,7 +433,7 @@ class _GuardedPeer(_Peer):
         self.key = key
         self._buffer = memoryview(bytearray(self._buffer).ljust(BUFFER_BYTES))
         self._introduce(dict(properties(said)))
-        self._stranger.leave()
+        self._unauthenticated.leave()
 
     def _say_ready(self, own: bytes) -> None:
         super()._say_ready(self._curve.ready(own) if self._curve else own)
@@ -441,7 +441,7 @@ class _GuardedPeer(_Peer):
     def _refuse(self, reason: Refusal) -> None:
         """The connection stays for now, since its end could overtake the refusal. A client without
         a key is told in a message, which also versions that know of no keys show their user."""
-        self._stranger.refuse(reason)
+        self._unauthenticated.refuse(reason)
         self._start = self._end
         if self._keyless and self._server.role is Role.ROUTER:
             error = wire.encode(wire.Kind.ERROR, 0, 0, wire.KEY_REQUIRED)
@@ -451,7 +451,7 @@ class _GuardedPeer(_Peer):
             self._queue(Outgoing(command(b"ERROR", b"\x03400")))  # "authentication failed"
 
     def _take_message(self) -> bool:
-        if not self._stranger.refused:
+        if not self._unauthenticated.refused:
             return super()._take_message()
         self._ignored += self._end - self._start
         self._start = self._end
@@ -494,11 +494,11 @@ class _GuardedPeer(_Peer):
 
     def _broken(self, error: Exception) -> None:
         if isinstance(error, ProtocolError):
-            self._stranger.refuse(Refusal.MALFORMED)
+            self._unauthenticated.refuse(Refusal.MALFORMED)
         self.close()
 
     def close(self) -> None:
-        self._stranger.leave()
+        self._unauthenticated.leave()
         super().close()
 
 

@@ -309,7 +309,7 @@ async def test_a_get_waits_for_a_busy_disk_and_misses_on_a_silent_one(etcd, tmp_
     config = build(NodeConfig, SMALL | disk | where)
     async with Node(config) as node:
         await node.client(timeout=FOREVER_S).batch_put(list(values.items()))
-    monkeypatch.setattr(disk_requests, "PATIENCE_MS", 200)
+    monkeypatch.setattr(disk_requests, "TIMEOUT_MS", 200)
     monkeypatch.setattr(loads, "LOADS_MAX", 1)
     async with Node(config) as node:
         kv, queue = node.client(timeout=FOREVER_S), node._store.tier.loads

@@ -55,7 +55,7 @@ def test_a_put_and_a_get_that_outlast_an_attempt_cross_the_link_once(
     (cluster, proxy), value = slow, value_of(8 * MIB)
     with client_of(kind, cluster, path=path, timeout_s=FOREVER_S) as kv:
         cluster.wait(lambda: kv.put("small", b"") and kv.get("small") == b"", "it serves")
-        monkeypatch.setattr(routing, "PATIENCE_FIRST_NS", SECOND_NS // 2)
+        monkeypatch.setattr(routing, "WAIT_FIRST_NS", SECOND_NS // 2)
         proxy.bytes_per_s, proxy.slowed_bytes = 6 * MIB, 0
         assert kv.put(kind, value) == 1
         assert proxy.slowed_bytes < len(value) + MIB // 8

@@ -342,7 +342,7 @@ async def test_a_read_that_outlasts_an_attempt_crosses_a_slow_link_once(
     async with AsyncClient.from_config(config) as kv:
         assert await kv.exists("slow")
         monkeypatch.setattr(UcxEngine, "read", lambda *args: asyncio.ensure_future(slowly(*args)))
-        monkeypatch.setattr("p2pkv.operations.routing.PATIENCE_FIRST_NS", 1_000_000_000)
+        monkeypatch.setattr("p2pkv.operations.routing.WAIT_FIRST_NS", 1_000_000_000)
         assert await kv.get("slow") == value
         assert len(value) <= sum(sizes) < len(value) + KiB
         await kv.delete("slow")

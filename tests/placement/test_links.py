@@ -11,7 +11,7 @@ from replicated import Cluster, member
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.placement.detours import Detours
-from p2pkv.placement.link_monitor import LinkMonitor, Patience
+from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
 from p2pkv.placement.links import Links, Verdict, goes_on_without
 from p2pkv.placement.records import BucketRecord, LinkReport, NodeRecord, View
 from p2pkv.types import BootId, BucketId, Epoch, NodeId
@@ -74,7 +74,7 @@ class Ears:
     def _link_monitor(self, name: str) -> LinkMonitor:
         return LinkMonitor(
             self.cluster[name].replicas,
-            Patience.within(2 * SECOND_NS, 125 * MILLISECOND_NS),
+            LinkTimeouts.within(2 * SECOND_NS, 125 * MILLISECOND_NS),
             lambda: self.cluster.now if name in self.with_clients else 0,
             self.cluster.now,
         )

@@ -21,7 +21,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.link_monitor import LinkMonitor, Patience
+from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Beacon, ControlMessage, Grant, decode, encode
@@ -95,7 +95,7 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     driver = AsyncDriver(ClientConfig(seeds=("tcp://127.0.0.1:1",)), Router(), member=A)
     copier: Any = None
     silent: Any = Silent()
-    link_monitor = LinkMonitor(node.replicas, Patience.within(2 * 10**9, 10**8), lambda: 0, 0)
+    link_monitor = LinkMonitor(node.replicas, LinkTimeouts.within(2 * 10**9, 10**8), lambda: 0, 0)
     link_prober = LinkProber(A, link_monitor, driver, silent, random.Random(1))
     yield Replicator(
         NodeConfig(), node.replicas, node.learning, ClusterView(A, view, "f"), driver,

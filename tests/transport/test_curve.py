@@ -141,7 +141,7 @@ async def test_nothing_stands_in_for_the_handshake(server, words, caplog):
 
 
 async def test_silent_strangers_keep_nobody_out_and_do_not_stay(server, dial, monkeypatch):
-    monkeypatch.setattr(guard, "STRANGERS_MAX", 4)
+    monkeypatch.setattr(guard, "UNAUTHENTICATED_MAX", 4)
     with ExitStack() as stack:
         for _ in range(10):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port)))

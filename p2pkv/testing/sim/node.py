@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.histories import brought_back, following, is_ahead
-from p2pkv.placement.link_monitor import LinkMonitor, Patience
+from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
 from p2pkv.placement.links import Verdicts
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import (
@@ -56,7 +56,7 @@ WAY_OF = {
 }  # fmt: skip
 NUMBERS = {f"n{number}": number for number in range(10)}
 PATIENCE = replace(
-    Patience.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
+    LinkTimeouts.within(measures.SLOW_NS, measures.BEACON_NS), probe_ns=measures.PROBE_EVERY_NS
 )
 
 Answer = Callable[[Any], None]
