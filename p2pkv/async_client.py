@@ -49,7 +49,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put([key], [value], options, timeout)
         if isinstance(done, list):
@@ -68,7 +68,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.get``."""
         if zero_copy:
             return await self._driver.run(self._ops.get_view(key, timeout))
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, [key], None, timeout)
         if isinstance(done, list):
@@ -90,7 +90,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.get_into``."""
         if offset != 0 or length is not None:
             return await self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, [key], [target], timeout)
         if isinstance(done, list):
@@ -104,7 +104,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def exists(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.exists``."""
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(EXISTS, [key], None, timeout)
         if isinstance(done, list):
@@ -131,7 +131,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         keys, values = pairs_of(items)
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
@@ -160,7 +160,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         hints = get_hints(within)
         if zero_copy:
             return await self._driver.run(self._ops.batch_get_views(keys, timeout, hints))
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, None, timeout, hints)
         if isinstance(done, list):
@@ -177,7 +177,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
@@ -196,7 +196,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return await self._driver.run(
                 self._ops.batch_get_into(keys, targets, timeout, ranges, None, hints)
             )
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, targets, timeout, hints)
         if isinstance(done, list):
@@ -220,7 +220,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         hints = lookup_hints(prefetch, within)
         done = self._direct.read(EXISTS, keys, None, timeout, hints)
@@ -243,7 +243,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> int:
         """See ``Client.match_prefix``."""
-        if self._driver.turn_is_over():
+        if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         hints = lookup_hints(prefetch, within)
         done = self._direct.read(MATCH, keys, None, timeout, hints)

@@ -17,9 +17,9 @@ from p2pkv.operations.removals import RemovalCursor, Removals
 BLOCKS_MAX = 1 << 18
 EVERY_S = 0.5
 TIMEOUT_S = 1.0
-TURN = 1024
+CHUNK = 1024
 """Blocks or hashes that are handled at once, under the lock that the engine needs too."""
-SWEEP_TURNS = 8
+SWEEP_CHUNKS = 8
 """In one ``look``."""
 
 
@@ -59,19 +59,19 @@ class Watcher:
         """Ask the nodes what has left, and check the blocks in doubt. By one thread."""
         with suppress(P2PKVError):  # no ring: the first one is a gap
             hashes, gap = self._client.removals(self._cursor, timeout=TIMEOUT_S)
-            for at in range(0, len(hashes) + 1, TURN):
+            for at in range(0, len(hashes) + 1, CHUNK):
                 with self._lock:
-                    self._ledger.doubt(Removals(hashes[at : at + TURN], gap))
-        for _ in range(SWEEP_TURNS):
+                    self._ledger.doubt(Removals(hashes[at : at + CHUNK], gap))
+        for _ in range(SWEEP_CHUNKS):
             with self._lock:
-                self._ledger.sweep(TURN, clock.monotonic())
-        for _ in range(0, self._ledger.doubted, TURN):
+                self._ledger.sweep(CHUNK, clock.monotonic())
+        for _ in range(0, self._ledger.doubted, CHUNK):
             if not self._closed.is_set():
                 self._check()
 
     def _check(self) -> None:
         with self._lock:
-            asked = self._ledger.ask(TURN)
+            asked = self._ledger.ask(CHUNK)
         there = self._exists([key for keys in asked.values() for key in keys])
         with self._lock:
             self._ledger.answered(there, clock.monotonic())

@@ -44,11 +44,11 @@ Local = Callable[[Request, Callable[[Reply], None]], None]
 """Answers a request in process, at once or later."""
 
 COPY_THREADS = 2
-TURN_NS = MILLISECOND_NS
+TIME_SLICE_NS = MILLISECOND_NS
 """Direct calls do not wait on the loop. After so long they let it turn."""
 DRAIN_AFTER = 256
 """Direct calls need an idle connection, which calls that overlap may never leave. After so many in
-a row that found none, new ones wait for those under way, for TURN_NS at most."""
+a row that found none, new ones wait for those under way, for TIME_SLICE_NS at most."""
 
 
 class _Deadlines(dict[Countdown, int]):
@@ -103,7 +103,7 @@ class AsyncDriver:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channel = Channel(self._shared, None, self._threads)
         self._deadlines = _Deadlines()
-        self._thread = self._turn_ends_ns = self._queued = self._drain_ends_ns = 0
+        self._thread = self._time_slice_ends_ns = self._queued = self._drain_ends_ns = 0
         self.direct = Direct(config, router, published, self._shared.abandoned, self._call)
 
     def _be_here(self) -> asyncio.AbstractEventLoop:
@@ -120,7 +120,7 @@ class AsyncDriver:
                     "AsyncClient on each"
                 )
             self._loop, self._thread = loop, threading.get_ident()
-            self._finding, self._turn_ends_ns, self._deadlines = None, 0, _Deadlines()
+            self._finding, self._time_slice_ends_ns, self._deadlines = None, 0, _Deadlines()
             self._renew_channel()
         return loop
 
@@ -130,21 +130,21 @@ class AsyncDriver:
 
     # -- direct calls
 
-    def turn_is_over(self) -> bool:
+    def time_slice_is_over(self) -> bool:
         """To be asked before each: whether other tasks are to run first."""
         if self._queued >= DRAIN_AFTER:
             return True
-        if self._turn_ends_ns and asyncio.get_running_loop() is self._loop:
-            return monotonic() > self._turn_ends_ns
+        if self._time_slice_ends_ns and asyncio.get_running_loop() is self._loop:
+            return monotonic() > self._time_slice_ends_ns
         self._be_here().call_soon(self._turned)
-        self._turn_ends_ns = monotonic() + TURN_NS
+        self._time_slice_ends_ns = monotonic() + TIME_SLICE_NS
         return False
 
     async def let_others_run(self) -> None:
         await asyncio.sleep(0)
         self._be_here()
         while self._queued >= DRAIN_AFTER:
-            self._drain_ends_ns = self._drain_ends_ns or monotonic() + TURN_NS
+            self._drain_ends_ns = self._drain_ends_ns or monotonic() + TIME_SLICE_NS
             if self._deadlines and monotonic() < self._drain_ends_ns:
                 await asyncio.sleep(0)
             else:
@@ -152,14 +152,14 @@ class AsyncDriver:
                 self._channel.poll_again()
 
     def _turned(self) -> None:
-        self._turn_ends_ns = 0
+        self._time_slice_ends_ns = 0
 
     def _call(
         self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
     ) -> Outcome:
         try:
             outcome = self._channel.call_directly(
-                kind, keys, buffers, options, min(wait_ns, TURN_NS)
+                kind, keys, buffers, options, min(wait_ns, TIME_SLICE_NS)
             )
         except BaseException:
             self._renew_channel()
@@ -168,7 +168,7 @@ class AsyncDriver:
             self._queued = 0
         else:  # its task is going to wait, and so lets the loop turn
             self._queued += 1
-            self._turn_ends_ns = self._turn_ends_ns and monotonic() + TURN_NS
+            self._time_slice_ends_ns = self._time_slice_ends_ns and monotonic() + TIME_SLICE_NS
         return outcome
 
     # -- operations

@@ -334,13 +334,13 @@ class DataConnection(Stream):
                 self._introduce(response)
             return False
         protocol = self._protocol
-        before = self._turn_bytes
+        before = self._slice_bytes
         answer = protocol.next_answer() or self._receive()
         while answer is not None:
             self._take(*answer)
             answer = None if self.closed else protocol.next_answer()
         # uvloop tells of a reset only once, and perhaps together with these bytes.
-        return self._turn_bytes > before and bool(protocol.awaited) and not self._blocking
+        return self._slice_bytes > before and bool(protocol.awaited) and not self._blocking
 
     def _receive(self) -> tuple[int, Reply] | None:
         protocol = self._protocol

@@ -38,7 +38,7 @@ TICK_S = 0.1
 POLL_TIMEOUT_S = 1.0
 SAMPLES = 5
 """One a second; rates are taken over them."""
-LINES_IN_TURN = 16
+LINES_PER_CHUNK = 16
 _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN}
 
 
@@ -84,7 +84,7 @@ class Monitor:
             self._changed_ns = now + clock.seconds(TICK_S)  # by then the others have it, too
         for number, event in enumerate(events, 1):
             logs.write(event)
-            if number % LINES_IN_TURN == 0:
+            if number % LINES_PER_CHUNK == 0:
                 await asyncio.sleep(0)
 
     # -- how this node is

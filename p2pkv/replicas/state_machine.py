@@ -15,7 +15,7 @@ from p2pkv.protocol.replica_messages import (
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Objects, Replicas
-from p2pkv.replicas.range_turns import RangeTurns
+from p2pkv.replicas.range_chunks import RangeChunks
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication_log import LAPSED_KEPT_NS, Event, LostCopy, Noted, Pinned, Results, Row
 from p2pkv.store.digests import (
@@ -33,7 +33,7 @@ CORRUPT_MAX = 4096
 """Objects that were corrupt here and that another copy may still give back."""
 GIVEN_UP_MAX = 16384
 """Objects that this node gave up as a backup and may want back as primary."""
-PINS_IN_TURN = 1024
+PINS_PER_CHUNK = 1024
 """Passed to a learner at once: the log has room for so many beside the clients' writes."""
 PINS_TIMEOUT_NS = 5 * SECOND_NS
 """So long a bucket is not handed over while none of its pins gets through."""
@@ -113,7 +113,7 @@ class Journal:
         self.wake: Final = wake
         self._pins = pins
         self._clock = clock
-        self._range_turns = RangeTurns()
+        self._range_chunks = RangeChunks()
         self._unpassed: dict[int, list[tuple[bytes, bytes]]] = {}
         """By bucket, owner and key of the pins that a learner has yet to hear of."""
         self._pins_refused: set[int] = set()
@@ -212,7 +212,7 @@ class Journal:
         if shared and (refused := self.refused([bucket], 1)):
             return 0, False, Status(refused[0])
         summary = self.store.summary(bucket)
-        left = self._range_turns.take(bucket, prefix, summary.objects if summary else 0, now)
+        left = self._range_chunks.take(bucket, prefix, summary.objects if summary else 0, now)
         limit = limit if left > 0 else ALL
         if shared:
             self.wake()
@@ -221,7 +221,7 @@ class Journal:
             turn = *self.store.delete_range(bucket, prefix, now, limit=limit), Status.OK
         count, more, _ = turn
         if more:
-            self._range_turns.go_on(bucket, prefix, left - count, now)
+            self._range_chunks.go_on(bucket, prefix, left - count, now)
         return turn
 
     def pin(
@@ -245,7 +245,7 @@ class Journal:
         left, now = self._unpassed[bucket], self._clock()
         replica = self.replicas.by_bucket.get(BucketId(bucket))
         turn: list[tuple[int, bytes, bytes]] = []
-        while replica and replica.followers and left and len(turn) < PINS_IN_TURN:
+        while replica and replica.followers and left and len(turn) < PINS_PER_CHUNK:
             pin = left.pop()
             if (ttl_ms := (self._pins.end_of(*pin) - now) // MILLISECOND_NS) > 0:
                 turn.append((ttl_ms, *pin))

@@ -18,8 +18,8 @@ from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import Object
 
-BUCKETS_IN_TURN = 256
-KEYS_IN_TURN = 8192
+BUCKETS_PER_CHUNK = 256
+KEYS_PER_CHUNK = 8192
 """So many may have to be sorted in one turn: a few milliseconds."""
 
 
@@ -39,10 +39,10 @@ class Ranges:
     def in_turn(self, buckets: Sequence[int]) -> Iterator[int]:
         """The first bucket, and those behind it that are little work."""
         keys, tier = 0, self._store.tier
-        for i, bucket in enumerate(buckets[:BUCKETS_IN_TURN]):
+        for i, bucket in enumerate(buckets[:BUCKETS_PER_CHUNK]):
             if summary := self._store.summary(bucket):
                 keys += max(summary.objects, tier.disk.count(bucket) if tier else 0)
-            if i and keys > KEYS_IN_TURN:
+            if i and keys > KEYS_PER_CHUNK:
                 return
             yield bucket
 
@@ -50,10 +50,10 @@ class Ranges:
         self, session: Session, body: wire.Scan, frames: Frames, now: int
     ) -> Response | Deferred:
         _check_distinct(body.buckets)
-        if self._store.sort(body.buckets[0], KEYS_IN_TURN):
+        if self._store.sort(body.buckets[0], KEYS_PER_CHUNK):
             return self._page(body, now)
         answer = Deferred()
-        asyncio.get_running_loop().call_soon(self._sort_on, body, answer, KEYS_IN_TURN)
+        asyncio.get_running_loop().call_soon(self._sort_on, body, answer, KEYS_PER_CHUNK)
         return answer
 
     def _sort_on(self, body: wire.Scan, answer: Deferred, steps: int) -> None:

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 BUFFER_BYTES = 64 << 10
 STEPS_MAX = 32
 """Messages and receives of one wake-up."""
-TURN_BYTES = 1 << 20
+SLICE_BYTES = 1 << 20
 """Received by one wake-up, give or take a socket's buffer."""
 OUTGOING_BYTES_MAX = 64 << 20
 """A node does not read from a connection with so much unsent."""
@@ -81,7 +81,7 @@ class Stream:
         self._outgoing_max = outgoing_max
         self._outgoing: deque[Outgoing] = deque()
         self._outgoing_bytes = 0
-        self._turn_bytes = 0
+        self._slice_bytes = 0
         self._reading = self._writing = False
         self._again: asyncio.Handle | None = None
         self._read_on()
@@ -139,7 +139,7 @@ class Stream:
         if self._again is not None:
             self._again.cancel()
             self._again = None
-        self._turn_bytes = 0
+        self._slice_bytes = 0
         try:
             more = self._take_turn()
             if self._outgoing and not self._writing:
@@ -163,14 +163,14 @@ class Stream:
                 return False
             if self.closed or not self._step():
                 return False
-            if self._turn_bytes > TURN_BYTES:
+            if self._slice_bytes > SLICE_BYTES:
                 break
         return True
 
     def _note(self, got: int) -> None:
         if not got:
             raise Closed("the peer closed the connection")
-        self._turn_bytes += got
+        self._slice_bytes += got
         self.progress_ns = monotonic()
 
     # -- writing

@@ -1338,7 +1338,7 @@ def test_a_bucket_is_gone_through_once(host: Host, kind: Kind, body: Any) -> Non
 def test_many_buckets_are_gone_through_in_turns(
     host: Host, monkeypatch: pytest.MonkeyPatch, kind: Kind
 ) -> None:
-    monkeypatch.setattr("p2pkv.server.ranges.BUCKETS_IN_TURN", 3)
+    monkeypatch.setattr("p2pkv.server.ranges.BUCKETS_PER_CHUNK", 3)
     host.put({b"%d" % i: b"" for i in range(9)})
     left, rounds = [3, 0, 2, 1], []
     while left:
@@ -1355,7 +1355,7 @@ def test_many_buckets_are_gone_through_in_turns(
 async def test_a_large_bucket_is_sorted_in_turns_and_is_a_page_of_its_own(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.server.ranges.KEYS_IN_TURN", 2)
+    monkeypatch.setattr("p2pkv.server.ranges.KEYS_PER_CHUNK", 2)
     keys = host.keys_in(0, 7)
     host.put(dict.fromkeys(keys, b""))
     waiting = host.ask(Kind.SCAN, wire.Scan([0, 1], b"", b"", 99))

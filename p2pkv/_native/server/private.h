@@ -91,7 +91,7 @@ void stream_forget(Server *server, struct peer *peer);
 /* -- sockets.c, under the slot's lock */
 
 /* Receives, answers and sends, until nothing is there or others are to have their turn. */
-enum ending peer_turn(struct peer *peer, struct poller *by, bool readable);
+enum ending peer_serve(struct peer *peer, struct poller *by, bool readable);
 enum ending peer_send(struct peer *peer);
 /* Bytes that the peer's kernel has acknowledged. */
 uint64_t peer_arrived(const struct peer *peer);

@@ -11,7 +11,7 @@
 
 enum {
     PIECES = 1024,
-    TURN_BYTES = 1 << 20, /* give or take a socket's buffer */
+    SLICE_BYTES = 1 << 20, /* give or take a socket's buffer */
     LOOK_NS = 1000000000  /* after so long without progress the kernel is asked for some */
 };
 
@@ -40,7 +40,7 @@ enum ending peer_send(struct peer *peer) {
     const int flags = MSG_NOSIGNAL | MSG_DONTWAIT;
     if (!peer->patient && shares_memory(peer))
         be_patient(peer);
-    for (size_t turn = 0; peer->connection.out.first != NULL && turn < TURN_BYTES;) {
+    for (size_t turn = 0; peer->connection.out.first != NULL && turn < SLICE_BYTES;) {
         size_t count = p2pkv_output_next(&peer->connection, pieces, PIECES);
         struct msghdr message = {.msg_iov = pieces, .msg_iovlen = count};
         ssize_t sent = count > 1 ? sendmsg(peer->fd, &message, flags)
@@ -97,7 +97,7 @@ static enum ending work(struct peer *peer, struct poller *by, uint64_t now) {
 /* Receives once, as epoll tells of more; again only for a payload, which is sure to come. */
 static enum ending take_input(struct peer *peer, struct poller *by) {
     struct p2pkv_connection *c = &peer->connection;
-    for (size_t turn = 0; p2pkv_wants_input(c) && turn < TURN_BYTES;) {
+    for (size_t turn = 0; p2pkv_wants_input(c) && turn < SLICE_BYTES;) {
         size_t bytes = 0;
         enum ending ending = receive(peer, &bytes);
         if (ending || bytes == 0)
@@ -113,7 +113,7 @@ static enum ending take_input(struct peer *peer, struct poller *by) {
     return GOES_ON;
 }
 
-enum ending peer_turn(struct peer *peer, struct poller *by, bool readable) {
+enum ending peer_serve(struct peer *peer, struct poller *by, bool readable) {
     struct p2pkv_connection *c = &peer->connection;
     enum ending ending = p2pkv_is_busy(c) ? work(peer, by, p2pkv_now_ns()) : GOES_ON;
     if (!ending && readable)

@@ -141,7 +141,7 @@ static int64_t serve(struct poller *by, struct epoll_event event) {
     if (peer->connection.paused)
         unwatch(peer);
     else
-        ending = peer_turn(peer, by, event.events & ~EPOLLOUT);
+        ending = peer_serve(peer, by, event.events & ~EPOLLOUT);
     int64_t soon = ending ? 0 : soon_ns(&peer->connection);
     peer_leave(by->server, peer, ending);
     return soon;
@@ -224,7 +224,7 @@ void p2pkv_server_resume(Server *server, uint64_t id, bool shares, const struct 
     peer->shares = shares;
     peer->progress = p2pkv_now_ns();
     bool resumed = p2pkv_resume(&peer->connection, targets, count);
-    peer_leave(server, peer, resumed ? peer_turn(peer, &server->pollers[0], count > 0) : DROPPED);
+    peer_leave(server, peer, resumed ? peer_serve(peer, &server->pollers[0], count > 0) : DROPPED);
     flush(&server->pollers[0]);
 }
 

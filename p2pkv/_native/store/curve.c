@@ -147,7 +147,7 @@ static bool take_reads(Store *store) {
     uint32_t noted = counts->noted, *taken = &store->curve.taken;
     if (noted - *taken > P2PKV_SAMPLED_READS)
         *taken = noted - P2PKV_SAMPLED_READS;
-    for (int i = 0; i < TURN && *taken != noted; i++) {
+    for (int i = 0; i < STEPS_PER_YIELD && *taken != noted; i++) {
         uint32_t id = atomic_exchange(&counts->sampled[(*taken)++ % P2PKV_SAMPLED_READS], 0);
         if (id < store->numbers.used && store->records[id].state == COMMITTED &&
             p2pkv_is_sampled(store->index, id))
@@ -166,7 +166,7 @@ void curve_update(Store *store, uint64_t now) {
     struct curve *curve = &store->curve;
     store->now = now;
     pass_time(store, now / SECOND);
-    for (int turn = 0; turn < P2PKV_SAMPLED_READS / TURN && take_reads(store); turn++)
+    for (int turn = 0; turn < P2PKV_SAMPLED_READS / STEPS_PER_YIELD && take_reads(store); turn++)
         p2pkv_yield(store);
     uint64_t read = curve->read_here + p2pkv_counts(store->index)->bytes;
     if (read - curve->read_before < READ_BYTES_MAX)

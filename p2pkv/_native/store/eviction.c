@@ -111,7 +111,7 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
     uint64_t count = 0;
     store->now = now;
     while (count < steps && expire_one(store, expired))
-        if (++count % TURN == 0)
+        if (++count % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
     tier_sweep(store, steps);
     const struct figures *figures = &store->figures;

@@ -70,7 +70,7 @@ static bool is_current(const Store *store, const struct p2pkv_block *read, uint6
 
 void p2pkv_load_commit(Store *store, struct p2pkv_load *load, uint64_t now) {
     for (size_t i = 0; i < load->count; i++) {
-        if (i % TURN == TURN - 1)
+        if (i % STEPS_PER_YIELD == STEPS_PER_YIELD - 1)
             p2pkv_yield(store);
         const struct p2pkv_block *block = &load->reads[i].block;
         p2pkv_ref ref = load->refs[i];

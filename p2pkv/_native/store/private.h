@@ -27,7 +27,7 @@ enum { BEFORE, AFTER };
 enum { MILLISECOND = 1000000, SECOND = 1000000000 };
 enum { LOADED = 512, ADMITTED = 1024 }; /* flags: it came from the disk; it is to go there */
 enum { SORTED = 4096, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
-enum { BINS = 640, TURN = 64 /* steps between two yields */ };
+enum { BINS = 640, STEPS_PER_YIELD = 64 /* steps between two yields */ };
 
 struct __attribute__((packed, aligned(4))) record {
     uint64_t stamp;

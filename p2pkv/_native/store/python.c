@@ -175,8 +175,8 @@ METHOD(take_losses) {
 }
 
 /* Keys that are put meanwhile cannot keep this going: turns grow until they outrun them. */
-static bool sort_in_turns(Store *store, uint32_t bucket, uint64_t steps) {
-    for (uint64_t turn = TURN / 4; !p2pkv_sort(store, bucket, min(turn, steps)); turn++) {
+static bool sort_in_chunks(Store *store, uint32_t bucket, uint64_t steps) {
+    for (uint64_t turn = STEPS_PER_YIELD / 4; !p2pkv_sort(store, bucket, min(turn, steps)); turn++) {
         if ((steps -= min(turn, steps)) == 0)
             return false;
         p2pkv_yield(store);
@@ -186,7 +186,7 @@ static bool sort_in_turns(Store *store, uint32_t bucket, uint64_t steps) {
 
 METHOD(sort) {
     uint32_t bucket = (uint32_t)number(c);
-    give(c, !is_open(store, bucket) || sort_in_turns(store, bucket, number(c)));
+    give(c, !is_open(store, bucket) || sort_in_chunks(store, bucket, number(c)));
 }
 
 METHOD(objects) {
@@ -196,9 +196,9 @@ METHOD(objects) {
     uint64_t limit = number(c), now = number(c);
     uint8_t key[P2PKV_KEY_MAX];
     for (uint64_t step = 1; count < limit && is_open(store, range.bucket); step++) {
-        if (step % TURN == 0)
+        if (step % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
-        sort_in_turns(store, range.bucket, UINT64_MAX); /* also what was overwritten meanwhile */
+        sort_in_chunks(store, range.bucket, UINT64_MAX); /* also what was overwritten meanwhile */
         p2pkv_ref ref = p2pkv_next(store, &range, after, length);
         if (!ref)
             break;
@@ -441,7 +441,7 @@ METHOD(load) {
     EACH {
         struct p2pkv_key key = row_key(c);
         give(c, p2pkv_load_add(store, load, &key, now));
-        if (rows % TURN == 0)
+        if (rows % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
     }
     p2pkv_load_start(store, load);

@@ -105,7 +105,7 @@ uint64_t p2pkv_drop_bucket(Store *store, uint32_t number) {
         p2pkv_abort(store, ref_of(store, bucket->allocated.first));
     while (bucket->objects) {
         object_remove(store, bucket->tree ? bucket->tree : bucket->unsorted.first, P2PKV_DROPPED);
-        if (++count % TURN == 0)
+        if (++count % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
     }
     free(bucket->changes.packed.bytes);

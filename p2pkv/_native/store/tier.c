@@ -186,12 +186,12 @@ struct write {
 };
 
 /* How many of a turn's worth are begun. What the disk cannot take yet stays first in its queue. */
-static size_t begin_queued(Store *store, struct write writes[TURN], uint64_t now) {
+static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], uint64_t now) {
     struct tier_counts *counts = &store->tier.counts;
     bool moved = counts->moves_taken < counts->moves_queued;
     const p2pkv_ref *queue = moved ? store->tier.moves : store->tier.queue;
     uint64_t *taken = moved ? &counts->moves_taken : &counts->taken, count = 0, bytes = 0;
-    uint64_t end = min(moved ? counts->moves_queued : counts->queued, *taken + TURN);
+    uint64_t end = min(moved ? counts->moves_queued : counts->queued, *taken + STEPS_PER_YIELD);
     for (; *taken < end && bytes < COPIED_MAX; ++*taken) {
         struct write *write = &writes[count];
         write->ref = queue[*taken % QUEUE_MAX];
@@ -213,7 +213,7 @@ static size_t begin_queued(Store *store, struct write writes[TURN], uint64_t now
 
 bool p2pkv_tier_write(Store *store, uint64_t now) {
     struct tier *tier = &store->tier;
-    struct write writes[TURN];
+    struct write writes[STEPS_PER_YIELD];
     uint64_t before = tier->counts.taken + tier->counts.moves_taken;
     uint64_t count = begin_queued(store, writes, now);
     tier->holds += count;

@@ -10,7 +10,7 @@
 
 enum {
     SWEEP_ENTRIES = 1 << 18, /* One sweep compares so many marks: a fraction of a millisecond. */
-    SWEEP_TURN = 4096,       /* The sweep lets others have the lock after so many. */
+    SWEEP_CHUNK = 4096,       /* The sweep lets others have the lock after so many. */
     COLD_STEPS = 8192        /* So many objects of a ring are looked at for unread ones. */
 };
 
@@ -27,7 +27,7 @@ void p2pkv_take_uses(Store *store, uint64_t most, struct p2pkv_packer *out) {
     struct p2pkv_items keys = {0};
     uint64_t steps = min(SWEEP_ENTRIES, store->numbers.used);
     for (; steps > 0 && keys.count < most; steps--) {
-        if (steps % SWEEP_TURN == 0)
+        if (steps % SWEEP_CHUNK == 0)
             p2pkv_yield(store);
         uint32_t id = store->uses_swept + 1 < store->numbers.used ? store->uses_swept + 1 : 0;
         uint16_t mark = mark_of(store, store->uses_swept = id);
@@ -41,7 +41,7 @@ void p2pkv_take_uses(Store *store, uint64_t most, struct p2pkv_packer *out) {
         p2pkv_add_array(&keys.packed, 2);
         p2pkv_add_uint(&keys.packed, store->entries[id].bucket);
         p2pkv_add_bytes(&keys.packed, key, p2pkv_copy_key(store, id, key));
-        if (++keys.count % TURN == 0)
+        if (++keys.count % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
     }
     p2pkv_add_items(out, &keys);

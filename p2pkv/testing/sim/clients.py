@@ -220,7 +220,7 @@ class Served:
         """One turn."""
         life, before = self.life, self.life.prospect(self.bucket)
         keys = [key_of(self.bucket, number) for number in range(measures.KEYS)]
-        limit = keys.index(self.key) + 1 if life.plan.range_turns else len(keys)
+        limit = keys.index(self.key) + 1 if life.plan.range_chunks else len(keys)
         answer = self._answer(lambda _: [key in before for key in keys])
         count, more, _ = life.replicas.logs.submit_range(self.bucket, b"b", limit, answer, life.now)
         left = life.prospect(self.bucket)

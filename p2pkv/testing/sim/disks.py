@@ -233,7 +233,7 @@ class Disks(Simulation):
             fault_gap_ns=2 * plan.fault_gap_ns,
             lull=range(0),
             evictions=False,
-            range_turns=True,
+            range_chunks=True,
             disks=True,
         )
 

@@ -84,7 +84,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether old messages come again when a bucket changes hands or is copied."""
     ambushes: bool = False
     """Whether faults also strike right after a record has changed."""
-    range_turns: bool = False
+    range_chunks: bool = False
     """Whether a range may have more keys than a turn takes."""
     short: bool = False
     """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
@@ -124,6 +124,6 @@ def draw_short(rng: Random, seed: int) -> Plan:
         round_trips=seed % 16 == 0,
         rebuild_ns=SLOW_NS,
         full=True,
-        range_turns=True,
+        range_chunks=True,
         short=True,
     )

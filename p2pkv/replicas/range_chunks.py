@@ -14,7 +14,7 @@ GIVEN_UP_NS: Final = 10 * SECOND_NS
 """A call that has taken no turn for so long is forgotten."""
 
 
-class RangeTurns:
+class RangeChunks:
     """The calls that are under way, by bucket and prefix."""
 
     def __init__(self) -> None:
