@@ -24,7 +24,7 @@ from p2pkv import clock
 from p2pkv.config_syntax import decode
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.store.arena import Arena
-from p2pkv.store.curve import HALF_LIFE_S, PRESENT, Curve
+from p2pkv.store.miss_ratio_curve import HALF_LIFE_S, PRESENT, MissRatioCurve
 from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.store.store import Store
 
@@ -98,7 +98,9 @@ def serve(stores: list[Store], request: Request) -> int:
     return depth
 
 
-def replay(trace: list[Request], block_tokens: int, blocks: int, nodes: int) -> tuple[float, Curve]:
+def replay(
+    trace: list[Request], block_tokens: int, blocks: int, nodes: int
+) -> tuple[float, MissRatioCurve]:
     """The share of tokens found with room for so many blocks, and what the stores advise."""
     found, asked, end = 0.0, 0.0, trace[-1].now
     with ExitStack() as stack:
@@ -107,10 +109,10 @@ def replay(trace: list[Request], block_tokens: int, blocks: int, nodes: int) -> 
             weight = 0.5 ** ((end - request.now) / clock.seconds(HALF_LIFE_S))
             found += weight * serve(stores, request) * block_tokens
             asked += weight * request.tokens
-        return found / asked, Curve.together([store.curve(end) for store in stores])
+        return found / asked, MissRatioCurve.together([store.curve(end) for store in stores])
 
 
-def errors(runs: dict[float, tuple[float, Curve]]) -> dict[tuple[float, float], float]:
+def errors(runs: dict[float, tuple[float, MissRatioCurve]]) -> dict[tuple[float, float], float]:
     """In points, by the memory that was had and the factor that it advised on."""
     return {
         (had, factor): 100 * (curve.found[int(factor * PRESENT)] / curve.asked - other[0])

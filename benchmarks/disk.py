@@ -28,7 +28,7 @@ from pathlib import Path
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.config import parse_size
-from p2pkv.disk.blocks import Answer, Block, Disk, Shape
+from p2pkv.disk.blocks import Block, Disk, Shape, WriteOutcome
 from p2pkv.disk.folders import MARKS, SEGMENTS, forget, open_disk
 
 BUCKETS, PAGE, KEY, HEAD = 1024, 4096, 64, 128
@@ -100,7 +100,7 @@ def opening(folder: Path, options: argparse.Namespace) -> dict[str, float]:
 def fill(disk: Disk, size: int) -> float:
     value, begin = os.urandom(size), time.perf_counter()
     for n in range(SET_BYTES // size):
-        while disk.write(Block(b"%064d" % n, n % BUCKETS, 1, size), value, 0) is Answer.BUSY:
+        while disk.write(Block(b"%064d" % n, n % BUCKETS, 1, size), value, 0) is WriteOutcome.BUSY:
             time.sleep(0.001)
     disk.flush()
     return SET_BYTES / (time.perf_counter() - begin) / 1e9

@@ -19,7 +19,7 @@ from weakref import finalize
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
-from p2pkv.drivers.blocking_driver import Driver, SocketDriver
+from p2pkv.drivers.blocking_driver import SocketDriver, SyncDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, Miss
@@ -29,7 +29,7 @@ from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.prefixes import Prefix
-from p2pkv.operations.removals import RemovalCursor, Removals, follow
+from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.operations.routing import Location, Router
 from p2pkv.placement.discovery import require_address
 from p2pkv.protocol import wire
@@ -209,7 +209,7 @@ class Client(BaseClient, TensorCalls):
     ``near_cache_s`` behind another client's delete.
     """
 
-    _driver: Driver
+    _driver: SyncDriver
     _lanes: Lanes | None = None
 
     def _connect(self) -> None:
@@ -549,7 +549,7 @@ class Client(BaseClient, TensorCalls):
         """For adapters: add to the cluster's metrics of engines. False: no node has taken it."""
         return self._driver.run(self._ops.report_usage(usage, timeout))
 
-    def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> Removals:
+    def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> RemovedKeys:
         """For adapters: which keys may have gone since the last call with this cursor."""
         return self._driver.run(follow(self._ops.context(timeout), cursor))
 
@@ -588,7 +588,7 @@ class Client(BaseClient, TensorCalls):
         self.close()
 
 
-def _close(lanes: Lanes | None, driver: Driver) -> None:
+def _close(lanes: Lanes | None, driver: SyncDriver) -> None:
     if lanes is not None:
         lanes.close()
     driver.close()

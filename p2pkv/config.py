@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Meta as Limit
 
 from p2pkv import config_sources, config_syntax, types
-from p2pkv.config_sources import Given, Source, refusal
+from p2pkv.config_sources import GivenValue, Source, refusal
 from p2pkv.errors import ConfigError
 from p2pkv.host import local_state
 from p2pkv.types import BATCH_KEYS_MAX, KEY_BYTES_MAX, BucketCount, Copies
@@ -609,10 +609,10 @@ def _one_way(sources: Sequence[Source]) -> list[Source]:
     return kept
 
 
-def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> Given:
+def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> GivenValue:
     cluster = merged["cluster"].value if "cluster" in merged else DEFAULT_CLUSTER
     found = local_state.endpoints(cluster, environ) if isinstance(cluster, str) else ()
-    return Given(found, RUNS_HERE) if found else Given(EtcdConfig().endpoints, BY_DEFAULT)
+    return GivenValue(found, RUNS_HERE) if found else GivenValue(EtcdConfig().endpoints, BY_DEFAULT)
 
 
 @cache

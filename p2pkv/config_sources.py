@@ -58,14 +58,14 @@ _ORIGINS = "origins"
 S = TypeVar("S", bound=msgspec.Struct)
 
 
-class Given(NamedTuple):
+class GivenValue(NamedTuple):
     """A value, and who gave it; nobody is named where the caller did."""
 
     value: Any
     origin: str = ""
 
 
-Source = dict[str, Given]
+Source = dict[str, GivenValue]
 
 
 # -- the fields of a configuration ----------------------------------------------------------------
@@ -125,7 +125,7 @@ def from_tree(
     found: Source = {}
     for name, value in _leaves(kind, tree, "", origin):
         if name in fields(kind):
-            found[name] = Given(_read(name, fields(kind)[name], value, origin), origin)
+            found[name] = GivenValue(_read(name, fields(kind)[name], value, origin), origin)
         elif name not in others:
             raise _unknown(name, {*fields(kind), *others}, origin)
     return found
@@ -174,7 +174,7 @@ def from_environment(
         name = variable[len(PREFIX) :].lower().replace("__", ".")
         if variable.startswith(PREFIX) and name in fields(kind):
             text = value if _secret(name) else config_syntax.unquoted(value)
-            found[name] = Given(_read(name, fields(kind)[name], text, variable), variable)
+            found[name] = GivenValue(_read(name, fields(kind)[name], text, variable), variable)
         elif not variable.startswith(PREFIX) or not (name in known or _of_a_tool(variable, value)):
             _report(variable, frozenset(known))
     return found
@@ -286,11 +286,11 @@ def _put(tree: dict[str, Any], path: list[str], value: Any) -> None:
 def _explained(kind: Any, error: msgspec.ValidationError, source: Source) -> ConfigError:
     cause = error.__cause__
     if isinstance(cause, ConfigError):
-        origin = source.get(cause.field, Given(None)).origin
+        origin = source.get(cause.field, GivenValue(None)).origin
         return ConfigError(f"{cause}{_from(origin)}", cause.field)
     text, _, place = str(error).partition(" - at `$.")
     name = place.rstrip("`").split("[")[0]
-    value, origin = source.get(name, Given(None))
+    value, origin = source.get(name, GivenValue(None))
     if text.startswith("Invalid enum value"):
         text = f"must be one of {'|'.join(_literals(fields(kind)[name]))}"
     return refusal(name, value, _in_words(name, text), origin)
@@ -370,7 +370,7 @@ def given(config: msgspec.Struct) -> Source:
     """The source that would make the same configuration."""
     known = origins(config)
     source = from_tree(type(config), config)
-    return {name: Given(g.value, known[name]) for name, g in source.items() if name in known}
+    return {name: GivenValue(g.value, known[name]) for name, g in source.items() if name in known}
 
 
 def as_environment(config: msgspec.Struct, environ: Mapping[str, str]) -> dict[str, str]:
@@ -389,7 +389,7 @@ def variables(source: Source) -> dict[str, str]:
 
 
 __all__ = [
-    "Given",
+    "GivenValue",
     "Source",
     "as_environment",
     "bytes_in",

@@ -31,7 +31,7 @@ from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.members import Event, Left
-from p2pkv.membership.messages import Digest, Status
+from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.membership.swim import Swim
 from p2pkv.monitoring.http_server import HttpServer
@@ -56,7 +56,7 @@ from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
-from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
+from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
 from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
@@ -74,14 +74,14 @@ from p2pkv.server.load import Load, LoadReporter
 from p2pkv.server.metrics import Metrics
 from p2pkv.server.one_sided import Fabric, OneSided
 from p2pkv.server.reach_reports import ReachReports
-from p2pkv.server.scrub import Scrub
+from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.server.used_values import UsedValues
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions, disk_of
-from p2pkv.transport.guard import Guard
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.shared_memory import host_facts
 from p2pkv.transport.zeromq import open_key_file
@@ -274,7 +274,7 @@ class Node:
     async def _run_with(self, authority: Authority, meta: Meta, arena: Arena) -> None:
         listeners = self._listeners = Listeners(
             self.config,
-            Guard(self._key_file),
+            AccessGuard(self._key_file),
             meta.fingerprint.encode(),
             gossip=(
                 {
@@ -400,7 +400,7 @@ class Node:
             after_ns=clock.seconds(CONTACTS_LATE * config.peer_contact_s / CONTACTS_PER_LIMIT),
             term_ns=clock.seconds(LEASE_MESSAGES_PER_TERM * config.heartbeat_s),
         )
-        self._scrub = Scrub(self._store, give=config.checksums != "never")
+        self._scrub = Scrubber(self._store, give=config.checksums != "never")
 
     def _make_replicas(self, member: Member, meta: Meta, objects: Objects) -> Replicas:
         config = self.config
@@ -410,7 +410,7 @@ class Node:
             Settings(
                 me=member, min_in_sync=meta.min_in_sync, timing=timing, provisional=provisional
             ),
-            Pace(
+            ReplicaPace(
                 beacon_ns=clock.seconds(config.beacon_s),
                 log=LogOptions(
                     message_bytes_max=config.limits.message_bytes_max,
@@ -726,7 +726,9 @@ class Node:
         self.liveness.register({m: addresses[m] for m in members if m in addresses})
         control_messages = {m: r.replication[0] for m, r in known.items() if r and r.replication}
         self._listeners.control_messages.connect(control_messages)
-        self._suspect_gone(e.member for e in self.liveness.entries() if e.status == Status.LEFT)
+        self._suspect_gone(
+            e.member for e in self.liveness.entries() if e.status == MemberStatus.LEFT
+        )
 
     def _on_member(self, event: Event) -> None:
         """Somebody is suspected, dead, gone or back: a reason to look, and no more than that."""

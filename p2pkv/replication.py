@@ -24,8 +24,8 @@ from msgspec.structs import astuple
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.membership.hot_leases import HotLeases
-from p2pkv.membership.read_leases import Leases
-from p2pkv.placement.links import ALL_WELL, Verdict, Verdicts, goes_on_without
+from p2pkv.membership.read_leases import ReadLeases
+from p2pkv.placement.links import ALL_WELL, LinkVerdict, Verdicts, goes_on_without
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import (
@@ -168,7 +168,7 @@ class Replica:
         bucket: BucketId,
         log: Log,
         settings: Settings,
-        leases: Leases,
+        leases: ReadLeases,
         member_of: Callable[[NodeId], Member | None],
         out: list[Instruction],
     ) -> None:
@@ -698,7 +698,7 @@ class Replica:
             return None
         present = {self.me, *self.followers}
         absent = (m for m in self.wanted() if m not in present)
-        return next((m for m in absent if verdicts.get(m) in (None, Verdict.OPEN)), None)
+        return next((m for m in absent if verdicts.get(m) in (None, LinkVerdict.OPEN)), None)
 
     def start_copy(self, now: int, verdicts: Verdicts = ALL_WELL) -> bool:
         """Begin to bring a missing member into step, if this may be."""

@@ -65,7 +65,7 @@ class _Told(Struct, array_like=True, frozen=True, gc=False):
     """What the native code tells, with the fields in its order."""
 
 
-class Entry(_Told, frozen=True):
+class LogEntry(_Told, frozen=True):
     """An operation in a log; ``origin`` is the epoch in which it was first proposed."""
 
     seq: int
@@ -134,7 +134,7 @@ class Traced(_Told, frozen=True, tag=5):
     """With ``traced``: an entry was committed or discarded."""
 
     bucket: int
-    entry: Entry
+    entry: LogEntry
     committed: int
     as_primary: int
 
@@ -155,7 +155,7 @@ _bindings: Final = Bindings(
     "log",
     counters=LogCounters,
     end_arrival=wire.Replicated | None,
-    entries=list[Entry],
+    entries=list[LogEntry],
     settled=list[Object | None],
     events=list[_Finished | Event] | None,
     next_batch=tuple[wire.Replicate, list[tuple[int, int, int]]] | None,
@@ -319,7 +319,7 @@ class Log:
         """How many members in sync have all that is committed."""
         return int(self._call("copies", self._bucket))
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[LogEntry]:
         """Those that are prepared and not committed."""
         return list(self._call("entries", self._bucket))
 

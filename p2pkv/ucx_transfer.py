@@ -20,7 +20,7 @@ left in the peer's memory is undefined.
 ``read`` over anything but RDMA is emulated and slow, and needs the peer's loop to run: where
 ``pull_works`` is False ask the holder to ``write`` instead.
 
-Everything here belongs to the loop's thread; only ``register`` and ``Region.close`` may be called
+Everything here belongs to the loop's thread; only ``register`` and ``UcxRegion.close`` may be called
 on others, and should be where gigabytes are pinned (``asyncio.to_thread``).
 
 A restarted peer has a new address: close the old ``Peer`` and connect anew. Before a region is
@@ -72,7 +72,7 @@ from p2pkv.transport.ucx_library import (
     status_text,
     transports_of,
 )
-from p2pkv.transport.ucx_memory import Region, Regions
+from p2pkv.transport.ucx_memory import Regions, UcxRegion
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -150,7 +150,7 @@ class UcxEngine:
 
     # -- memory
 
-    def register(self, memory: Buffer | tuple[int, int, str]) -> Region:
+    def register(self, memory: Buffer | tuple[int, int, str]) -> UcxRegion:
         """Make memory reachable for peers and usable in batches. Any thread.
 
         ``memory`` is a writable contiguous buffer, kept until the region is closed, or
@@ -546,7 +546,7 @@ class Peer:
         self.closed = False
 
     def attach(self, handle: bytes) -> RemoteRegion:
-        """The region whose ``Region.handle`` this is. Raises ProtocolError, TooLarge."""
+        """The region whose ``UcxRegion.handle`` this is. Raises ProtocolError, TooLarge."""
         self._engine._check_peer(self)
         limit = self._engine.config.regions_per_peer_max
         if len(self._remotes) >= limit:
@@ -600,13 +600,13 @@ __all__ = [
     "Busy",
     "Peer",
     "PeerLost",
-    "Region",
     "RemoteRegion",
     "Transfer",
     "TransferTimeout",
     "UcxConfig",
     "UcxEngine",
     "UcxFacts",
+    "UcxRegion",
     "UcxUnavailable",
     "available",
     "doctor",

@@ -166,7 +166,7 @@ def test_the_cluster_that_runs_here_is_the_usual_one(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     lock = local_state.Lock.take("c")
     assert lock is not None
-    local_state.write(local_state.State("c", 1, ("http://127.0.0.1:4",)))
+    local_state.write(local_state.LocalState("c", 1, ("http://127.0.0.1:4",)))
     assert local_state.clusters() == ["c"]
     for config in (ClientConfig(cluster="c"), NodeConfig(cluster="c")):
         assert config.etcd is not None

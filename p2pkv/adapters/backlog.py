@@ -21,7 +21,7 @@ class BacklogLimits(NamedTuple):
     """What has waited longer is dropped instead of done."""
 
 
-class Entry(NamedTuple, Generic[T]):
+class BacklogEntry(NamedTuple, Generic[T]):
     job: T
     size: int
     since: int
@@ -33,7 +33,7 @@ class Backlog(Generic[T]):
 
     def __init__(self, limits: BacklogLimits) -> None:
         self._limits = limits
-        self._waiting: deque[Entry[T]] = deque()
+        self._waiting: deque[BacklogEntry[T]] = deque()
         self._open = True
         self.jobs = 0
         """Waiting, or being done."""
@@ -56,7 +56,7 @@ class Backlog(Generic[T]):
         if not self._open or crowded or self.jobs >= limits.jobs_max:
             self.dropped_full_total += 1
             return False
-        self._waiting.append(Entry(job, size, now))
+        self._waiting.append(BacklogEntry(job, size, now))
         self.jobs += 1
         self.bytes += size
         return True
@@ -70,20 +70,20 @@ class Backlog(Generic[T]):
         self.dropped_old_total += len(dropped)
         return dropped
 
-    def _remove(self) -> Entry[T]:
+    def _remove(self) -> BacklogEntry[T]:
         entry = self._waiting.popleft()
         self._release(entry)
         return entry
 
-    def _release(self, entry: Entry[T]) -> None:
+    def _release(self, entry: BacklogEntry[T]) -> None:
         self.jobs -= 1
         self.bytes -= entry.size
 
-    def take(self) -> Entry[T] | None:
+    def take(self) -> BacklogEntry[T] | None:
         """The next job, to be done; ``done`` is to follow."""
         return self._waiting.popleft() if self._waiting else None
 
-    def done(self, entry: Entry[T]) -> None:
+    def done(self, entry: BacklogEntry[T]) -> None:
         self._release(entry)
         self.done_total += 1
 

@@ -26,7 +26,7 @@ P = TypeVar("P", bound=Hashable)
 SHIFT_MAX = 16
 
 
-class State(enum.Enum):
+class BreakerState(enum.Enum):
     CLOSED = enum.auto()
     OPEN = enum.auto()
     PROBING = enum.auto()
@@ -51,7 +51,7 @@ class Breaker:
 
     def __init__(self, policy: BreakerPolicy) -> None:
         self.policy = policy
-        self.state = State.CLOSED
+        self.state = BreakerState.CLOSED
         self.failures = 0
         self.rounds = 0
         """Probes that failed since it opened."""
@@ -66,7 +66,7 @@ class Breaker:
 
         While it is open nothing changes: the call was under way before.
         """
-        if self.state is not State.CLOSED:
+        if self.state is not BreakerState.CLOSED:
             return False
         self.failures += 1
         self.reason = reason
@@ -78,9 +78,9 @@ class Breaker:
 
     def probe(self, now: int) -> bool:
         """Whether to probe now; then ``succeeded`` or ``probe_failed`` is to follow."""
-        if self.state is State.CLOSED or now < self.until:
+        if self.state is BreakerState.CLOSED or now < self.until:
             return False
-        self.state, self.until = State.PROBING, now + self.policy.probe_ns
+        self.state, self.until = BreakerState.PROBING, now + self.policy.probe_ns
         return True
 
     def probe_failed(self, reason: str, now: int, random: Random) -> None:
@@ -91,10 +91,10 @@ class Breaker:
     def _open(self, now: int, random: Random) -> None:
         policy = self.policy
         wait = min(policy.open_last_ns, policy.open_first_ns << min(self.rounds, SHIFT_MAX))
-        self.state, self.until = State.OPEN, now + random.randint(wait // 2, wait)
+        self.state, self.until = BreakerState.OPEN, now + random.randint(wait // 2, wait)
 
 
-class Trouble(NamedTuple):
+class PeerTrouble(NamedTuple):
     """What is known of a peer that is not asked."""
 
     reason: str
@@ -124,18 +124,18 @@ class Breakers(Generic[P]):
     def refuses(self, peer: P) -> bool:
         """Whether the peer is not to be asked."""
         breaker = self._breakers.get(peer)
-        return breaker is not None and breaker.state is not State.CLOSED
+        return breaker is not None and breaker.state is not BreakerState.CLOSED
 
-    def trouble(self, peer: P) -> Trouble | None:
+    def trouble(self, peer: P) -> PeerTrouble | None:
         """Why it is not to be asked; None if it is."""
         breaker = self._breakers.get(peer)
-        if breaker is None or breaker.state is State.CLOSED:
+        if breaker is None or breaker.state is BreakerState.CLOSED:
             return None
-        return Trouble(breaker.reason, breaker.since, breaker.rounds)
+        return PeerTrouble(breaker.reason, breaker.since, breaker.rounds)
 
     def refused(self) -> int:
         """How many peers are not to be asked."""
-        return sum(b.state is not State.CLOSED for b in self._breakers.values())
+        return sum(b.state is not BreakerState.CLOSED for b in self._breakers.values())
 
     def failed(self, peer: P, key: bytes, reason: str, now: int) -> bool:
         """A call has failed, and ``key`` is one by which to probe. Tells whether it opened."""
@@ -166,5 +166,5 @@ class Breakers(Generic[P]):
 
     def next_probe(self) -> int | None:
         """When one is due; None if there is nothing to probe."""
-        return min((b.until for b in self._breakers.values() if b.state is not State.CLOSED),
+        return min((b.until for b in self._breakers.values() if b.state is not BreakerState.CLOSED),
                    default=None)  # fmt: skip

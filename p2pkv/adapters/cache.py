@@ -26,9 +26,9 @@ from p2pkv.adapters.announcing import Announcer
 from p2pkv.adapters.backlog import BacklogLimits
 from p2pkv.adapters.breaker import BreakerPolicy
 from p2pkv.adapters.history import (
-    Fate,
-    History,
-    Note,
+    KeyHistory,
+    KeyNote,
+    KeyOutcome,
     Reason,
     WhyMiss,
     explain,
@@ -39,7 +39,7 @@ from p2pkv.adapters.hits import HitCounter
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.pace import Pace
-from p2pkv.adapters.probing import TROUBLE, Guard, NotAsked
+from p2pkv.adapters.probing import TROUBLE, NotAsked, PeerGuard
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.workers import Job, Workers
 from p2pkv.client import Client
@@ -107,11 +107,11 @@ class Cache:
         self._owned = owned
         self._notices = Notices(log)
         self._announcer = Announcer(client)
-        self._guard = Guard(client, _policy(config), self._announcer.renew_soon)
+        self._guard = PeerGuard(client, _policy(config), self._announcer.renew_soon)
         self._lock = threading.Lock()
         """Of the history, the pace and the counts."""
-        self._history = History(config.history_keys_max)
-        self._late = History(config.history_keys_max)
+        self._history = KeyHistory(config.history_keys_max)
+        self._late = KeyHistory(config.history_keys_max)
         """Keys that their last lookup may have missed for lack of time."""
         self._hits = HitCounter(config.requests_max)
         self._pace = Pace(config.compute_bytes_per_s)
@@ -186,11 +186,11 @@ class Cache:
             if self._measures:
                 self._pace.missed(missed, now)
             if within:
-                self._late.note(map(_name, missed), Note(Fate.NOT_IN_TIME, now))
+                self._late.note(map(_name, missed), KeyNote(KeyOutcome.NOT_IN_TIME, now))
             if self._pace.pays(len(found), now):
                 self._late.forget(map(_name, found))
                 return outcomes
-            self._late.note(map(_name, found), Note(Fate.DECLINED, now))
+            self._late.note(map(_name, found), KeyNote(KeyOutcome.DECLINED, now))
         self._notices.tell_declined()
         return [False] * len(keys)
 
@@ -328,7 +328,7 @@ class Cache:
         outcomes = self.ask(keys, lambda i: self.client.batch_delete(_of(keys, i), timeout=timeout))
         done = [_name(k) for k, o in zip(keys, outcomes, strict=True) if o is True]
         with self._lock:
-            self._history.note(done, Note(Fate.DELETED, clock.monotonic()))
+            self._history.note(done, KeyNote(KeyOutcome.DELETED, clock.monotonic()))
         return outcomes
 
     # -- later, by threads of the cache
@@ -454,16 +454,16 @@ class Cache:
             for what, names in notes.items():
                 failed = isinstance(what, str)
                 note = (
-                    Note(Fate.FAILED, now, detail=what)
+                    KeyNote(KeyOutcome.FAILED, now, detail=what)
                     if failed
-                    else Note(Fate.STORED, now, ttl_ns, what)
+                    else KeyNote(KeyOutcome.STORED, now, ttl_ns, what)
                 )
                 self._history.note(names, note)
 
     def _dropped(self, keys: Sequence[Key], why: str) -> None:
         self.usage.count(keys, dropped=len(keys))
         self._notices.tell_dropped("put", why)
-        note = Note(Fate.DROPPED, clock.monotonic(), detail=why)
+        note = KeyNote(KeyOutcome.DROPPED, clock.monotonic(), detail=why)
         with self._lock:
             self._history.note([_name(key) for key in keys], note)
 
@@ -527,7 +527,9 @@ class Cache:
 
 
 def _close(
-    parts: Iterable[Workers | Guard | Announcer | Reporter], client: Client | None, timeout_s: float
+    parts: Iterable[Workers | PeerGuard | Announcer | Reporter],
+    client: Client | None,
+    timeout_s: float,
 ) -> None:
     end = time.monotonic() + timeout_s
     ended = [part.close(max(0.0, end - time.monotonic())) for part in parts]

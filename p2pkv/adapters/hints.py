@@ -5,7 +5,7 @@ vLLM and SGLang carry the same envelope. vLLM defines ``cpu.retain`` and ``cpu.r
 Whoever sends a request writes its hints, so nothing in them is trusted.
 
 A retained value is pinned with ``Client.pin``. Its node ends that pin in time and counts it against
-a quota, whatever becomes of the engine. A node has one pin for each client and key, so ``Leases``
+a quota, whatever becomes of the engine. A node has one pin for each client and key, so ``PinLeases``
 counts the leases that share it.
 """
 
@@ -146,7 +146,7 @@ class PendingRetains:
         return hints.retains if hints else {}
 
 
-class Lease:
+class PinLease:
     __slots__ = ("due_at", "ends_at", "keys", "missing", "pause", "to_pin")
 
     def __init__(self) -> None:
@@ -164,12 +164,12 @@ class Lease:
         return min(self.due_at, self.ends_at) if self.to_pin else self.ends_at
 
 
-class Pin(NamedTuple):
+class PinOrder(NamedTuple):
     size: int
     ends_at: int
 
 
-class Leases:
+class PinLeases:
     """Decides what one client pins and unpins. ``now`` is monotonic nanoseconds.
 
     ``pinned_bytes`` never exceeds ``bytes_max``. A value counts from before its pin is sent until
@@ -179,10 +179,10 @@ class Leases:
     def __init__(self, bytes_max: int, ttl_max_s: float) -> None:
         self._bytes_max = bytes_max
         self._ttl_max_s = ttl_max_s
-        self._leases: dict[object, Lease] = {}
+        self._leases: dict[object, PinLease] = {}
         self._holders: Counter[bytes] = Counter()
         self._keys = 0
-        self._pins: dict[bytes, Pin] = {}
+        self._pins: dict[bytes, PinOrder] = {}
         self._unheld: dict[bytes, None] = {}
         """Pinned keys that have lost their last lease."""
         self.pinned_bytes = 0
@@ -193,7 +193,7 @@ class Leases:
         lease = self._leases.get(name)
         if lease is not None and lease.ends_at <= now:
             self.release(name)
-        lease = self._leases.get(name) or Lease()
+        lease = self._leases.get(name) or PinLease()
         new = [key for key in dict.fromkeys(keys) if key not in lease.keys]
         if name not in self._leases and len(self._leases) >= LEASES_MAX:
             return len(new)
@@ -210,14 +210,14 @@ class Leases:
         if lease := self._leases.pop(name, None):
             self._drop(lease, list(lease.keys))
 
-    def _hold(self, lease: Lease, keys: Sequence[bytes]) -> None:
+    def _hold(self, lease: PinLease, keys: Sequence[bytes]) -> None:
         lease.keys.update(dict.fromkeys(keys))
         self._holders.update(keys)
         self._keys += len(keys)
         for key in keys:
             self._unheld.pop(key, None)
 
-    def _drop(self, lease: Lease, keys: Sequence[bytes]) -> None:
+    def _drop(self, lease: PinLease, keys: Sequence[bytes]) -> None:
         self._keys -= len(keys)
         for key in keys:
             del lease.keys[key]
@@ -263,13 +263,13 @@ class Leases:
             else:
                 left.append(key)
         if left:
-            lease = self._leases[object()] = Lease()
+            lease = self._leases[object()] = PinLease()
             lease.ends_at = max(self._pins[key].ends_at for key in left)
             self._hold(lease, left)
 
     # -- pinning
 
-    def to_pin(self, now: int) -> tuple[Lease, list[bytes]] | None:
+    def to_pin(self, now: int) -> tuple[PinLease, list[bytes]] | None:
         """Returns a lease and the next keys to pin for it. ``admit`` and ``pinned`` must follow."""
         due = (one for one in self._leases.values() if one.to_pin and one.due_at <= now)
         lease = min(due, key=lambda one: one.due_at, default=None)
@@ -282,7 +282,7 @@ class Leases:
         return [key for key in keys if key not in self._pins]
 
     def admit(
-        self, lease: Lease, keys: Iterable[bytes], sizes: Mapping[bytes, int]
+        self, lease: PinLease, keys: Iterable[bytes], sizes: Mapping[bytes, int]
     ) -> tuple[list[bytes], list[bytes]]:
         """Returns the keys that may be pinned until the lease ends, and those without room.
 
@@ -291,12 +291,12 @@ class Leases:
         admitted, refused = [], []
         for key in keys:
             if pin := self._pins.get(key):
-                self._pins[key] = Pin(pin.size, max(pin.ends_at, lease.ends_at))
+                self._pins[key] = PinOrder(pin.size, max(pin.ends_at, lease.ends_at))
                 admitted.append(key)
             elif key not in sizes:
                 lease.missing.append(key)
             elif self.pinned_bytes + sizes[key] <= self._bytes_max:
-                self._pins[key] = Pin(sizes[key], lease.ends_at)
+                self._pins[key] = PinOrder(sizes[key], lease.ends_at)
                 self.pinned_bytes += sizes[key]
                 admitted.append(key)
             else:
@@ -304,7 +304,7 @@ class Leases:
         self._drop(lease, refused)
         return admitted, refused
 
-    def pinned(self, lease: Lease, outcomes: Mapping[bytes, bool | None], now: int) -> None:
+    def pinned(self, lease: PinLease, outcomes: Mapping[bytes, bool | None], now: int) -> None:
         """An admitted key's outcome is True if it is pinned, False if it surely has no pin, and
         None if that is unknown. All but the first are tried again."""
         for key, outcome in outcomes.items():

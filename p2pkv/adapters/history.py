@@ -9,7 +9,7 @@ from errno import errorcode
 from typing import NamedTuple
 
 
-class Fate(enum.Enum):
+class KeyOutcome(enum.Enum):
     """What became of a key, as far as this process had to do with it."""
 
     STORED = "stored"
@@ -20,10 +20,10 @@ class Fate(enum.Enum):
     NOT_IN_TIME = "missed by a lookup that had a time"
 
 
-class Note(NamedTuple):
+class KeyNote(NamedTuple):
     """The last that was done with a key."""
 
-    fate: Fate
+    fate: KeyOutcome
     at: int
     """Monotonic nanoseconds."""
     ttl_ns: int = 0
@@ -33,15 +33,15 @@ class Note(NamedTuple):
     detail: str = ""
 
 
-class History:
+class KeyHistory:
     """The last notes of ``keys_max`` keys; older ones are forgotten."""
 
     def __init__(self, keys_max: int) -> None:
         self._keys_max = keys_max
-        self._notes: OrderedDict[bytes, Note] = OrderedDict()
+        self._notes: OrderedDict[bytes, KeyNote] = OrderedDict()
         self.forgotten_total = 0
 
-    def note(self, keys: Iterable[bytes], note: Note) -> None:
+    def note(self, keys: Iterable[bytes], note: KeyNote) -> None:
         """The same of many keys."""
         notes = self._notes
         for key in keys:
@@ -55,7 +55,7 @@ class History:
         for key in keys if self._notes else ():
             self._notes.pop(key, None)
 
-    def of(self, key: bytes) -> Note | None:
+    def of(self, key: bytes) -> KeyNote | None:
         return self._notes.get(key)
 
 
@@ -82,9 +82,11 @@ class WhyMiss(NamedTuple):
     text: str
 
 
-def explain_present(lookup: Note | None, put: Note | None, owner: Mapping[str, float]) -> WhyMiss:
+def explain_present(
+    lookup: KeyNote | None, put: KeyNote | None, owner: Mapping[str, float]
+) -> WhyMiss:
     """Why a key that is there was a miss in its last lookup. ``owner``: its node's figures."""
-    if lookup is not None and lookup.fate is Fate.DECLINED:
+    if lookup is not None and lookup.fate is KeyOutcome.DECLINED:
         return WhyMiss(Reason.LATE, "it is there, but loading has been slower than computing")
     if lookup is not None and owner.get("disk_late_total") and not (put and put.at > lookup.at):
         text = "it was on disk and would have come later than computing, unless it was stored since"
@@ -101,7 +103,7 @@ def with_disk(why: WhyMiss, owner: Mapping[str, float]) -> WhyMiss:
     return WhyMiss(why.reason, f"{why.text}; {off if error else 'neither memory nor disk has it'}")
 
 
-def explain(note: Note | None, generation: int, forgotten: int, now: int) -> WhyMiss:
+def explain(note: KeyNote | None, generation: int, forgotten: int, now: int) -> WhyMiss:
     """Why a key is not there, though its owner answers.
 
     ``generation`` is that of its bucket now, -1 if it is not known; ``forgotten`` is how many keys
@@ -113,11 +115,11 @@ def explain(note: Note | None, generation: int, forgotten: int, now: int) -> Why
             text += f" (or did so before the last {forgotten} keys that were forgotten since)"
         return WhyMiss(Reason.NEVER_STORED, text)
     ago = f"{max(0, now - note.at) / 1e9:.1f} s ago"
-    if note.fate is Fate.DROPPED:
+    if note.fate is KeyOutcome.DROPPED:
         return WhyMiss(Reason.PUT_DROPPED, f"its put was dropped {ago}: {note.detail}")
-    if note.fate is Fate.FAILED:
+    if note.fate is KeyOutcome.FAILED:
         return WhyMiss(Reason.PUT_FAILED, f"its put failed {ago}: {note.detail}")
-    if note.fate is Fate.DELETED:
+    if note.fate is KeyOutcome.DELETED:
         return WhyMiss(Reason.DELETED, f"this process deleted it {ago}")
     if note.ttl_ns and now - note.at >= note.ttl_ns:
         text = f"stored {ago} with a time to live of {note.ttl_ns / 1e9:g} s"

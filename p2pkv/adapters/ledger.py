@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.operations.removals import Removals, key_hash
+from p2pkv.operations.removals import RemovedKeys, key_hash
 
 SWEEP_EVERY_NS = 60 * SECOND_NS
 """All blocks are checked without a reason, too: older nodes report nothing."""
@@ -79,7 +79,7 @@ class Ledger:
 
     # -- what the store is asked
 
-    def doubt(self, removals: Removals) -> None:
+    def doubt(self, removals: RemovedKeys) -> None:
         self._doubt(filter(None, map(self._by_hash.get, removals.hashes)))
         if removals.gap:
             self._sweep_at = 0

@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pkv import clock
 from p2pkv.adapters import logs
-from p2pkv.adapters.breaker import BreakerPolicy, Breakers, Trouble
+from p2pkv.adapters.breaker import BreakerPolicy, Breakers, PeerTrouble
 from p2pkv.adapters.notices import REMIND_NS, Notices
 from p2pkv.client import Client
 from p2pkv.errors import (
@@ -51,7 +51,7 @@ class NotAsked(Unreachable):
     """The key's owner has failed several times and is not asked for now. Nothing was sent."""
 
 
-class Guard:
+class PeerGuard:
     """Which peers are not to be asked, as learned from the outcomes of calls.
 
     Any thread may use it. A thread that probes is started with the first breaker that opens.
@@ -212,11 +212,11 @@ def _name(peer: Peer) -> str:
     return "the cluster" if peer is None else str(peer)
 
 
-def _sentence(peer: Peer, trouble: Trouble, now: int) -> str:
+def _sentence(peer: Peer, trouble: PeerTrouble, now: int) -> str:
     return (
         f"{_name(peer)} has not been asked for {(now - trouble.since) / 1e9:.1f} s, "
         f"{trouble.probes} probes failed since; last: {trouble.reason}"
     )
 
 
-__all__ = ["TROUBLE", "Guard", "NotAsked"]
+__all__ = ["TROUBLE", "NotAsked", "PeerGuard"]

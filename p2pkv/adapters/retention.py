@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from p2pkv import clock
 from p2pkv.adapters import hints, logs
 from p2pkv.adapters.cache import CLOSE_TIMEOUT_S, Cache, attempt
-from p2pkv.adapters.hints import Hints, Lease, Leases, PendingRetains
+from p2pkv.adapters.hints import Hints, PendingRetains, PinLease, PinLeases
 from p2pkv.adapters.notices import Notices
 from p2pkv.errors import QuotaExceeded
 
@@ -54,7 +54,7 @@ class Retention:
         """A pin waits for a value that is on disk, so it gets the time of a load."""
         self._report = count
         self._notices = Notices(log)
-        self._leases = Leases(cache.config.retain_bytes_max, cache.config.retain_ttl_max_s)
+        self._leases = PinLeases(cache.config.retain_bytes_max, cache.config.retain_ttl_max_s)
         """Only the thread uses the leases."""
         self._changed = threading.Condition()
         """Guards all that follows."""
@@ -164,7 +164,7 @@ class Retention:
         grown = leases.pinned_bytes - before
         self._count(retained_bytes=max(grown, 0), released_bytes=max(-grown, 0))
 
-    def _pin(self, lease: Lease, keys: Sequence[bytes]) -> None:
+    def _pin(self, lease: PinLease, keys: Sequence[bytes]) -> None:
         new = self._leases.unsized(keys)
         found = attempt(new, lambda: self._cache.sizes(new, timeout=self._timeout_s)) if new else []
         sizes = {key: size for key, size in zip(new, found, strict=True) if isinstance(size, int)}

@@ -17,7 +17,7 @@ PIECES_MAX = 16
 PIECE_BYTES_MIN = 4096
 
 
-class Pieces(NamedTuple):
+class StridedPieces(NamedTuple):
     """``number`` pieces of ``size`` bytes, which begin ``step`` bytes apart from byte 0 on."""
 
     number: int
@@ -40,14 +40,14 @@ def quota(sizes: Iterable[int], budget: int) -> int:
     return budget
 
 
-def pieces(size: int, quota: int) -> Pieces:
+def pieces(size: int, quota: int) -> StridedPieces:
     """Returns the pieces to read of a tensor. They reach to its end, where rows of added tokens
     lie, but for fewer than ``PIECES_MAX`` bytes."""
     if size <= quota:
-        return Pieces(1, size, 0)
+        return StridedPieces(1, size, 0)
     number = max(2, min(PIECES_MAX, quota // PIECE_BYTES_MIN))
     each = quota // number
-    return Pieces(number, each, (size - each) // (number - 1))
+    return StridedPieces(number, each, (size - each) // (number - 1))
 
 
 def tensor_digest(dtype: str, shape: Iterable[int], sample: Iterable[bytes | memoryview]) -> str:

@@ -12,7 +12,7 @@ from p2pkv import clock
 from p2pkv.adapters.ledger import Keys, Ledger
 from p2pkv.client import Client
 from p2pkv.errors import BatchError, P2PKVError
-from p2pkv.operations.removals import RemovalCursor, Removals
+from p2pkv.operations.removals import RemovalCursor, RemovedKeys
 
 BLOCKS_MAX = 1 << 18
 EVERY_S = 0.5
@@ -61,7 +61,7 @@ class Watcher:
             hashes, gap = self._client.removals(self._cursor, timeout=TIMEOUT_S)
             for at in range(0, len(hashes) + 1, CHUNK):
                 with self._lock:
-                    self._ledger.doubt(Removals(hashes[at : at + CHUNK], gap))
+                    self._ledger.doubt(RemovedKeys(hashes[at : at + CHUNK], gap))
         for _ in range(SWEEP_CHUNKS):
             with self._lock:
                 self._ledger.sweep(CHUNK, clock.monotonic())

@@ -34,7 +34,7 @@ LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer"
              "prometheus-client", "pynacl")  # fmt: skip
 
 
-class Check(msgspec.Struct, frozen=True):
+class DoctorCheck(msgspec.Struct, frozen=True):
     """One thing that was looked at. ``state``: ok, note (works, could be better) or failed."""
 
     check: str
@@ -46,7 +46,7 @@ class Check(msgspec.Struct, frozen=True):
 # -- this machine ---------------------------------------------------------------------------------
 
 
-def machine(memory_bytes: int, *, one_more: bool = False) -> Iterator[Check]:
+def machine(memory_bytes: int, *, one_more: bool = False) -> Iterator[DoctorCheck]:
     """What can be told without a cluster. ``one_more``: a node is to fit beside those that run."""
     yield _python()
     for library in LIBRARIES:
@@ -60,125 +60,129 @@ def machine(memory_bytes: int, *, one_more: bool = False) -> Iterator[Check]:
     yield _open_files()
 
 
-def _python() -> Check:
+def _python() -> DoctorCheck:
     found = f"{platform.python_implementation()} {platform.python_version()}"
     if platform.python_implementation() == "CPython":
-        return Check("python", "ok", found)
-    return Check("python", "note", found, "CPython is what p2pkv is tested with")
+        return DoctorCheck("python", "ok", found)
+    return DoctorCheck("python", "note", found, "CPython is what p2pkv is tested with")
 
 
-def _library(name: str) -> Check:
+def _library(name: str) -> DoctorCheck:
     try:
         found = metadata.version(name)
     except metadata.PackageNotFoundError:
-        return Check(name, "failed", "missing", f"pip install {name}")
+        return DoctorCheck(name, "failed", "missing", f"pip install {name}")
     if name == "pyzmq":
         import zmq
 
         found += f" (libzmq {zmq.zmq_version()})"
-    return Check(name, "ok", found)
+    return DoctorCheck(name, "ok", found)
 
 
-def _uvloop() -> Check:
+def _uvloop() -> DoctorCheck:
     try:
-        return Check("uvloop", "ok", metadata.version("uvloop"))
+        return DoctorCheck("uvloop", "ok", metadata.version("uvloop"))
     except metadata.PackageNotFoundError:
         remedy = "pip install uvloop: a node answers faster with it than with asyncio's own loop"
-        return Check("uvloop", "note", "missing", remedy)
+        return DoctorCheck("uvloop", "note", "missing", remedy)
 
 
-def _ucx() -> Check:
+def _ucx() -> DoctorCheck:
     from p2pkv.transport import ucx_library
 
     facts = ucx_library.doctor()
     if not facts.usable:
         remedy = "only RDMA needs it; docs/rdma.md says how to get a libucp that has it"
-        return Check("ucx", "note", facts.why_not, remedy)
+        return DoctorCheck("ucx", "note", facts.why_not, remedy)
     transports = sorted({transport.partition("/")[0] for transport in facts.transports})
     found = f"libucp {facts.version} ({facts.source}: {facts.library}), {', '.join(transports)}"
     if facts.rdma:
-        return Check("ucx", "ok", found, "; ".join(facts.advice))
-    return Check("ucx", "note", f"{found}; no RDMA: {facts.rdma_reason}", "; ".join(facts.advice))
+        return DoctorCheck("ucx", "ok", found, "; ".join(facts.advice))
+    return DoctorCheck(
+        "ucx", "note", f"{found}; no RDMA: {facts.rdma_reason}", "; ".join(facts.advice)
+    )
 
 
-def _gpu() -> Check:
+def _gpu() -> DoctorCheck:
     from p2pkv.tensors import gpu_arena
 
     try:
         gpu_arena.trial()
     except ConfigError:
-        return Check("gpu", "ok", "no NVIDIA driver here")
+        return DoctorCheck("gpu", "ok", "no NVIDIA driver here")
     except DeviceError as e:
         remedy = (
             "tensors of GPUs are copied through pinned memory instead of straight from and to the "
             f"memory of nodes on this host: let CUDA pin memory of {SHM_DIRECTORY} (docs/python.md)"
         )
-        return Check("gpu", "note", f"shared memory cannot be registered: {e}", remedy)
-    return Check("gpu", "ok", "CUDA registers shared memory")
+        return DoctorCheck("gpu", "note", f"shared memory cannot be registered: {e}", remedy)
+    return DoctorCheck("gpu", "ok", "CUDA registers shared memory")
 
 
-def _shared_memory(memory_bytes: int, one_more: bool) -> Check:
+def _shared_memory(memory_bytes: int, one_more: bool) -> DoctorCheck:
     figures = os.statvfs(SHM_DIRECTORY)
     free = figures.f_bavail * figures.f_frsize
     found = f"{size(free)} free of {size(figures.f_blocks * figures.f_frsize)}"
     if free >= memory_bytes:
-        return Check(SHM_DIRECTORY, "ok", found)
+        return DoctorCheck(SHM_DIRECTORY, "ok", found)
     remedy = (
         f"a node with memory_limit_bytes = {size(memory_bytes)} does not fit: lower it, or "
         f"`mount -o remount,size={memory_bytes * 5 // 4} {SHM_DIRECTORY}` (containers: --shm-size)"
     )
     if not one_more and any(name.startswith("p2pkv-") for name in os.listdir(SHM_DIRECTORY)):
-        return Check(SHM_DIRECTORY, "note", found, f"beside the nodes that run here, {remedy}")
-    return Check(SHM_DIRECTORY, "failed", found, remedy)
+        return DoctorCheck(
+            SHM_DIRECTORY, "note", found, f"beside the nodes that run here, {remedy}"
+        )
+    return DoctorCheck(SHM_DIRECTORY, "failed", found, remedy)
 
 
-def _locked_memory(memory_bytes: int) -> Check:
+def _locked_memory(memory_bytes: int) -> DoctorCheck:
     limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     if limit == resource.RLIM_INFINITY or limit >= memory_bytes:
-        return Check("locked memory", "ok", _limit(limit))
+        return DoctorCheck("locked memory", "ok", _limit(limit))
     remedy = (
         "only registering memory with an RDMA device needs more: `ulimit -l unlimited`, or "
         "LimitMEMLOCK=infinity in the systemd unit"
     )
-    return Check("locked memory", "note", _limit(limit), remedy)
+    return DoctorCheck("locked memory", "note", _limit(limit), remedy)
 
 
 def _limit(number: int) -> str:
     return "unlimited" if number == resource.RLIM_INFINITY else size(number)
 
 
-def _huge_pages() -> Check:
+def _huge_pages() -> DoctorCheck:
     from p2pkv.store.arena import THP_SWITCH, huge_pages_enabled
 
     if huge_pages_enabled():
-        return Check("huge pages", "ok", "available to shared memory")
+        return DoctorCheck("huge pages", "ok", "available to shared memory")
     remedy = f"to use huge_pages = true: `echo advise > {THP_SWITCH}`"
-    return Check("huge pages", "note", "off for shared memory", remedy)
+    return DoctorCheck("huge pages", "note", "off for shared memory", remedy)
 
 
-def _open_files() -> Check:
+def _open_files() -> DoctorCheck:
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     found = str(limit) if limit != resource.RLIM_INFINITY else "unlimited"
     if limit == resource.RLIM_INFINITY or limit >= FILES_NEEDED:
-        return Check("open files", "ok", found)
+        return DoctorCheck("open files", "ok", found)
     remedy = (
         f"each session takes a socket: `ulimit -n {FILES_NEEDED}` or LimitNOFILE={FILES_NEEDED} "
         "for the default sessions_max"
     )
-    return Check("open files", "note", found, remedy)
+    return DoctorCheck("open files", "note", found, remedy)
 
 
 # -- the cluster ----------------------------------------------------------------------------------
 
 
-def etcd(config: ClientConfig) -> Iterator[Check]:
+def etcd(config: ClientConfig) -> Iterator[DoctorCheck]:
     """Each member of it."""
     if config.etcd is not None:
         for endpoint in config.etcd.endpoints:
             yield asyncio.run(_etcd(config.etcd, endpoint, config.cluster))
 
 
-async def _etcd(config: EtcdConfig, endpoint: str, cluster: str) -> Check:
+async def _etcd(config: EtcdConfig, endpoint: str, cluster: str) -> DoctorCheck:
 
     name = f"etcd {endpoint}"
     try:
@@ -187,10 +191,10 @@ async def _etcd(config: EtcdConfig, endpoint: str, cluster: str) -> Check:
             version = (await client.status()).version
             took_s = median([await _time_read(client, Keys(cluster).meta) for _ in range(3)])
     except P2PKVError as e:
-        return Check(name, "failed", str(e), "start etcd, or correct --etcd-endpoints")
+        return DoctorCheck(name, "failed", str(e), "start etcd, or correct --etcd-endpoints")
     found = f"version {version}, {took_s * 1e3:.1f} ms"
     remedy = "; ".join(filter(None, [*map(str, slow_etcd(took_s)), etcd_advice(version)]))
-    return Check(name, "note" if remedy else "ok", found, remedy)
+    return DoctorCheck(name, "note" if remedy else "ok", found, remedy)
 
 
 async def _time_read(client: EtcdClient, key: bytes) -> float:
@@ -215,12 +219,12 @@ def etcd_advice(version: str) -> str:
     return ""
 
 
-def cluster(seen: Observation) -> Iterator[Check]:
+def cluster(seen: Observation) -> Iterator[DoctorCheck]:
     """The nodes and the ring. What is to be done about them is in the findings that follow."""
     for who, said in seen.nodes.items():
         found = f"{said.round_trip_us / 1e3:.1f} ms" if said.stats else said.reason
         state = "ok" if said.label("serving") == "true" else "failed"
-        yield Check(f"node {who}", state, f"{seen.places[who]}, {found}")
+        yield DoctorCheck(f"node {who}", state, f"{seen.places[who]}, {found}")
     if seen.view is not None:
         records = [r for n, r in seen.view.nodes.items() if f"{n}@{r.boot}" in seen.answering]
         with ThreadPoolExecutor(16) as threads:
@@ -229,30 +233,32 @@ def cluster(seen: Observation) -> Iterator[Check]:
         yield from bucket_count(seen.buckets.total, len(seen.view.nodes))
     for finding in findings(seen):
         state = "failed" if finding.level == ERROR else "note"
-        yield Check(finding.topic, state, finding.message, finding.remedy)
+        yield DoctorCheck(finding.topic, state, finding.message, finding.remedy)
 
 
-def _data_port(endpoint: str) -> Check | None:
+def _data_port(endpoint: str) -> DoctorCheck | None:
     try:
         place = urlsplit(endpoint)
         socket.create_connection((place.hostname, place.port or 0), CONNECT_S).close()
     except (OSError, ValueError) as e:
         remedy = "open `data_port` in the firewalls; until then values take a slower way"
-        return Check("reach", "note", f"{endpoint} is out of reach from here: {e}", remedy)
+        return DoctorCheck("reach", "note", f"{endpoint} is out of reach from here: {e}", remedy)
     return None
 
 
-def _ring(buckets: Buckets) -> Check:
+def _ring(buckets: Buckets) -> DoctorCheck:
     found = (
         f"{buckets.total} buckets, {buckets.moving} moving, {buckets.without_owner} without "
         f"owner, {buckets.lost_owner} whose owner is gone"
     )
-    return Check("ring", "failed" if buckets.without_owner + buckets.lost_owner else "ok", found)
+    return DoctorCheck(
+        "ring", "failed" if buckets.without_owner + buckets.lost_owner else "ok", found
+    )
 
 
-def bucket_count(buckets: int, nodes: int) -> Iterator[Check]:
+def bucket_count(buckets: int, nodes: int) -> Iterator[DoctorCheck]:
     """Only once they are far too few, since it takes a new cluster to change them."""
     if nodes > 4 and 0 < 2 * buckets < buckets_for(nodes):
         found = f"{buckets} for {nodes} nodes: too few to even out their load"
         remedy = f"create the next cluster with bucket_count = {buckets_for(nodes)} or more"
-        yield Check("buckets", "note", found, remedy)
+        yield DoctorCheck("buckets", "note", found, remedy)

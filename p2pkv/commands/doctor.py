@@ -13,7 +13,7 @@ from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_siz
 from p2pkv.errors import ClusterMismatch, P2PKVError
 
 if TYPE_CHECKING:
-    from p2pkv.commands.checks import Check
+    from p2pkv.commands.checks import DoctorCheck
     from p2pkv.commands.measure import Way
 
 NODE_MEMORY = f"{default(NodeConfig, 'memory_limit_bytes') / GiB:g}GiB"
@@ -74,29 +74,29 @@ def doctor(
         raise typer.Exit(FAILED)
 
 
-def _check_cluster(config: ClientConfig, checks: list[Check]) -> tuple[str, ...]:
+def _check_cluster(config: ClientConfig, checks: list[DoctorCheck]) -> tuple[str, ...]:
     """Adds its checks; returns the endpoints of the nodes that answer."""
     from p2pkv.commands import survey
-    from p2pkv.commands.checks import Check, cluster
+    from p2pkv.commands.checks import DoctorCheck, cluster
 
     try:
         seen = survey.observe(config)
     except ClusterMismatch as e:
-        checks.append(Check("key", "failed", str(e)))
+        checks.append(DoctorCheck("key", "failed", str(e)))
         return ()
     except (Failure, P2PKVError) as e:
         remedy = "start nodes (`p2pkv node`, or `p2pkv up` to try)"
-        checks.append(Check("nodes", "failed", str(e), remedy))
+        checks.append(DoctorCheck("nodes", "failed", str(e), remedy))
         return ()
     checks += cluster(seen)
     return tuple(seen.places[who] for who in seen.answering)
 
 
-def _measure(config: ClientConfig, checks: list[Check]) -> list[Way]:
+def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[Way]:
     """The paths to the nodes; adds a check of each."""
     from p2pkv.client import Client
     from p2pkv.commands import measure
-    from p2pkv.commands.checks import Check
+    from p2pkv.commands.checks import DoctorCheck
 
     try:
         with Client.from_config(config) as kv:
@@ -104,13 +104,13 @@ def _measure(config: ClientConfig, checks: list[Check]) -> list[Way]:
         ways = measure.ways(config)
     except P2PKVError as e:
         remedy = "measured is only where reads and writes work: see the checks above"
-        checks.append(Check("paths", "failed", str(e), remedy))
+        checks.append(DoctorCheck("paths", "failed", str(e), remedy))
         return []
     checks += [measure.check_of(way, hosts.get(way.node, "")) for way in ways]
     return ways
 
 
-def _print_checks(checks: list[Check]) -> None:
+def _print_checks(checks: list[DoctorCheck]) -> None:
     rows = [(check.check, check.state, check.found) for check in checks]
     print_table("", ("check", "state", "found"), rows, prose="found")
     for check in checks:

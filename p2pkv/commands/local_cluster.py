@@ -28,7 +28,7 @@ _LOG_TAIL_BYTES = 2000
 _LOGIN = ("etcd.user", "etcd.password", "etcd.ca_file", "etcd.cert_file", "etcd.key_file")
 
 
-class NodeProcess:
+class ChildNode:
     """One ``p2pkv node`` as a child."""
 
     def __init__(self, config: NodeConfig, log: Path) -> None:
@@ -78,7 +78,7 @@ class LocalCluster:
         self.cluster = config.cluster
         self.count = nodes
         self.endpoints = () if own_etcd else config.etcd.endpoints
-        self.nodes: list[NodeProcess] = []
+        self.nodes: list[ChildNode] = []
         self._etcd: EtcdCluster | None = None
         self._etcd_reported = False
 
@@ -101,7 +101,7 @@ class LocalCluster:
         self._save(False)
         directory = local_state.directory(self.cluster)
         for config in map(self._config_of, range(self.count)):
-            self.nodes.append(NodeProcess(config, directory / f"{config.node_id}.log"))
+            self.nodes.append(ChildNode(config, directory / f"{config.node_id}.log"))
             self._save(False)
 
     def _config_of(self, index: int) -> NodeConfig:
@@ -243,14 +243,14 @@ class LocalCluster:
         server = self.own_etcd
         if server is not None and server.running:
             processes.append(_noted("etcd", server.pid, ""))
-        state = local_state.State(
+        state = local_state.LocalState(
             self.cluster, os.getpid(), self.endpoints, tuple(processes), ready
         )
         local_state.write(state)
 
 
-def _noted(name: str, pid: int, log: str) -> local_state.Process:
-    return local_state.Process(name, pid, start_time(pid) or 0, log)
+def _noted(name: str, pid: int, log: str) -> local_state.ProcessIdentity:
+    return local_state.ProcessIdentity(name, pid, start_time(pid) or 0, log)
 
 
 def tail(path: Path) -> str:

@@ -14,7 +14,7 @@ import msgspec
 
 from p2pkv import clock, ring
 from p2pkv.client import Client
-from p2pkv.commands.checks import Check
+from p2pkv.commands.checks import DoctorCheck
 from p2pkv.commands.output import size
 from p2pkv.config import ClientConfig, replace
 from p2pkv.drivers.blocking_driver import SocketDriver
@@ -186,19 +186,19 @@ def _timed(call: Callable[[], Any]) -> float:
 # -- as checks ------------------------------------------------------------------------------------
 
 
-def check_of(way: Way, host: str) -> Check:
+def check_of(way: Way, host: str) -> DoctorCheck:
     """A way as a line of the doctor's table; ``host`` is the node's."""
     name = f"path {way.node} {way.path}"
     if way.error:
-        return Check(name, "failed" if way.chosen else "note", way.error, _remedy(way, host))
+        return DoctorCheck(name, "failed" if way.chosen else "note", way.error, _remedy(way, host))
     found = (
         f"get {_rate(way.get_bytes_per_s)}, put {_rate(way.put_bytes_per_s)}, "
         f"{way.round_trip_us:.0f} us"
     )
     if not way.chosen:
-        return Check(name, "ok", found)
+        return DoctorCheck(name, "ok", found)
     remedy = _remedy(way, host)
-    return Check(name, "note" if remedy else "ok", f"{found}; chosen: {way.why}", remedy)
+    return DoctorCheck(name, "note" if remedy else "ok", f"{found}; chosen: {way.why}", remedy)
 
 
 def _rate(bytes_per_s: float) -> str:

@@ -18,7 +18,7 @@ from rich.text import Text
 from p2pkv.commands.tables import FittedTable
 from p2pkv.monitoring.formatting import printable, size
 from p2pkv.monitoring.overview import Overview, disk_in_words
-from p2pkv.monitoring.reports import Engine
+from p2pkv.monitoring.reports import EngineUsage
 
 _STYLES = {"ok": "green", "warning": "yellow", "error": "red"}
 _NODES = ("node", "state", "memory", "", "buckets", "busy", "gets/s", "puts/s", "version")
@@ -111,7 +111,7 @@ def _node(node: dict[str, Any]) -> Sequence[str | Text]:
     )
 
 
-def _engine(engine: Engine) -> Sequence[str]:
+def _engine(engine: EngineUsage) -> Sequence[str]:
     counts = engine.counts
     tokens = [f"{counts[f'{what}_tokens']:,}" for what in ("loaded", "saved", "dropped")]
     hits = _share(counts["found_keys"], counts["missed_keys"])

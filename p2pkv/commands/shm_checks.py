@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 
 from p2pkv import clock
-from p2pkv.commands.checks import Check
+from p2pkv.commands.checks import DoctorCheck
 from p2pkv.config import ClientConfig, replace
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import P2PKVError
@@ -18,26 +18,28 @@ from p2pkv.transport.shared_memory import is_on_this_host, mapped, why_not_mappe
 NO_INDEX = "every read asks the node, and tensors of GPUs go through pinned memory"
 
 
-def shared_memory_checks(config: ClientConfig, endpoints: Sequence[str]) -> list[Check]:
+def shared_memory_checks(config: ClientConfig, endpoints: Sequence[str]) -> list[DoctorCheck]:
     """Returns a check for each of these nodes that is on this host. Nothing is put into them."""
     checks = (check_of(welcome, config.path) for welcome in _welcomes(config, endpoints))
     return sorted(filter(None, checks), key=lambda check: check.check)
 
 
-def check_of(welcome: Welcome, path: str) -> Check | None:
+def check_of(welcome: Welcome, path: str) -> DoctorCheck | None:
     """Maps what a client with this ``path`` would map. Returns None for a node of another host."""
     name, arena = f"shm {welcome.member}", mapped(welcome)
     if arena is None and not is_on_this_host(welcome):
         return None
     if path != "auto":
-        return Check(name, "note", "not used", f"path = {path!r} rules it out: leave it at 'auto'")
+        return DoctorCheck(
+            name, "note", "not used", f"path = {path!r} rules it out: leave it at 'auto'"
+        )
     if arena is None:
-        return Check(name, "note", "not used", why_not_mapped(welcome))
+        return DoctorCheck(name, "note", "not used", why_not_mapped(welcome))
     if welcome.index is None:
-        return Check(name, "note", NO_INDEX, "the node runs with published_index = false")
+        return DoctorCheck(name, "note", NO_INDEX, "the node runs with published_index = false")
     if arena.index is None:
-        return Check(name, "note", NO_INDEX, f"its index is not used, as {arena.index_error}")
-    return Check(name, "ok", "its memory and its index can be mapped")
+        return DoctorCheck(name, "note", NO_INDEX, f"its index is not used, as {arena.index_error}")
+    return DoctorCheck(name, "ok", "its memory and its index can be mapped")
 
 
 class _Listener(Router):

@@ -17,7 +17,7 @@ from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unr
 from p2pkv.host import local_state
 from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
-from p2pkv.monitoring.reports import Engine, Said, Trace
+from p2pkv.monitoring.reports import EngineUsage, KeyTrace, Said
 from p2pkv.operations.routing import Router
 from p2pkv.placement import seeds
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
@@ -62,7 +62,7 @@ def change(config: ClientConfig, how: Callable[[EtcdAuthority], Awaitable[T]]) -
     return asyncio.run(run())
 
 
-class Observer:
+class ClusterObserver:
     """Looks at a cluster: first by etcd if that answers, from then on by the nodes that it saw."""
 
     def __init__(self, config: ClientConfig) -> None:
@@ -125,20 +125,20 @@ class Observer:
             answers = await self.ask([*control_endpoints(view).values(), *own])
         return Observation(self._config.cluster, view, answers, etcd_error, self._engines())
 
-    def _engines(self) -> dict[str, list[Engine]]:
+    def _engines(self) -> dict[str, list[EngineUsage]]:
         return dict(self._poller.engines)
 
     async def ask(self, endpoints: Sequence[str]) -> dict[str, Said]:
         return await self._poller.latest(endpoints)
 
-    async def trace(self, seen: Observation, key: bytes) -> dict[str, Trace]:
+    async def trace(self, seen: Observation, key: bytes) -> dict[str, KeyTrace]:
         """What each member knows of a key; any of them may have had it once."""
         asked = (
             self._poller.ask(seen.places[who], Kind.TRACE, wire.Trace(key))
             for who in seen.answering
         )
         answers = zip(seen.answering, await asyncio.gather(*asked), strict=True)
-        return {who: told for who, answer in answers if (told := document(answer, Trace))}
+        return {who: told for who, answer in answers if (told := document(answer, KeyTrace))}
 
 
 def _node_here(cluster: str) -> list[str]:
@@ -151,20 +151,20 @@ def _node_here(cluster: str) -> list[str]:
 
 
 def observe(config: ClientConfig) -> Observation:
-    """See ``Observer.observe``."""
-    return asyncio.run(_once(config, Observer.observe))
+    """See ``ClusterObserver.observe``."""
+    return asyncio.run(_once(config, ClusterObserver.observe))
 
 
 def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, Said]:
     return asyncio.run(_once(config, lambda observer: observer.ask(endpoints)))
 
 
-async def _once(config: ClientConfig, how: Callable[[Observer], Awaitable[T]]) -> T:
-    async with Observer(config) as observer:
+async def _once(config: ClientConfig, how: Callable[[ClusterObserver], Awaitable[T]]) -> T:
+    async with ClusterObserver(config) as observer:
         return await how(observer)
 
 
-class Share(msgspec.Struct):
+class RingShare(msgspec.Struct):
     """One node's part of the ring, in buckets."""
 
     owned: int = 0
@@ -174,14 +174,14 @@ class Share(msgspec.Struct):
     leaving: int = 0
 
 
-def shares(view: View) -> dict[NodeId, Share]:
+def shares(view: View) -> dict[NodeId, RingShare]:
     """Each node's part, also of nodes that own buckets and are gone."""
-    result = {node: Share() for node in sorted(view.nodes)}
+    result = {node: RingShare() for node in sorted(view.nodes)}
     for versioned in view.buckets.values():
         record = versioned.record
-        owner = result.setdefault(record.primary.node, Share())
+        owner = result.setdefault(record.primary.node, RingShare())
         owner.owned += 1
-        target = result.setdefault(record.assigned[0], Share()) if record.assigned else None
+        target = result.setdefault(record.assigned[0], RingShare()) if record.assigned else None
         if target is not None:
             target.assigned += 1
         if target is not None and target is not owner:

@@ -52,7 +52,7 @@ async def _watch(config: ClientConfig, interval_s: float) -> None:
     from p2pkv.commands import screen, survey
     from p2pkv.monitoring.overview import overview
 
-    async with survey.Observer(config) as observer:
+    async with survey.ClusterObserver(config) as observer:
         seen = await observer.observe()
         with (
             suppress(asyncio.CancelledError),

@@ -18,7 +18,7 @@ from p2pkv.types import BucketId
 
 if TYPE_CHECKING:
     from p2pkv.monitoring.observation import Observation
-    from p2pkv.monitoring.reports import Trace
+    from p2pkv.monitoring.reports import KeyTrace
 
 _LEFT = {"evicted": "evicted for room", "dropped": "dropped with its bucket",
          "corrupt": "dropped as corrupt"}  # fmt: skip
@@ -56,15 +56,15 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     raise typer.Exit({True: OK, False: MISS, None: UNREACHABLE}[way["found"]])
 
 
-async def _ask(config: ClientConfig, key: bytes) -> tuple[Observation, dict[str, Trace]]:
-    from p2pkv.commands.survey import Observer
+async def _ask(config: ClientConfig, key: bytes) -> tuple[Observation, dict[str, KeyTrace]]:
+    from p2pkv.commands.survey import ClusterObserver
 
-    async with Observer(config) as observer:
+    async with ClusterObserver(config) as observer:
         seen = await observer.observe()
         return seen, await observer.trace(seen, key)
 
 
-def _way(key: bytes, seen: Observation, traces: dict[str, Trace]) -> dict[str, Any]:
+def _way(key: bytes, seen: Observation, traces: dict[str, KeyTrace]) -> dict[str, Any]:
     from p2pkv import ring
     from p2pkv.monitoring.reports import HOT_COPY
 
@@ -93,13 +93,13 @@ def _way(key: bytes, seen: Observation, traces: dict[str, Trace]) -> dict[str, A
     }
 
 
-def _node(who: str, role: str, seen: Observation, told: Trace | None) -> dict[str, Any]:
-    from p2pkv.monitoring.reports import Trace
+def _node(who: str, role: str, seen: Observation, told: KeyTrace | None) -> dict[str, Any]:
+    from p2pkv.monitoring.reports import KeyTrace
 
     silence = (
         "gives no trace; older versions cannot" if who in seen.answering else "does not answer"
     )
-    facts = msgspec.structs.asdict(told or Trace())
+    facts = msgspec.structs.asdict(told or KeyTrace())
     del facts["events"]
     return {"member": who, "role": role, "error": "" if told else silence, **facts}
 

@@ -54,7 +54,7 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.position >> 16
 
 
-class Answer(enum.IntEnum):
+class WriteOutcome(enum.IntEnum):
     """What became of a write."""
 
     BEGUN = 0
@@ -168,13 +168,13 @@ class Disk:
 
     def write(
         self, block: Block, value: Buffer, now: int, checksum: int = 0, *, moved: bool = False
-    ) -> Answer:
+    ) -> WriteOutcome:
         """Copies the value, to be written soon. The daily budget leaves out what is ``moved``."""
         source = _memory(value, block, writable=False)
         fields = self._fields(block) | {"checksum": checksum, "moved": moved}
         begun = ffi.new("struct p2pkv_block *", fields)
-        answer = Answer(lib.p2pkv_disk_begin(self._disk, begun, now))
-        if answer is Answer.BEGUN:
+        answer = WriteOutcome(lib.p2pkv_disk_begin(self._disk, begun, now))
+        if answer is WriteOutcome.BEGUN:
             lib.p2pkv_disk_fill(self._disk, begun, source)
         return answer
 

@@ -61,7 +61,7 @@ class _Versioned(msgspec.Struct, frozen=True):
     format: int
 
 
-class Identity(_Versioned, frozen=True):
+class DiskIdentity(_Versioned, frozen=True):
     """What a folder says of itself. Those of one disk differ only in ``device``."""
 
     cluster: str
@@ -125,7 +125,7 @@ def open_disk(
     unless ``wipe`` is set, for blocks that cannot be kept with these arguments.
     """
     shape = shape_for(limit_bytes, len(paths), buckets)
-    identity = Identity(FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape)
+    identity = DiskIdentity(FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape)
     with _locked(paths, create=True) as (folders, held):
         found = {folder: _identity_of(folder) for folder in folders}
         for folder, its in found.items():
@@ -279,7 +279,7 @@ def _locked(
         raise _refusal(_name(paths), f"must be folders that can be written: {e}") from None
 
 
-def _identity_of(folder: Path) -> Identity | None:
+def _identity_of(folder: Path) -> DiskIdentity | None:
     """None if there is none, or a crash has cut it short."""
     try:
         text = (folder / IDENTITY).read_bytes()
@@ -289,12 +289,12 @@ def _identity_of(folder: Path) -> Identity | None:
                 f"has the later format {version}; update p2pkv, "
                 f"or run `p2pkv disk forget {folder}`",
             )
-        return msgspec.json.decode(text, type=Identity)
+        return msgspec.json.decode(text, type=DiskIdentity)
     except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
         return None
 
 
-def _as_whole(found: dict[Path, Identity | None]) -> tuple[Identity, list[Path]] | None:
+def _as_whole(found: dict[Path, DiskIdentity | None]) -> tuple[DiskIdentity, list[Path]] | None:
     """The disk and its folders in their order, if these are all of them and no others."""
     folders = {identity: folder for folder, identity in found.items()}
     one = next(iter(folders), None)
@@ -310,7 +310,7 @@ def has_tier(folder: Path) -> bool:
 
 
 def _why_unfit(
-    whole: tuple[Identity, list[Path]] | None, wanted: Identity, limit_bytes: int
+    whole: tuple[DiskIdentity, list[Path]] | None, wanted: DiskIdentity, limit_bytes: int
 ) -> str:
     """Says why the blocks cannot be kept with these settings, or nothing."""
     if whole is None:
@@ -325,7 +325,7 @@ def _why_unfit(
     return ""
 
 
-def _why_outdated(whole: tuple[Identity, list[Path]], testimony: Testimony) -> str:
+def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony) -> str:
     """Says why the blocks may have been deleted or replaced since, or nothing."""
     if whole[0].disk_id.encode() == testimony.failed:
         return "it has failed before"
@@ -334,7 +334,7 @@ def _why_outdated(whole: tuple[Identity, list[Path]], testimony: Testimony) -> s
     return ""
 
 
-def _reshape(old: Identity, folders: list[Path], limit_bytes: int) -> Identity:
+def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskIdentity:
     """Fits the disk to its limit and folders. A crash in here can cost the blocks, but brings none
     back: the header of the marks is sound only together with the shape that its rows have."""
     size = old.shape.segment_bytes
@@ -364,7 +364,7 @@ def _reshape(old: Identity, folders: list[Path], limit_bytes: int) -> Identity:
     return new
 
 
-def _file_sizes(identity: Identity) -> list[int]:
+def _file_sizes(identity: DiskIdentity) -> list[int]:
     """Returns how long the segments' file of each folder must be."""
     sizes = [0] * identity.shape.devices
     for place in reshaping.places_of(identity.shape, identity.places):
@@ -373,7 +373,7 @@ def _file_sizes(identity: Identity) -> list[int]:
     return sizes
 
 
-def _check_file_sizes(identity: Identity, folders: list[Path]) -> None:
+def _check_file_sizes(identity: DiskIdentity, folders: list[Path]) -> None:
     """Raises ConfigError, before anything is changed, if a file system has no files so long."""
     for folder, size in zip(folders, _file_sizes(identity), strict=True):
         try:
@@ -396,7 +396,7 @@ def _receipt_in(folder: Path) -> int:
         return 0
 
 
-def _witness_name(identity: Identity) -> str:
+def _witness_name(identity: DiskIdentity) -> str:
     return f"{identity.disk_id}.witness"
 
 
@@ -414,13 +414,13 @@ def _remove(folder: Path) -> None:
             (local_state.directory("disks") / _witness_name(identity)).unlink()
 
 
-def _create(identity: Identity, folders: list[Path]) -> None:
+def _create(identity: DiskIdentity, folders: list[Path]) -> None:
     for folder in folders:
         _remove(folder)
     _write_identities(identity, folders)
 
 
-def _write_identities(identity: Identity, folders: list[Path]) -> None:
+def _write_identities(identity: DiskIdentity, folders: list[Path]) -> None:
     """Replaces none before all are written, so that a full drive leaves them as they were."""
     for device, folder in enumerate(folders):
         (folder / NEW_IDENTITY).write_bytes(msgspec.json.encode(replace(identity, device=device)))
@@ -457,7 +457,7 @@ def _open_segments(folder: Path, size: int, held: ExitStack) -> int:
     return fd
 
 
-def _warn_of_small_drives(identity: Identity, folders: list[Path]) -> None:
+def _warn_of_small_drives(identity: DiskIdentity, folders: list[Path]) -> None:
     devices = Counter(p % DEVICES_MAX for p in reshaping.places_of(identity.shape, identity.places))
     for device, folder in enumerate(folders):
         share = devices[device] * identity.shape.segment_bytes
@@ -466,7 +466,7 @@ def _warn_of_small_drives(identity: Identity, folders: list[Path]) -> None:
             log.warning(message, folder, room, share)
 
 
-def _open_witness(identity: Identity, held: ExitStack) -> int:
+def _open_witness(identity: DiskIdentity, held: ExitStack) -> int:
     try:
         folder = local_state.directory("disks")
         folder.mkdir(0o700, parents=True, exist_ok=True)
@@ -493,11 +493,11 @@ def _open_marks(folder: Path, shape: Shape, held: ExitStack) -> int:
     return fd
 
 
-def _digests_path(identity: Identity) -> Path:
+def _digests_path(identity: DiskIdentity) -> Path:
     return Path(SHM_DIRECTORY, f".p2pkv.{identity.disk_id}.digests")
 
 
-def _open_digests(identity: Identity, held: ExitStack) -> Any:
+def _open_digests(identity: DiskIdentity, held: ExitStack) -> Any:
     """Returns memory that outlives a killed process, but depends on no drive (``marks.c``)."""
     path = _digests_path(identity)
     try:
@@ -512,7 +512,7 @@ def _open_digests(identity: Identity, held: ExitStack) -> Any:
     return ffi.from_buffer("uint64_t[]", memory)
 
 
-def _open(identity: Identity, folders: list[Path], held: ExitStack, **more: int) -> Disk:
+def _open(identity: DiskIdentity, folders: list[Path], held: ExitStack, **more: int) -> Disk:
     marks = _open_marks(folders[0], identity.shape, held)
     _warn_of_small_drives(identity, folders)
     sized = zip(folders, _file_sizes(identity), strict=True)

@@ -13,7 +13,7 @@ from p2pkv.disk.blocks import Block, Disk
 KEPT_MAX: Final = 8
 
 
-class Pages:
+class ListingPages:
     """Keeps the keys of unfinished buckets, so that the next page reads only those of new blocks.
 
     Any thread may call it, for buckets that have no block in doubt.

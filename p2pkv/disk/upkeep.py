@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import groupby, islice
 from typing import Final
 
-from p2pkv.disk.blocks import Answer, Block, Disk
+from p2pkv.disk.blocks import Block, Disk, WriteOutcome
 
 AHEAD: Final = 3
 """Segments that compacting holds in memory, since its writes take the place of the oldest."""
@@ -26,7 +26,7 @@ def compact(disk: Disk, now: int) -> None:
     while held:
         for block, value in held.popleft():
             disk.invalidate(block.bucket, block.key)
-            while disk.write(block, value, now) is Answer.BUSY:
+            while disk.write(block, value, now) is WriteOutcome.BUSY:
                 disk.flush()
         held.extend(islice(segments, 1))
     disk.flush()

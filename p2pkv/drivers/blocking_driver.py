@@ -47,7 +47,7 @@ UNUSED_S = 30.0
 """A channel is closed once nobody has used it for this long, or up to twice as long."""
 
 
-class Driver(Protocol):
+class SyncDriver(Protocol):
     """Carries out an operation's effects, blocking."""
 
     def run(self, operation: Operation[T]) -> T: ...

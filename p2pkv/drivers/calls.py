@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Mapping
 from typing import Any, TypeVar
 
 from p2pkv.errors import P2PKVError
-from p2pkv.operations.hedging import Flow
+from p2pkv.operations.hedging import ResponseProgress
 from p2pkv.protocol.requests import Answer, Exchange, Lost, Peer, Request
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class Call:
         """Whether what it ``awaits`` uses its caller's memory."""
         self.start: tuple[int, int] | None = None
         """Of a get over TCP: how many bytes its connection had brought as it began, and when."""
-        self.flow: Flow | None = None
+        self.flow: ResponseProgress | None = None
         self._told = told
 
     def answer(self, answer: Answer) -> None:

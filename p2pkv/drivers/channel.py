@@ -18,7 +18,7 @@ from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import LATE, Call, Timeouts
 from p2pkv.drivers.data_connection import DataConnection
-from p2pkv.drivers.direct import GET, Outcome, Routes, native_call
+from p2pkv.drivers.direct import GET, NativeRoutes, Outcome, native_call
 from p2pkv.drivers.peer import NodePeer
 from p2pkv.drivers.shared_index import Published
 from p2pkv.drivers.transfers import SharedTransfers
@@ -35,7 +35,7 @@ from p2pkv.transport import ucx_library
 from p2pkv.transport.zeromq import (
     NODE,
     ClientSession,
-    Link,
+    ZmqLink,
     new_client_id,
     new_context,
     open_key_file,
@@ -104,7 +104,7 @@ class Channel:
         self._shared = shared
         self.router = shared.router
         self._table = shared.router.table
-        self._routes: Routes | None = None
+        self._routes: NativeRoutes | None = None
         self._slots: Slots | None = None
         self._hedging = shared.router.hedging
         self._hedges = False
@@ -233,7 +233,7 @@ class Channel:
         self.leave_strangers(needed)
         session = self._seed_session if isinstance(to, str) else self.session
         hello = wire.Hello(self.config.cluster, shared.member)
-        link = Link(
+        link = ZmqLink(
             shared.context, endpoint, session, hello, self.config.limits, self.router.welcomed,
             shared.key_file,
         )  # fmt: skip
@@ -253,13 +253,13 @@ class Channel:
             if self.router.moved(to, peer.link.endpoint):
                 self.peers.pop(to).close()
 
-    def _new_routes(self) -> Routes | None:
+    def _new_routes(self) -> NativeRoutes | None:
         self._follow_ring()
         if self._table is not None:
             connections = {to: peer.connection for to, peer in self.peers.items()}
             limits = self.router.welcomes.within(self.config.limits)
             sums, pid = self.config.checksums in WRITING, self._shared.pid
-            self._routes = Routes(self._table, connections, limits, sums, self.blocking, pid)
+            self._routes = NativeRoutes(self._table, connections, limits, sums, self.blocking, pid)
             self._hedges = bool(self._table.backups) and self.config.read == "any"
             if self._hedges:
                 self._routes.compare_notes(self.router)

@@ -22,13 +22,13 @@ from p2pkv.drivers.calls import LATE, Call
 from p2pkv.drivers.transfers import Transfers
 from p2pkv.errors import DeviceError, P2PKVError, ProtocolError
 from p2pkv.host.interrupts import raise_if_interrupt
-from p2pkv.operations.hedging import Flow
+from p2pkv.operations.hedging import ResponseProgress
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.transport.client_connection import ClientConnection
-from p2pkv.transport.connection import Outgoing, Stream
+from p2pkv.transport.connection import OutgoingMessage, Stream
 from p2pkv.transport.stream import Closed, open_data, receive_some
 from p2pkv.transport.zeromq import ClientSession
 
@@ -59,7 +59,7 @@ class Owner(Protocol):
     def connection_lost(self, connection: DataConnection) -> None: ...
 
 
-class _Message(Outgoing):
+class _Message(OutgoingMessage):
     """A request with a payload: it counts as sent once its first bytes have left."""
 
     __slots__ = ("request",)
@@ -120,7 +120,7 @@ class DataConnection(Stream):
         self._introduce(preface)
 
     def _introduce(self, words: bytes) -> None:
-        self._queue(Outgoing(words))
+        self._queue(OutgoingMessage(words))
         if self._prover is None:
             self.tell(Kind.PING, wire.Empty())  # a wrong token is not refused in words
         else:
@@ -178,7 +178,9 @@ class DataConnection(Stream):
 
     def _end_flow(self, call: Call) -> None:
         if call.start is not None:
-            call.flow = Flow(self._received - call.start[0], monotonic() - call.start[1])
+            call.flow = ResponseProgress(
+                self._received - call.start[0], monotonic() - call.start[1]
+            )
 
     def hold_open(self) -> socket.socket:
         return self._sock.dup()
@@ -199,7 +201,7 @@ class DataConnection(Stream):
         self._asked_ns = monotonic() if unsent or unread else began_ns
         self._protocol.adopt(id, unread)
         if unsent:
-            self._queue(Outgoing(unsent))
+            self._queue(OutgoingMessage(unsent))
             self._send()
         if unread:
             self._read_soon()
@@ -296,7 +298,7 @@ class DataConnection(Stream):
         if message.payload:
             self._queue(_Message(head, message))
         elif rest := self._send_now(head) if first or at_once else head:
-            self._queue(Outgoing(rest))
+            self._queue(OutgoingMessage(rest))
         else:
             return
         if first or at_once:

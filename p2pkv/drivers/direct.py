@@ -24,7 +24,7 @@ from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.operations.abandoned_writes import Abandoned
 from p2pkv.operations.arguments import nanoseconds
 from p2pkv.operations.near_cache import NearCache
-from p2pkv.operations.routing import Router, Table, known_flags
+from p2pkv.operations.routing import Router, RoutingTable, known_flags
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Begun, Peer
 from p2pkv.protocol.wire import Checksums, Get, Kind, Lookup, PutOptions, TimedGet
@@ -166,13 +166,13 @@ def _merged(results: list[Any], left: list[int], rest: Outcome) -> Outcome:
     return rest
 
 
-class Routes:
+class NativeRoutes:
     """A channel's connections by bucket, for native code. An old ring does no harm: a node that no
     longer serves a bucket says so."""
 
     def __init__(
         self,
-        table: Table,
+        table: RoutingTable,
         connections: Mapping[Peer, DataConnection | None],
         limits: Limits,
         sums_puts: bool,

@@ -31,7 +31,7 @@ from p2pkv.protocol.wire import Kind
 from p2pkv.transport import paths, ucx_library
 from p2pkv.transport.shared_memory import arena_of
 from p2pkv.transport.views import Lessor
-from p2pkv.transport.zeromq import Link, Waiter
+from p2pkv.transport.zeromq import Waiter, ZmqLink
 
 log = logging.getLogger("p2pkv.client")
 
@@ -58,7 +58,7 @@ class Home(Protocol):
 class NodePeer:
     """``waiting`` for an answer on the control link; ``backlog``: for credit, or for a path."""
 
-    def __init__(self, to: Peer, link: Link, home: Home) -> None:
+    def __init__(self, to: Peer, link: ZmqLink, home: Home) -> None:
         self.link = link
         self.connection: DataConnection | None = None
         self.waiting: dict[int, Call] = {}

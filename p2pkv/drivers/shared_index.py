@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from p2pkv._native.index import Reader
 from p2pkv.config import ClientConfig
-from p2pkv.operations.routing import Known, Place, unknown
+from p2pkv.operations.routing import Known, ValuePlace, unknown
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Peer
 from p2pkv.protocol.wire import Checksums
@@ -98,14 +98,14 @@ class Published:
         reader = self.reader
         return reader.get_into(keys, targets, self.bytes_max) if reader else unknown(len(keys))
 
-    def places(self, keys: list[bytes]) -> list[Place | None]:
+    def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Where the values lie; None: ask."""
         with self._lock:
             reader, arenas = self.reader, list(self._arenas.values())
         if reader is None:
             return [None] * len(keys)
         found = reader.places(keys)
-        return [None if at is None else Place(arenas[at[0]], *at[1:]) for at in found]
+        return [None if at is None else ValuePlace(arenas[at[0]], *at[1:]) for at in found]
 
     def memory_of(self, peer: Peer) -> SharedArena | None:
         """The memory of this node, if it is looked at."""

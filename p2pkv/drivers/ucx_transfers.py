@@ -30,7 +30,7 @@ from p2pkv.transport.remote_memory import (
     RemoteValues,
     Round,
     Slot,
-    Staging,
+    StagingSlots,
     next_room,
     runs,
 )
@@ -56,7 +56,7 @@ class Slots:
         self.sockets: list[socket.socket] = []
         """Connections whose end would say that we write no more: kept open until that is so."""
         self._loop = loop
-        self._staging = Staging(count, SLOT_BYTES)
+        self._staging = StagingSlots(count, SLOT_BYTES)
         self.region = engine.register((self._staging.address, self._staging.size, "host"))
         self._free = list(self._staging.slots)
         self._lent: dict[Slot, str] = {}

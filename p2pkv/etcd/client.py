@@ -40,7 +40,7 @@ from p2pkv.config_sources import shown
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument, P2PKVError
 from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.channels import Answer, Channels, Metadata, Rpc
-from p2pkv.etcd.diagnosis import Against, Trouble, explain, is_absent, refusal
+from p2pkv.etcd.diagnosis import Against, EtcdTrouble, explain, is_absent, refusal
 from p2pkv.etcd.outage_log import Outage
 from p2pkv.etcd.watch import Broken, Compacted, Denied, WatchStream, prefix_end
 from p2pkv.host import grpc_use
@@ -66,7 +66,7 @@ class LeaseLost(Exception):
     """The lease does not exist (any more), and with it none of its keys."""
 
 
-class Lease(NamedTuple):
+class EtcdLease(NamedTuple):
     """A granted lease: keys put under it vanish ``ttl_s`` after the last keep-alive."""
 
     id: int
@@ -317,10 +317,10 @@ class EtcdClient:
 
     # -- leases
 
-    async def grant(self, ttl_s: int) -> Lease:
+    async def grant(self, ttl_s: int) -> EtcdLease:
         """A new lease; etcd may choose a longer time. A lost answer leaves one to run out."""
         answer, _ = await self._unary(_GRANT, pb.LeaseGrantRequest(TTL=ttl_s))
-        return Lease(answer.ID, answer.TTL)
+        return EtcdLease(answer.ID, answer.TTL)
 
     async def revoke(self, lease: int) -> None:
         """End a lease and delete its keys. One that is gone already is no error."""
@@ -354,7 +354,7 @@ class EtcdClient:
 
     async def hold(
         self,
-        lease: Lease,
+        lease: EtcdLease,
         alive: Callable[[int], None] = lambda _: None,
         every_s: float = math.inf,
     ) -> None:
@@ -397,7 +397,7 @@ class EtcdClient:
             # 0 means "now" to etcd: what happens while the watch is being resumed would be lost.
             raise InvalidArgument(f"start_revision = {start_revision}: must be at least 1")
         revision, denials = start_revision, 0
-        tried: dict[int, Trouble] = {}
+        tried: dict[int, EtcdTrouble] = {}
         while True:
             index = self._preferred
             stream: WatchStream | None = None
@@ -450,7 +450,7 @@ class EtcdClient:
         total_s = total_s or self._config.total_timeout_s
         end = self._clock() + seconds(total_s)
         failures = 0
-        tried: dict[int, Trouble] = {}
+        tried: dict[int, EtcdTrouble] = {}
         while (left_s := (end - self._clock()) / SECOND_NS) > 0:
             index = self._preferred
             try:
@@ -484,7 +484,7 @@ class EtcdClient:
         self,
         call: str,
         index: int,
-        tried: dict[int, Trouble],
+        tried: dict[int, EtcdTrouble],
         left_s: float = math.inf,
         enduring: bool = True,
     ) -> None:
@@ -514,7 +514,7 @@ class EtcdClient:
             self._told_absence = True
             log.warning("%s; trying for %g s", why, self._config.total_timeout_s)
 
-    async def _renew_channels(self, index: int, tried: dict[int, Trouble]) -> None:
+    async def _renew_channels(self, index: int, tried: dict[int, EtcdTrouble]) -> None:
         """It may be for want of the certificates that are there by now."""
         try:
             if self._closed or not self._endpoints.read_again():
@@ -534,10 +534,10 @@ class EtcdClient:
             former, self._channels[index] = self._channels[index], self._endpoints.reopen(index)
             await former.close()
 
-    def _report(self, tried: dict[int, Trouble]) -> str:
+    def _report(self, tried: dict[int, EtcdTrouble]) -> str:
         return "; ".join(f"{self._config.endpoints[i]}: {tried[i]}" for i in sorted(tried))
 
-    def _error(self, trouble: Trouble, endpoint: str) -> P2PKVError:
+    def _error(self, trouble: EtcdTrouble, endpoint: str) -> P2PKVError:
         match trouble.against:
             case Against.USER:
                 user = shown("etcd.user", self._config.user)
@@ -585,14 +585,14 @@ class EtcdClient:
         answer, _ = await self._retry(_AUTHENTICATE.path, attempt, total_s, authenticate=False)
         return answer.token
 
-    def _judge_denial(self, error: Denied, denials: int) -> Trouble:
+    def _judge_denial(self, error: Denied, denials: int) -> EtcdTrouble:
         """A watch was denied: because the token is no longer known to a restarted member?"""
         self._token = None
         if self._config.user and denials <= _DENIALS_MAX:
-            return Trouble(str(error))
+            return EtcdTrouble(str(error))
         return explain("PERMISSION_DENIED", str(error))
 
-    def _judge(self, error: BaseException) -> Trouble:
+    def _judge(self, error: BaseException) -> EtcdTrouble:
         """Why an attempt brought nothing; raises what is an answer all the same.
 
         gRPC reports a closed channel as a cancellation, which a task must not mistake for its own.
@@ -604,9 +604,9 @@ class EtcdClient:
         if self._closed:
             raise AuthorityUnavailable("the etcd client was closed") from None
         if cancelled:
-            return Trouble("the connection was made anew")
+            return EtcdTrouble("the connection was made anew")
         if not isinstance(error, grpc.aio.AioRpcError):
-            return Trouble(str(error))
+            return EtcdTrouble(str(error))
         code, details = error.code(), error.details() or ""
         if code is grpc.StatusCode.OUT_OF_RANGE and "compacted" in details:
             raise Compacted from None
@@ -614,7 +614,7 @@ class EtcdClient:
             raise LeaseLost(details) from None
         if self._config.user and (code is grpc.StatusCode.UNAUTHENTICATED or _wants_token(details)):
             self._token = None
-            return Trouble(details)
+            return EtcdTrouble(details)
         return explain(code.name, details)
 
 
@@ -659,7 +659,7 @@ def _unary_attempt(rpc: Rpc[Answer], request: object) -> Attempt[Answer]:
 __all__ = [
     "Compacted",
     "EtcdClient",
-    "Lease",
+    "EtcdLease",
     "LeaseLost",
     "Range",
     "Txn",

@@ -20,7 +20,7 @@ class Against(enum.Enum):
     CLUSTER = "etcd itself: an alarm is raised"
 
 
-class Trouble(NamedTuple):
+class EtcdTrouble(NamedTuple):
     """Why an attempt brought nothing."""
 
     said: str
@@ -75,25 +75,25 @@ _CODES = {
 """The same for what is not known by its words."""
 
 
-def explain(code: str, details: str) -> Trouble:
+def explain(code: str, details: str) -> EtcdTrouble:
     """The trouble behind a status of gRPC's."""
     said = _CODE_AND_ADDRESS.sub("", details.rpartition("last error: ")[2]) or code
     text = said.lower()
     for words, against, remedy in _KNOWN:
         if words in text:
-            return Trouble(said, against, remedy)
+            return EtcdTrouble(said, against, remedy)
     if _CLOSED_AT_ONCE.search(details):
-        return Trouble(said, Against.ADDRESS, f"does it want https://, or {_NO_ETCD}")
+        return EtcdTrouble(said, Against.ADDRESS, f"does it want https://, or {_NO_ETCD}")
     remedy = _NO_ETCD if code == "UNIMPLEMENTED" else ""
-    return Trouble(f"{code} {said}", _CODES.get(code, Against.NOTHING), remedy)
+    return EtcdTrouble(f"{code} {said}", _CODES.get(code, Against.NOTHING), remedy)
 
 
-def is_absent(tried: Mapping[int, Trouble], endpoints: int) -> bool:
+def is_absent(tried: Mapping[int, EtcdTrouble], endpoints: int) -> bool:
     """Whether each endpoint was tried, and has shown that no etcd is there for us."""
     return len(tried) == endpoints and all(t.against is Against.ADDRESS for t in tried.values())
 
 
-def refusal(tried: Mapping[int, Trouble], endpoints: int) -> int | None:
+def refusal(tried: Mapping[int, EtcdTrouble], endpoints: int) -> int | None:
     """The endpoint whose refusal more attempts will not mend, once each of them was tried."""
     if len(tried) < endpoints:
         return None

@@ -27,7 +27,7 @@ NUMBERS_MAX = (1 << 31) - 1
 _OPEN = "/proc/self/fd"
 
 
-class Place(Enum):
+class DescriptorUse(Enum):
     """Whom a node's new descriptor is for."""
 
     FREE = "anybody"
@@ -71,12 +71,12 @@ def used() -> str:
     return f"{taken} of {limit}"
 
 
-def place(descriptor: int) -> Place:
+def place(descriptor: int) -> DescriptorUse:
     """Whom a descriptor is for that was opened just now: the kernel gives the lowest free one."""
     limit, reserve = _limit_and_reserve()
     if descriptor < limit - reserve:
-        return Place.FREE
-    return Place.NODES if descriptor < limit - reserve // 2 else Place.OWN
+        return DescriptorUse.FREE
+    return DescriptorUse.NODES if descriptor < limit - reserve // 2 else DescriptorUse.OWN
 
 
 def _limit_and_reserve() -> tuple[int, int]:

@@ -81,7 +81,7 @@ class _Socket(zmq.Socket[bytes]):
         super().close(linger)
 
 
-class Context(zmq.Context[zmq.Socket[bytes]]):
+class ZmqContext(zmq.Context[zmq.Socket[bytes]]):
     """A context that may be dropped while sockets are open, also in one reference cycle with them.
 
     That of ``zmq`` waits then for sockets that it does not know any more. Raises TooManyOpenFiles

@@ -35,7 +35,7 @@ class File(Protocol):
     def path(self) -> Path | str: ...
 
 
-class Memory(File, Protocol):
+class MappedFile(File, Protocol):
     """A file that is mapped as well. ``closed``: it is to be left alone."""
 
     address: int
@@ -54,7 +54,7 @@ class Listening(Protocol):
 
 _sockets: WeakSet[socket.socket] = WeakSet()
 _files: WeakSet[File] = WeakSet()
-_memory: WeakSet[Memory] = WeakSet()
+_memory: WeakSet[MappedFile] = WeakSet()
 _listening: WeakSet[Listening] = WeakSet()
 
 leave_socket = _sockets.add

@@ -27,7 +27,7 @@ LOOKING_S = 0.5
 """Who looks whether a cluster runs holds its lock for a moment: so long the lock is tried for."""
 
 
-class Process(msgspec.Struct, frozen=True):
+class ProcessIdentity(msgspec.Struct, frozen=True):
     """A process, and when it started (clock ticks since boot), since process ids come again."""
 
     name: str
@@ -40,13 +40,13 @@ class Process(msgspec.Struct, frozen=True):
         return start_time(self.pid) == self.started
 
 
-class State(msgspec.Struct, frozen=True):
+class LocalState(msgspec.Struct, frozen=True):
     """The content of ``state.json``."""
 
     cluster: str
     pid: int
     endpoints: tuple[str, ...]
-    processes: tuple[Process, ...] = ()
+    processes: tuple[ProcessIdentity, ...] = ()
     ready: bool = False
 
 
@@ -102,19 +102,19 @@ class Lock:
         self._file.close()
 
 
-def read(cluster: str) -> State | None:
+def read(cluster: str) -> LocalState | None:
     """What was written last, whether or not it runs; None if there is nothing readable."""
     return _read(directory(cluster))
 
 
-def _read(path: Path) -> State | None:
+def _read(path: Path) -> LocalState | None:
     try:
-        return msgspec.json.decode((path / "state.json").read_bytes(), type=State)
+        return msgspec.json.decode((path / "state.json").read_bytes(), type=LocalState)
     except (OSError, msgspec.DecodeError):
         return None
 
 
-def write(state: State) -> None:
+def write(state: LocalState) -> None:
     """Replace the file as a whole."""
     path = directory(state.cluster) / "state.json"
     fresh = path.with_suffix(".new")
@@ -126,7 +126,7 @@ def remove(cluster: str) -> None:
     (directory(cluster) / "state.json").unlink(missing_ok=True)
 
 
-def running(cluster: str) -> State | None:
+def running(cluster: str) -> LocalState | None:
     """The state of a cluster that runs here now."""
     path = directory(cluster)
     return _read(path) if _held(path / "lock") else None
@@ -168,7 +168,7 @@ def _locked(file: IO[bytes], how: int) -> bool:
     return True
 
 
-def left_behind(cluster: str) -> list[Process]:
+def left_behind(cluster: str) -> list[ProcessIdentity]:
     """Processes that live although the one that ran them was killed."""
     state = read(cluster)
     return [p for p in state.processes if p.alive] if state else []

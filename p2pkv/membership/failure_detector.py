@@ -15,8 +15,8 @@ from typing import Protocol
 
 from p2pkv import clock
 from p2pkv.membership import messages
-from p2pkv.membership.members import Alive, Dead, Entry, Event
-from p2pkv.membership.messages import Digest, Status
+from p2pkv.membership.members import Alive, Dead, Event, MemberEntry
+from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.swim import Action, Send, Swim
 from p2pkv.types import Member
 
@@ -30,7 +30,7 @@ ROUNDING_S = 0.001
 Subscriber = Callable[[Event], object]
 
 
-class Sender(Protocol):
+class PacketSender(Protocol):
     """What packets go out by (``datagrams.Gossip``)."""
 
     def add(self, member: Member, endpoint: str) -> None: ...
@@ -47,7 +47,7 @@ class FailureDetector:
     def __init__(
         self,
         swim: Swim,
-        sender: Sender,
+        sender: PacketSender,
         digest: Callable[[], Digest],
         refuses: Callable[[Member], bool] = lambda _: False,
     ) -> None:
@@ -66,11 +66,11 @@ class FailureDetector:
     def swim(self) -> Swim:
         return self._swim
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[MemberEntry]:
         """The other members, those that died or left lately among them."""
         return self._swim.entries()
 
-    def status(self, member: Member) -> Status | None:
+    def status(self, member: Member) -> MemberStatus | None:
         """What is believed of a member; None: nothing is known of it."""
         return self._swim.status(member)
 

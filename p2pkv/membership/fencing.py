@@ -100,7 +100,7 @@ _TIME_MAX = (1 << 63) - 1
 _Time = Annotated[int, Limit(ge=0, le=_TIME_MAX)]
 
 
-class Report(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class MemberReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """What the sender of a heartbeat knows of another member."""
 
     member: Member
@@ -123,7 +123,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """On the sender's clock; rises with each heartbeat."""
     revision: _Time
     """etcd's revision of the set of registered members that the sender counts majorities in."""
-    reports: Annotated[tuple[Report, ...], Limit(max_length=MEMBERS_MAX + 1)]
+    reports: Annotated[tuple[MemberReport, ...], Limit(max_length=MEMBERS_MAX + 1)]
     """The first is about the sender itself."""
     asks: bool = False
     """Whether an answer is wanted."""
@@ -352,9 +352,9 @@ class Fencing:
         revision = self.told_revision(now)
         return Heartbeat(self.me, self._sent_ns, revision, (own, *others), asks)
 
-    def _report(self, member: Member, name: int, at_ns: int, heard_sent_ns: int) -> Report:
+    def _report(self, member: Member, name: int, at_ns: int, heard_sent_ns: int) -> MemberReport:
         age_ms = max(0, self._sent_ns - at_ns) // MILLISECOND_NS if name else 0
-        return Report(member, name, min(age_ms, _TIME_MAX), heard_sent_ns)
+        return MemberReport(member, name, min(age_ms, _TIME_MAX), heard_sent_ns)
 
     def heard(self, heartbeat: Heartbeat, now: int) -> bool:
         """Take in a heartbeat. False: ignored, since its sender is unknown or it was overtaken."""
@@ -378,10 +378,10 @@ class Fencing:
         self._renew(now)
         return True
 
-    def _is_recent(self, report: Report) -> bool:
+    def _is_recent(self, report: MemberReport) -> bool:
         return report.contact_age_ms * MILLISECOND_NS < self._recent_ns
 
-    def _answered(self, peer: _Peer, report: Report, now: int) -> None:
+    def _answered(self, peer: _Peer, report: MemberReport, now: int) -> None:
         """What a peer had from us when it sent this: of our heartbeats, and of our contacts."""
         if report.heard_sent_ns <= self._sent_ns:
             peer.echo_ns = max(peer.echo_ns, report.heard_sent_ns)
@@ -391,7 +391,7 @@ class Fencing:
             until = report.contact_name + int(_MARGIN * self._recent_ns)
             peer.informed_until_ns = max(peer.informed_until_ns, until)
 
-    def _told(self, report: Report, now: int) -> None:
+    def _told(self, report: MemberReport, now: int) -> None:
         """Keep the newest contact of each member; of two ages of it the greater."""
         peer = self._peers.get(report.member.node)
         if peer is None or peer.boot != report.member.boot:

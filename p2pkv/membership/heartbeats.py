@@ -9,7 +9,7 @@ from p2pkv import clock
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing, decode, encode
 from p2pkv.membership.rhythm import Rhythm
-from p2pkv.transport.datagrams import Gossip
+from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member, Revision
 
 
@@ -25,7 +25,7 @@ class Heartbeats:
         contact_ns: Callable[[], int],
         fencing: Fencing,
         detector: FailureDetector,
-        gossip: Gossip,
+        gossip: GossipSocket,
         every_s: float,
         is_newest: Callable[[Member], bool],
     ) -> None:

@@ -14,7 +14,7 @@ import msgspec
 from p2pkv.clock import seconds
 from p2pkv.config import SwimConfig
 from p2pkv.membership.dissemination import Rumors
-from p2pkv.membership.messages import INCARNATION_MAX, MEMBERS_MAX, Digest, Rumor, Status
+from p2pkv.membership.messages import INCARNATION_MAX, MEMBERS_MAX, Digest, MemberStatus, Rumor
 from p2pkv.membership.suspicion import Suspicion, shortest_ns
 from p2pkv.types import BootId, Member, NodeId
 
@@ -44,21 +44,21 @@ class Left(msgspec.Struct, frozen=True):
 
 
 Event = Alive | Suspect | Dead | Left
-_EVENTS: dict[Status, type[Event]] = {
-    Status.ALIVE: Alive,
-    Status.SUSPECT: Suspect,
-    Status.DEAD: Dead,
-    Status.LEFT: Left,
+_EVENTS: dict[MemberStatus, type[Event]] = {
+    MemberStatus.ALIVE: Alive,
+    MemberStatus.SUSPECT: Suspect,
+    MemberStatus.DEAD: Dead,
+    MemberStatus.LEFT: Left,
 }
 
-PRESENT = (Status.ALIVE, Status.SUSPECT)
+PRESENT = (MemberStatus.ALIVE, MemberStatus.SUSPECT)
 
 LEAP_MAX = 1 << 20
 """A member raises its incarnation by one at a time. Nobody is believed who names one that is higher
 than the last known by more than this: else no room would be left to refute it."""
 
 
-class Entry:
+class MemberEntry:
     """What is believed of one member. Times are this node's monotonic nanoseconds."""
 
     __slots__ = (
@@ -100,7 +100,7 @@ class Roster:
         self.me = me
         self.rumors = Rumors()
         self.events: list[Event] = []
-        self.entries: dict[NodeId, Entry] = {}
+        self.entries: dict[NodeId, MemberEntry] = {}
         self.suspicions: dict[NodeId, Suspicion] = {}
         """Of those that are suspected."""
         self.present = 0
@@ -116,7 +116,7 @@ class Roster:
         """Members that are present, this one included."""
         return self.present + 1
 
-    def find(self, member: Member) -> Entry | None:
+    def find(self, member: Member) -> MemberEntry | None:
         entry = self.entries.get(member.node)
         return entry if entry is not None and entry.member == member else None
 
@@ -128,7 +128,7 @@ class Roster:
         for member, address in addresses.items():
             entry = self.entries.get(member.node)
             if entry is None or entry.member.boot < member.boot:
-                self.hear(Rumor(member, Status.ALIVE, 0, address), now)
+                self.hear(Rumor(member, MemberStatus.ALIVE, 0, address), now)
 
     def is_registered(self, member: Member) -> bool:
         return self._registered.get(member.node) == member.boot
@@ -151,7 +151,7 @@ class Roster:
             return rumor.incarnation <= LEAP_MAX and self._meet(entry, rumor, now)
         if entry.member != rumor.member or rumor.incarnation > entry.incarnation + LEAP_MAX:
             return False
-        if rumor.status == entry.status == Status.SUSPECT:
+        if rumor.status == entry.status == MemberStatus.SUSPECT:
             return self._suspect_again(entry, rumor, now)
         if not self._is_news(entry, rumor):
             return False
@@ -160,7 +160,7 @@ class Roster:
         self._change(entry, rumor.status, rumor.by, now)
         return True
 
-    def hear_itself(self, entry: Entry, incarnation: int, now: int) -> None:
+    def hear_itself(self, entry: MemberEntry, incarnation: int, now: int) -> None:
         """A member sent something, and named its incarnation.
 
         With a higher one it refutes whatever is believed of it, also that it has left: who leaves
@@ -169,36 +169,38 @@ class Roster:
         if incarnation <= entry.incarnation:
             return
         near = min(incarnation, entry.incarnation + LEAP_MAX)
-        if near == incarnation or entry.status != Status.ALIVE:
+        if near == incarnation or entry.status != MemberStatus.ALIVE:
             entry.incarnation = near
-            self._change(entry, Status.ALIVE, NodeId(""), now)
+            self._change(entry, MemberStatus.ALIVE, NodeId(""), now)
 
     @staticmethod
-    def _is_news(entry: Entry, rumor: Rumor) -> bool:
+    def _is_news(entry: MemberEntry, rumor: Rumor) -> bool:
         """Of one incarnation the worse rumor counts; only a higher one makes alive again."""
-        if rumor.status == Status.ALIVE:
-            return rumor.incarnation > entry.incarnation and entry.status != Status.LEFT
+        if rumor.status == MemberStatus.ALIVE:
+            return rumor.incarnation > entry.incarnation and entry.status != MemberStatus.LEFT
         return rumor.incarnation >= entry.incarnation and rumor.status > entry.status
 
-    def _meet(self, former: Entry | None, rumor: Rumor, now: int) -> bool:
-        if former is None and (rumor.status > Status.SUSPECT or len(self.entries) >= MEMBERS_MAX):
+    def _meet(self, former: MemberEntry | None, rumor: Rumor, now: int) -> bool:
+        if former is None and (
+            rumor.status > MemberStatus.SUSPECT or len(self.entries) >= MEMBERS_MAX
+        ):
             return False
         if former is not None and former.status in PRESENT:
-            self._change(former, Status.DEAD, NodeId(""), now)
-        entry = self.entries[rumor.member.node] = Entry(rumor, now)
-        entry.status = Status.ALIVE
+            self._change(former, MemberStatus.DEAD, NodeId(""), now)
+        entry = self.entries[rumor.member.node] = MemberEntry(rumor, now)
+        entry.status = MemberStatus.ALIVE
         self.present += 1
         self.events.append(Alive(entry.member))
         self.rumors.put(entry.rumor())
-        if rumor.status != Status.ALIVE:
+        if rumor.status != MemberStatus.ALIVE:
             self._change(entry, rumor.status, rumor.by, now)
         return True
 
-    def _suspect_again(self, entry: Entry, rumor: Rumor, now: int) -> bool:
+    def _suspect_again(self, entry: MemberEntry, rumor: Rumor, now: int) -> bool:
         """Somebody else suspects it too, which shortens its time; or it refuted in between."""
         if rumor.incarnation > entry.incarnation:
             entry.incarnation = rumor.incarnation
-            self._change(entry, Status.SUSPECT, rumor.by, now)
+            self._change(entry, MemberStatus.SUSPECT, rumor.by, now)
             return True
         suspicion = self.suspicions[entry.member.node]
         if rumor.incarnation < entry.incarnation or not suspicion.confirm(rumor.by):
@@ -207,13 +209,13 @@ class Roster:
         self.rumors.put(entry.rumor())
         return True
 
-    def _change(self, entry: Entry, status: Status, by: NodeId, now: int) -> None:
+    def _change(self, entry: MemberEntry, status: MemberStatus, by: NodeId, now: int) -> None:
         if entry.status != status:
             self.present += (status in PRESENT) - (entry.status in PRESENT)
             entry.status, entry.since_ns = status, now
             self.events.append(_EVENTS[status](entry.member))
         self.suspicions.pop(entry.member.node, None)
-        if status == Status.SUSPECT:
+        if status == MemberStatus.SUSPECT:
             self.suspicions[entry.member.node] = self._suspicion(by, now)
         entry.by = by
         self.rumors.put(entry.rumor())
@@ -224,24 +226,24 @@ class Roster:
 
     # -- what follows from this node's own experience
 
-    def suspect(self, entry: Entry, now: int) -> None:
+    def suspect(self, entry: MemberEntry, now: int) -> None:
         """It did not answer this node, or its connection broke."""
         accusation = Rumor(
-            entry.member, Status.SUSPECT, entry.incarnation, entry.address, self.me.node
+            entry.member, MemberStatus.SUSPECT, entry.incarnation, entry.address, self.me.node
         )
         self.hear(accusation, now)
 
     def declare_dead(self, now: int) -> None:
         """Those that had their time to refute are dead."""
         for node in [n for n, suspicion in self.suspicions.items() if suspicion.ends_ns <= now]:
-            self._change(self.entries[node], Status.DEAD, NodeId(""), now)
+            self._change(self.entries[node], MemberStatus.DEAD, NodeId(""), now)
 
     def excuse(self, by_ns: int) -> None:
         """This node was away for so long: nobody's time to refute went by."""
         for suspicion in self.suspicions.values():
             suspicion.extend(by_ns)
 
-    def to_be_called(self, now: int, again_after_ns: int) -> list[Entry]:
+    def to_be_called(self, now: int, again_after_ns: int) -> list[MemberEntry]:
         """Suspects that had half of their time: told once more, they may still refute."""
         due = [node for node, suspicion in self.suspicions.items() if suspicion.call_ns <= now]
         for node in due:
@@ -259,7 +261,7 @@ class Roster:
         if entry is not None and (itself or digest.serial > entry.digest.serial):
             entry.digest = digest
 
-    def those(self, statuses: Iterable[Status]) -> list[Entry]:
+    def those(self, statuses: Iterable[MemberStatus]) -> list[MemberEntry]:
         wanted = set(statuses)
         return [entry for entry in self.entries.values() if entry.status in wanted]
 
@@ -268,6 +270,6 @@ def refuted(rumor: Rumor, incarnation: int) -> int | None:
     """The incarnation that refutes a rumor about oneself; None: there is nothing to refute."""
     if rumor.incarnation < incarnation or rumor.incarnation == INCARNATION_MAX:
         return None
-    if rumor.status == Status.ALIVE and rumor.incarnation == incarnation:
+    if rumor.status == MemberStatus.ALIVE and rumor.incarnation == incarnation:
         return None
     return rumor.incarnation + 1

@@ -30,7 +30,7 @@ _Address = Annotated[str, Limit(max_length=256)]
 _node_id = re.compile(r"[A-Za-z0-9._-]{1,64}").fullmatch
 
 
-class Status(IntEnum):
+class MemberStatus(IntEnum):
     """What is believed of a member. Of two rumors of one incarnation the greater one counts."""
 
     ALIVE = 0
@@ -64,7 +64,7 @@ class Rumor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     """That a member has a status."""
 
     member: Member
-    status: Status
+    status: MemberStatus
     incarnation: _Incarnation
     """Raised by the member itself, to refute. A rumor of a lower one is outdated."""
     address: _Address = ""
@@ -118,7 +118,7 @@ class Gossip(Packet, frozen=True, tag="gossip"):
     """Nothing but rumors."""
 
 
-class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class MemberState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """All that is known of one member."""
 
     rumor: Rumor
@@ -128,7 +128,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 class Sync(Packet, frozen=True, tag="sync"):
     """All states that the sender knows (push); the answer has the other's (pull)."""
 
-    states: Annotated[tuple[State, ...], Limit(max_length=MEMBERS_MAX)]
+    states: Annotated[tuple[MemberState, ...], Limit(max_length=MEMBERS_MAX)]
     answer: bool
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from random import Random
 
-from p2pkv.membership.members import PRESENT, Entry, Roster
+from p2pkv.membership.members import PRESENT, MemberEntry, Roster
 from p2pkv.types import Member
 
 RELAYS_MAX = 256
 """Probes for others that one node has under way; more requests are not answered."""
 
 
-class Probe:
+class PendingPing:
     """A ping that waits for its answer."""
 
     __slots__ = ("asked", "began_ns", "ends_ns", "indirect_ns", "nacks", "target")
@@ -55,10 +55,10 @@ class Probing:
         self._rng = rng
         self._round: list[Member] = []
         self._seq = 0
-        self.probes: dict[int, Probe] = {}
+        self.probes: dict[int, PendingPing] = {}
         self.relays: dict[int, Relay] = {}
 
-    def next_target(self) -> Entry | None:
+    def next_target(self) -> MemberEntry | None:
         """The next member to probe; None: nobody is there."""
         for _ in range(2):
             while self._round:
@@ -69,7 +69,7 @@ class Probing:
             self._rng.shuffle(self._round)
         return None
 
-    def begin(self, probe: Probe) -> int:
+    def begin(self, probe: PendingPing) -> int:
         self._seq += 1
         self.probes[self._seq] = probe
         return self._seq
@@ -90,7 +90,7 @@ class Probing:
         self.probes.clear()
         self.relays.clear()
 
-    def due(self, now: int) -> tuple[list[tuple[int, Probe]], list[tuple[int, Relay]]]:
+    def due(self, now: int) -> tuple[list[tuple[int, PendingPing]], list[tuple[int, Relay]]]:
         probes = [(seq, probe) for seq, probe in self.probes.items() if probe.due_ns <= now]
         relays = [(seq, relay) for seq, relay in self.relays.items() if relay.ends_ns <= now]
         return probes, relays

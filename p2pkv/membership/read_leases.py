@@ -33,7 +33,7 @@ def grace_ns(lease_ns: int) -> int:
     return int(lease_ns * (1 + RATE_ERROR) / (1 - RATE_ERROR)) + 1
 
 
-class Held:
+class HeldLease:
     """What one peer has granted us."""
 
     __slots__ = ("claims", "refused", "sent", "until_ns")
@@ -46,7 +46,7 @@ class Held:
         """Claims of the beacons without an answer, by their ``sent_ns``."""
 
 
-class Given:
+class GrantedLease:
     """What we have granted one peer."""
 
     __slots__ = ("claims", "granted_ns")
@@ -56,14 +56,14 @@ class Given:
         self.granted_ns = _NEVER
 
 
-class Leases:
+class ReadLeases:
     """The grants of one node, those it holds and those it gave."""
 
     def __init__(self, lease_ns: int) -> None:
         self.lease_ns = lease_ns
         self.grace_ns = grace_ns(lease_ns)
-        self._held: dict[Member, Held] = {}
-        self._given: dict[Member, Given] = {}
+        self._held: dict[Member, HeldLease] = {}
+        self._given: dict[Member, GrantedLease] = {}
         self._lapsing: dict[int, int] = {}
         """By bucket, when something was last granted that its grantee no longer claims."""
 
@@ -71,7 +71,7 @@ class Leases:
 
     def beacon(self, to: Member, claims: Mapping[int, int], now: int) -> Beacon:
         """A beacon that claims these buckets; ``claims`` must not change afterwards."""
-        held = self._held.get(to) or self._held.setdefault(to, Held())
+        held = self._held.get(to) or self._held.setdefault(to, HeldLease())
         while now in held.sent:
             now -= 1  # on a coarse clock; to count from a little earlier is safe
         held.sent[now] = claims
@@ -128,7 +128,7 @@ class Leases:
     ) -> Grant:
         """Grant what ``accept(bucket, epoch)`` agrees to."""
         refused = [b for b, epoch in beacon.claims.items() if not accept(b, epoch)]
-        given = self._given.setdefault(sender, Given())
+        given = self._given.setdefault(sender, GrantedLease())
         if given.claims.keys() != beacon.claims.keys() or refused:
             self._note(given.claims, given.granted_ns)
         barred = set(refused)

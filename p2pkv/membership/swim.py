@@ -31,22 +31,22 @@ import msgspec
 
 from p2pkv.clock import seconds
 from p2pkv.config import SwimConfig
-from p2pkv.membership.members import PRESENT, Entry, Event, Roster, refuted
+from p2pkv.membership.members import PRESENT, Event, MemberEntry, Roster, refuted
 from p2pkv.membership.messages import (
     RUMORS_MAX,
     Ack,
     AnyPacket,
     Digest,
     Gossip,
+    MemberState,
+    MemberStatus,
     Nack,
     Ping,
     PingRequest,
     Rumor,
-    State,
-    Status,
     Sync,
 )
-from p2pkv.membership.probing import Probe, Probing, Relay
+from p2pkv.membership.probing import PendingPing, Probing, Relay
 from p2pkv.membership.suspicion import Awareness, retransmits
 from p2pkv.types import Member
 
@@ -112,21 +112,21 @@ class Swim:
         self._gossip_at_ns = now
         self._sync_at_ns = now
         self._probes_begun = 0
-        self._roster.rumors.put(self._own(Status.ALIVE))
+        self._roster.rumors.put(self._own(MemberStatus.ALIVE))
         self.due_ns = now
         """When ``tick`` is to be called next."""
         self._ticked = False
 
     # -- what is known
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[MemberEntry]:
         """All other members that are known, those that died or left lately among them."""
         return list(self._roster.entries.values())
 
-    def status(self, member: Member) -> Status | None:
+    def status(self, member: Member) -> MemberStatus | None:
         """What is believed of a member; None: nothing is known of it."""
         if member == self.me:
-            return Status.LEFT if self.left else Status.ALIVE
+            return MemberStatus.LEFT if self.left else MemberStatus.ALIVE
         entry = self._roster.find(member)
         return entry.status if entry is not None else None
 
@@ -159,7 +159,7 @@ class Swim:
         sender = self._roster.find(packet.sender)
         if sender is not None:
             self._roster.hear_itself(sender, packet.incarnation, now)
-            if sender.status != Status.LEFT:
+            if sender.status != MemberStatus.LEFT:
                 self._hear_from(sender, packet, now)
             else:  # its last packets; or it has not left, and is told what is said of it
                 self._send(sender, Gossip(*self._header(sender)))
@@ -200,9 +200,9 @@ class Swim:
     def leave(self, now: int) -> list[Action]:
         """Say good-bye, once in a life to everybody, for the connections that will close now."""
         self._catch_up(now)
-        self._roster.rumors.put(self._own(Status.LEFT))
+        self._roster.rumors.put(self._own(MemberStatus.LEFT))
         for entry in self._roster.those(PRESENT):
-            self._send(entry, Gossip(*self._header(entry, first=self._own(Status.LEFT))))
+            self._send(entry, Gossip(*self._header(entry, first=self._own(MemberStatus.LEFT))))
         self._probing.abandon()
         self.left = True
         return self._taken(now)
@@ -238,21 +238,21 @@ class Swim:
 
     # -- packets
 
-    def _own(self, status: Status) -> Rumor:
+    def _own(self, status: MemberStatus) -> Rumor:
         return Rumor(self.me, status, self._incarnation, self._address)
 
     def _header(
-        self, to: Entry, first: Rumor | None = None
+        self, to: MemberEntry, first: Rumor | None = None
     ) -> tuple[Member, int, Digest, tuple[Rumor, ...]]:
         """The fields that all packets have. Who is suspected is told so, that it may refute."""
-        if first is None and to.status != Status.ALIVE:
+        if first is None and to.status != MemberStatus.ALIVE:
             first = to.rumor()
         limit = retransmits(self._config.retransmit_mult, self._roster.size)
         rumors = self._roster.rumors.take(RUMORS_MAX - 1, limit)
         told = (first, *rumors) if first is not None else tuple(rumors)
         return self.me, self._incarnation, self.digest, told
 
-    def _send(self, to: Entry, packet: AnyPacket) -> None:
+    def _send(self, to: MemberEntry, packet: AnyPacket) -> None:
         self.sent_total += 1
         self._actions.append(Send(to.member, packet))
 
@@ -266,9 +266,9 @@ class Swim:
                 self._incarnation = incarnation
                 self.refuted_total += 1
                 self._awareness.worse()
-                self._roster.rumors.put(self._own(Status.ALIVE))
+                self._roster.rumors.put(self._own(MemberStatus.ALIVE))
 
-    def _hear_from(self, sender: Entry, packet: AnyPacket, now: int) -> None:
+    def _hear_from(self, sender: MemberEntry, packet: AnyPacket, now: int) -> None:
         self._roster.believe(sender.member, packet.digest, itself=True)
         match packet:
             case Ping():
@@ -299,18 +299,20 @@ class Swim:
     def _call_back(self) -> None:
         """Ping one that is taken for dead, in case a partition is over."""
         dead = [
-            e for e in self._roster.those([Status.DEAD]) if self._roster.is_registered(e.member)
+            e
+            for e in self._roster.those([MemberStatus.DEAD])
+            if self._roster.is_registered(e.member)
         ]
         if dead:
             self._call(self._rng.choice(dead))
 
-    def _call(self, entry: Entry) -> None:
+    def _call(self, entry: MemberEntry) -> None:
         """A ping that tells a suspect, or one taken for dead, so. No probe waits for it."""
         self._send(entry, Ping(*self._header(entry), 0, entry.member))
 
-    def _probe(self, entry: Entry, now: int, indirect_after_ns: int) -> None:
+    def _probe(self, entry: MemberEntry, now: int, indirect_after_ns: int) -> None:
         ends_ns = now + self._awareness.scale(self._interval_ns)
-        probe = Probe(entry.member, now + indirect_after_ns, ends_ns, now)
+        probe = PendingPing(entry.member, now + indirect_after_ns, ends_ns, now)
         seq = self._probing.begin(probe)
         self._send(entry, Ping(*self._header(entry), seq, entry.member))
         if not indirect_after_ns:
@@ -334,30 +336,30 @@ class Swim:
             if asker is not None:
                 self._send(asker, Nack(*self._header(asker), relay.seq))
 
-    def _ask_others(self, seq: int, probe: Probe, entry: Entry) -> None:
+    def _ask_others(self, seq: int, probe: PendingPing, entry: MemberEntry) -> None:
         probe.indirect_ns = None
-        others = [e for e in self._roster.those([Status.ALIVE]) if e is not entry]
+        others = [e for e in self._roster.those([MemberStatus.ALIVE]) if e is not entry]
         helpers = self._rng.sample(others, min(self._config.indirect_probes, len(others)))
         probe.asked = len(helpers)
-        accusation = entry.rumor() if entry.status == Status.SUSPECT else None
+        accusation = entry.rumor() if entry.status == MemberStatus.SUSPECT else None
         for helper in helpers:
             header = self._header(helper, first=accusation)
             self._send(helper, PingRequest(*header, seq, entry.member))
 
-    def _fail(self, seq: int, probe: Probe, entry: Entry, now: int) -> None:
+    def _fail(self, seq: int, probe: PendingPing, entry: MemberEntry, now: int) -> None:
         """Nobody had an answer. If helpers kept silent too, this node doubts itself."""
         del self._probing.probes[seq]
         entry.note_round_trip(now - probe.began_ns)
         self._awareness.worse(probe.asked - probe.nacks if probe.asked else 1)
         self._roster.suspect(entry, now)
 
-    def _pinged(self, sender: Entry, ping: Ping) -> None:
+    def _pinged(self, sender: MemberEntry, ping: Ping) -> None:
         if ping.target == self.me:
             self._send(sender, Ack(*self._header(sender), ping.seq))
         elif ping.target.node == self.me.node:
-            self._send(sender, Gossip(*self._header(sender, first=self._own(Status.ALIVE))))
+            self._send(sender, Gossip(*self._header(sender, first=self._own(MemberStatus.ALIVE))))
 
-    def _asked(self, asker: Entry, request: PingRequest, now: int) -> None:
+    def _asked(self, asker: MemberEntry, request: PingRequest, now: int) -> None:
         target = self._roster.find(request.target)
         if target is None:
             return
@@ -371,7 +373,9 @@ class Swim:
         asker = self._roster.find(relay.asker) if relay is not None else None
         if relay is not None and asker is not None:
             alive = self._roster.find(ack.sender)
-            first = alive.rumor() if alive is not None and alive.status == Status.ALIVE else None
+            first = (
+                alive.rumor() if alive is not None and alive.status == MemberStatus.ALIVE else None
+            )
             self._send(asker, Ack(*self._header(asker, first), relay.seq))
         if probe := self._probing.probes.pop(ack.seq, None):
             self._awareness.better()
@@ -387,7 +391,7 @@ class Swim:
 
     def _gossip(self, now: int) -> None:
         self._gossip_at_ns = now + self._gossip_ns
-        there = self._roster.those((*PRESENT, Status.DEAD))
+        there = self._roster.those((*PRESENT, MemberStatus.DEAD))
         for entry in self._rng.sample(there, min(self._config.gossip_nodes, len(there))):
             header = self._header(entry)
             if header[3]:
@@ -398,23 +402,25 @@ class Swim:
         if self._roster.size > SCALE_FROM:
             interval_ns *= 1 + ceil(log2(self._roster.size / SCALE_FROM))
         self._sync_at_ns = now + round(interval_ns * self._rng.uniform(0.8, 1.2))
-        there = self._roster.those([Status.ALIVE])
+        there = self._roster.those([MemberStatus.ALIVE])
         if there:
             entry = self._rng.choice(there)
             self._send(entry, Sync(*self._header(entry), self._states(), answer=False))
 
-    def _states(self) -> tuple[State, ...]:
-        own = State(self._own(Status.ALIVE), self.digest)
+    def _states(self) -> tuple[MemberState, ...]:
+        own = MemberState(self._own(MemberStatus.ALIVE), self.digest)
         others = list(self._roster.entries.values())
-        return (own, *(State(e.rumor(), e.digest) for e in others))
+        return (own, *(MemberState(e.rumor(), e.digest) for e in others))
 
-    def _merge(self, sender: Entry, sync: Sync, now: int) -> None:
+    def _merge(self, sender: MemberEntry, sync: Sync, now: int) -> None:
         """Who is dead for the other is a suspect here: it may have refuted meanwhile."""
         for state in sync.states:
             rumor = state.rumor
             # As a suspect, one that we have forgotten would be met anew, and go round for ever.
-            if rumor.status == Status.DEAD and rumor.member.node in self._roster.entries:
-                rumor = msgspec.structs.replace(rumor, status=Status.SUSPECT, by=sender.member.node)
+            if rumor.status == MemberStatus.DEAD and rumor.member.node in self._roster.entries:
+                rumor = msgspec.structs.replace(
+                    rumor, status=MemberStatus.SUSPECT, by=sender.member.node
+                )
             self._hear(rumor, now)
             self._roster.believe(rumor.member, state.digest)
         if not sync.answer:

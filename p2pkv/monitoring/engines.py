@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.monitoring.reports import Engine
+from p2pkv.monitoring.reports import EngineUsage
 from p2pkv.protocol.wire import USAGE, Usage
 
 SHOWN_MAX, KEPT_MAX = 50, 500
@@ -15,7 +15,7 @@ HALF_LIFE_NS = 600 * SECOND_NS
 
 class Engines:
     def __init__(self) -> None:
-        self._engines: dict[str, Engine] = {}
+        self._engines: dict[str, EngineUsage] = {}
         self._activity: dict[str, tuple[float, int]] = {}
 
     def take(self, usage: Usage, now: int) -> None:
@@ -26,7 +26,7 @@ class Engines:
         _add(self._engines, usage)
         self._activity[name] = self._weight(name, now) + _keys(usage.counts), now
 
-    def busiest(self, now: int) -> list[Engine]:
+    def busiest(self, now: int) -> list[EngineUsage]:
         names = sorted(self._engines, key=lambda name: -self._weight(name, now))
         return [self._engines[name] for name in names[:SHOWN_MAX]]
 
@@ -35,20 +35,20 @@ class Engines:
         return float(weight * 0.5 ** ((now - then) / HALF_LIFE_NS))
 
 
-def merged(engines: Iterable[Engine]) -> list[Engine]:
+def merged(engines: Iterable[EngineUsage]) -> list[EngineUsage]:
     """The sums of what several nodes were told, the largest first."""
-    sums: dict[str, Engine] = {}
+    sums: dict[str, EngineUsage] = {}
     for engine in engines:
         _add(sums, engine)
     return sorted(sums.values(), key=lambda engine: -_keys(engine.counts))[:SHOWN_MAX]
 
 
-def _add(sums: dict[str, Engine], more: Engine | Usage) -> None:
+def _add(sums: dict[str, EngineUsage], more: EngineUsage | Usage) -> None:
     before = sums[more.fingerprint].counts if more.fingerprint in sums else {}
     counts = {name: before.get(name, 0) + more.counts.get(name, 0) for name in USAGE}
     # As a counter wraps: no message holds more.
     counts = {name: count % (1 << 63) for name, count in counts.items()}
-    sums[more.fingerprint] = Engine(more.fingerprint, more.model, counts)
+    sums[more.fingerprint] = EngineUsage(more.fingerprint, more.model, counts)
 
 
 def _keys(counts: Mapping[str, int]) -> int:

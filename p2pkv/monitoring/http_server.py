@@ -33,14 +33,14 @@ DEADLINE_S = 5.0
 HEAD_BYTES_MAX = 32 << 10
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     body: bytes
     content_type: str = "text/plain; charset=utf-8"
     headers: tuple[tuple[str, str], ...] = ()
 
 
-Respond = Callable[[str, bytes, str], Answer]
+Respond = Callable[[str, bytes, str], HttpResponse]
 """Is given a GET's path, Authorization header and peer, on the connection's thread."""
 
 
@@ -137,7 +137,7 @@ class _Connection:
                     return
                 self._http.start_next_cycle()
         except h11.RemoteProtocolError as e:
-            self._send(Answer(e.error_status_hint, b""), with_body=False)
+            self._send(HttpResponse(e.error_status_hint, b""), with_body=False)
 
     def _receive(self) -> object:
         deadline = time.monotonic() + self._deadline_s
@@ -146,7 +146,7 @@ class _Connection:
             self._http.receive_data(self._sock.recv(HEAD_BYTES_MAX))
         return event
 
-    def _send(self, answer: Answer, with_body: bool) -> None:
+    def _send(self, answer: HttpResponse, with_body: bool) -> None:
         headers = [
             ("Content-Type", answer.content_type),
             ("Content-Length", str(len(answer.body))),
@@ -161,12 +161,12 @@ class _Connection:
         self._sock.sendall(b"".join(self._http.send(event) or b"" for event in events))
 
 
-def _answer(request: h11.Request, peer: str, respond: Respond) -> Answer:
+def _answer(request: h11.Request, peer: str, respond: Respond) -> HttpResponse:
     if request.method not in (b"GET", b"HEAD"):
-        return Answer(405, b"only GET and HEAD\n", headers=(("Allow", "GET, HEAD"),))
+        return HttpResponse(405, b"only GET and HEAD\n", headers=(("Allow", "GET, HEAD"),))
     path = request.target.partition(b"?")[0].decode("latin-1")
     try:
         return respond(path, dict(request.headers).get(b"authorization", b""), peer)
     except Exception:
         log.exception("GET %r failed", path)
-        return Answer(500, b"that failed; the node's log says why\n")
+        return HttpResponse(500, b"that failed; the node's log says why\n")

@@ -21,7 +21,7 @@ from p2pkv.monitoring.event_log import EventLog, News
 from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
-from p2pkv.monitoring.reports import HOT_COPY, Report, Trace
+from p2pkv.monitoring.reports import HOT_COPY, KeyTrace, NodeReport
 from p2pkv.placement.planner import registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
@@ -31,7 +31,7 @@ from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.metrics import Metrics
 from p2pkv.server.sessions import Session
 from p2pkv.server.traffic import Flows
-from p2pkv.store.objects import Reason
+from p2pkv.store.objects import RemovalReason
 from p2pkv.transport.guard import Refusal
 
 TICK_S = 0.1
@@ -135,7 +135,7 @@ class Monitor:
             "puts": sum(flow.keys for (name, _), flow in flows if name == "put"),
             "get_bytes": sum(flow.bytes for (name, _), flow in flows if name in ("get", "read")),
             "put_bytes": sum(flow.bytes for (name, _), flow in flows if name == "put"),
-            "evictions": counters.lost[Reason.EVICTED],
+            "evictions": counters.lost[RemovalReason.EVICTED],
             "disk_skipped": tier.counts().skipped if tier else 0,
             "refused_puts": counters.refused_memory + counters.refused_quota,
             "refused_peers": guard.refused(Refusal.NO_KEY) + guard.refused(Refusal.WRONG_KEY),
@@ -197,7 +197,7 @@ class Monitor:
         event_log, arena = self._event_log, self._parts.store.arena
         shm, without_etcd = os.fstatvfs(arena.fd), self._is_without_etcd(now)
         probed = [e for e in self._parts.detector.entries() if e.status in members.PRESENT]
-        report = Report(
+        report = NodeReport(
             without_etcd=without_etcd,
             stalled=self._stalled(now) if without_etcd else 0,
             rates=self._rates(),
@@ -222,7 +222,7 @@ class Monitor:
     def _on_trace(self, session: Session, body: wire.Trace, frames: Frames, now: int) -> Response:
         store = self._parts.store
         bucket = ring.bucket_of(body.key, self._parts.cluster_view.bucket_count)
-        trace = Trace(events=self._event_log.of_bucket(bucket))
+        trace = KeyTrace(events=self._event_log.of_bucket(bucket))
         if found := store.find(bucket, body.key, now):
             trace.bytes = found.size
             trace.options = [name for name, flag in _OPTIONS.items() if found.flags & flag]
@@ -242,5 +242,5 @@ class Monitor:
         return Kind.PONG, wire.Empty(), ()
 
 
-def _document(content: Report | Trace) -> Response:
+def _document(content: NodeReport | KeyTrace) -> Response:
     return Kind.DOCUMENT, wire.Document(msgspec.msgpack.encode(content)), ()

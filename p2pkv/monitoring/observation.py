@@ -10,7 +10,7 @@ from functools import cached_property
 import msgspec
 
 from p2pkv.monitoring.engines import merged
-from p2pkv.monitoring.reports import Engine, Report, Said
+from p2pkv.monitoring.reports import EngineUsage, NodeReport, Said
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import BucketRecord, View
 from p2pkv.types import Member
@@ -60,7 +60,7 @@ class Observation:
     view: View | None
     answers: Mapping[str, Said]
     etcd_error: str = ""
-    earlier_engines: Mapping[str, list[Engine]] = field(default_factory=dict)
+    earlier_engines: Mapping[str, list[EngineUsage]] = field(default_factory=dict)
     """What members have told the observer before; it counts for those that no longer answer."""
 
     @cached_property
@@ -90,12 +90,12 @@ class Observation:
         return [member for member in self.witness.dead if str(member) not in living]
 
     @cached_property
-    def engines(self) -> list[Engine]:
+    def engines(self) -> list[EngineUsage]:
         now = {who: e for who, said in self.answering.items() if (e := said.report.engines)}
         return merged(e for engines in {**self.earlier_engines, **now}.values() for e in engines)
 
     @cached_property
-    def witness(self) -> Report:
+    def witness(self) -> NodeReport:
         """That of the node which has seen most of the cluster's past."""
 
         def rank(said: Said) -> tuple[bool, bool, float]:

@@ -14,7 +14,7 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.monitoring.reports import Engine, Report, Said
+from p2pkv.monitoring.reports import EngineUsage, NodeReport, Said
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Request
 from p2pkv.protocol.wire import Kind
@@ -45,7 +45,7 @@ class Poller:
         self._timeout_ns = clock.seconds(timeout_s)
         self._said: dict[str, tuple[Said, int]] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
-        self.engines: dict[str, list[Engine]] = {}
+        self.engines: dict[str, list[EngineUsage]] = {}
         """What each member said last of its engines, oldest first. It outlasts the member, so that
         totals do not fall when a node ends."""
 
@@ -77,7 +77,7 @@ class Poller:
         finally:
             del self._asking[endpoint]
 
-    def _remember(self, member: str, engines: list[Engine]) -> None:
+    def _remember(self, member: str, engines: list[EngineUsage]) -> None:
         self.engines.pop(member, None)
         self.engines[member] = engines
         if len(self.engines) > REMEMBERED_MAX:
@@ -99,7 +99,7 @@ class Poller:
         else:  # an older version, which would count it as garbage
             second = await self.ask(endpoint, Kind.PING, wire.Empty())
         round_trip_us = (clock.monotonic() - began) / 1e3
-        return Said(answer.body, "", round_trip_us, document(second, Report) or Report())
+        return Said(answer.body, "", round_trip_us, document(second, NodeReport) or NodeReport())
 
     async def ask(self, endpoint: str, kind: Kind, body: wire.Body) -> Answer:
         deadline = clock.monotonic() + self._timeout_ns

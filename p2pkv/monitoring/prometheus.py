@@ -13,10 +13,10 @@ from itertools import accumulate
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from p2pkv.monitoring.reports import Engine
+from p2pkv.monitoring.reports import EngineUsage
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.server.traffic import Flows
-from p2pkv.store.objects import Counters, Reason
+from p2pkv.store.objects import Counters, RemovalReason
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _DURATIONS = [(i, f"{2 ** (i + 1) / 1e9:.4g}") for i in (*range(11, 23), *range(23, 34, 2))]
@@ -201,7 +201,7 @@ class Scrape(NamedTuple):
     ready: bool
     counters: Counters
     flows: Flows
-    engines: list[Engine]
+    engines: list[EngineUsage]
 
 
 def render(scrape: Scrape) -> bytes:
@@ -305,7 +305,7 @@ def _requests(out: _Families, scrape: Scrape) -> None:
 
 def _removals(out: _Families, scrape: Scrape) -> None:
     counters = scrape.counters
-    for reason in Reason:
+    for reason in RemovalReason:
         name, ages, total = reason.name.lower(), counters.ages[reason], counters.age_sums[reason]
         out.add("objects_removed_bytes_total", counters.lost_bytes[reason], reason=name)
         out.histogram("objects_removed_age_seconds", _AGES, ages, total, reason=name)

@@ -9,7 +9,7 @@ import msgspec
 
 from p2pkv.placement.records import View
 from p2pkv.protocol.wire import NodeStats
-from p2pkv.store.curve import Curve
+from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.types import Member
 
 HOT_COPY = "hot copy"
@@ -28,7 +28,7 @@ class Event(msgspec.Struct, frozen=True):
     epoch: int | None = None
 
 
-class Engine(msgspec.Struct, frozen=True):
+class EngineUsage(msgspec.Struct, frozen=True):
     """What engines of one fingerprint have reported; ``counts`` by ``wire.USAGE``."""
 
     fingerprint: str
@@ -36,7 +36,7 @@ class Engine(msgspec.Struct, frozen=True):
     counts: dict[str, int]
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     without_etcd: bool = False
     stalled: int = 0
     """Buckets that it should serve, and may not without etcd."""
@@ -47,8 +47,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     shm_free_bytes: int | None = None
     shm_device: int = 0
     """Tells the /dev/shm of a host's containers apart."""
-    engines: list[Engine] = []
-    curve: Curve | None = None
+    engines: list[EngineUsage] = []
+    curve: MissRatioCurve | None = None
     dead: list[Member] = []
     moves_queued: int = 0
     """Only the planner knows of those that it has not assigned yet."""
@@ -60,7 +60,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     view: View | None = None
 
 
-class Trace(msgspec.Struct, kw_only=True):
+class KeyTrace(msgspec.Struct, kw_only=True):
     """What one node knows of a key. Times are seconds ago, or to go."""
 
     bytes: int | None = None
@@ -82,7 +82,7 @@ class Said(msgspec.Struct, frozen=True):
     reason: str = ""
     round_trip_us: float = 0.0
     """Of a request on a connection that is open."""
-    report: Report = Report()
+    report: NodeReport = NodeReport()
     unconnected: bool = False
     refuses: bool = False
     """It is there, and ``reason`` is its own."""

@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 
 from p2pkv.monitoring import prometheus
-from p2pkv.monitoring.http_server import DEADLINE_S, Answer
+from p2pkv.monitoring.http_server import DEADLINE_S, HttpResponse
 from p2pkv.monitoring.monitor import Monitor
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.overview import overview
-from p2pkv.transport.guard import Guard
+from p2pkv.transport.guard import AccessGuard
 
 REUSE_S = 0.1
 """So long all who ask get the same answer: that bounds what they cost the node."""
@@ -27,7 +27,7 @@ _POLICY = (
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
     "connect-src 'self'; img-src data:",
 )
-_NO_TOKEN = Answer(
+_NO_TOKEN = HttpResponse(
     401,
     b"give the token of `p2pkv keys token` as Bearer token, or as password\n",
     headers=(("WWW-Authenticate", 'Basic realm="p2pkv"'),),
@@ -37,7 +37,7 @@ _NO_TOKEN = Answer(
 class Site:
     """To be made on the node's event loop."""
 
-    def __init__(self, monitor: Monitor, guard: Guard) -> None:
+    def __init__(self, monitor: Monitor, guard: AccessGuard) -> None:
         self._monitor = monitor
         self._guard = guard
         self._loop = asyncio.get_running_loop()
@@ -50,11 +50,11 @@ class Site:
             "/targets": _Reused(lambda: _json(_targets(self._ask(monitor.observe)))),
         }
 
-    def respond(self, path: str, authorization: bytes, peer: str) -> Answer:
+    def respond(self, path: str, authorization: bytes, peer: str) -> HttpResponse:
         if path not in self._public and not self._guard.admits_token(_token(authorization), peer):
             return _NO_TOKEN
         if path not in self._paths:
-            return Answer(404, f"there are {' '.join(sorted(self._paths))}\n".encode())
+            return HttpResponse(404, f"there are {' '.join(sorted(self._paths))}\n".encode())
         return self._paths[path].answer()
 
     def close(self) -> None:
@@ -74,42 +74,42 @@ class Site:
             raise CancelledError
         return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(DEADLINE_S)
 
-    def _live(self) -> Answer:
-        return Answer(200, self._ask(lambda: b"live\n"))
+    def _live(self) -> HttpResponse:
+        return HttpResponse(200, self._ask(lambda: b"live\n"))
 
-    def _ready(self) -> Answer:
+    def _ready(self) -> HttpResponse:
         why = self._ask(self._monitor.why_not_ready)
-        return Answer(503 if why else 200, f"{why or 'ready'}\n".encode())
+        return HttpResponse(503 if why else 200, f"{why or 'ready'}\n".encode())
 
-    def _metrics(self) -> Answer:
+    def _metrics(self) -> HttpResponse:
         text = prometheus.render(self._ask(self._monitor.scrape))
-        return Answer(200, text, prometheus.CONTENT_TYPE)
+        return HttpResponse(200, text, prometheus.CONTENT_TYPE)
 
 
 class _Reused:
-    def __init__(self, make: Callable[[], Answer]) -> None:
+    def __init__(self, make: Callable[[], HttpResponse]) -> None:
         self._make = make
         self._lock = threading.Lock()
         self._until = 0.0
 
-    def answer(self) -> Answer:
+    def answer(self) -> HttpResponse:
         with self._lock:
             if time.monotonic() >= self._until:
                 try:
                     self._last = self._make()
                 except (TimeoutError, CancelledError):
-                    self._last = Answer(503, b"the node hangs, or is stopping\n")
+                    self._last = HttpResponse(503, b"the node hangs, or is stopping\n")
                 self._until = time.monotonic() + REUSE_S
             return self._last
 
 
-def _page() -> Answer:
+def _page() -> HttpResponse:
     page = Path(__file__).with_name("page.html").read_bytes()
-    return Answer(200, page, "text/html; charset=utf-8", (_POLICY,))
+    return HttpResponse(200, page, "text/html; charset=utf-8", (_POLICY,))
 
 
-def _json(value: object) -> Answer:
-    return Answer(200, msgspec.json.encode(value), "application/json")
+def _json(value: object) -> HttpResponse:
+    return HttpResponse(200, msgspec.json.encode(value), "application/json")
 
 
 def _targets(seen: Observation) -> list[dict[str, object]]:

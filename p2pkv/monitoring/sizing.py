@@ -9,7 +9,7 @@ import msgspec
 from p2pkv.monitoring.formatting import listed, size
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.reports import Said
-from p2pkv.store.curve import PRESENT, STEPS, Curve
+from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 
 SAMPLES_MIN = 1000
 """With fewer, chance alone makes more than two points."""
@@ -34,7 +34,7 @@ class Sizing(msgspec.Struct, frozen=True):
 
 def sizing(seen: Observation) -> Sizing:
     curves = {who: said.report.curve for who, said in seen.nodes.items() if said.report.curve}
-    nodes, curve = [seen.nodes[who] for who in curves], Curve.together([*curves.values()])
+    nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
     if reason := _why_no_telling(nodes, curve):
         return Sizing(reason)
     memory = sum(n.figure("memory_limit_bytes") - n.figure("memory_missing_bytes") for n in nodes)
@@ -55,7 +55,7 @@ def sizing(seen: Observation) -> Sizing:
     return Sizing(" ".join(sentences), shown, _least_like(points, STEPS).memory_bytes)
 
 
-def _why_no_telling(nodes: Collection[Said], curve: Curve) -> str:
+def _why_no_telling(nodes: Collection[Said], curve: MissRatioCurve) -> str:
     if not nodes:
         return "No node tells what it would have found: none answers, or all are of older versions."
     if any(n.figure("metadata_bytes") > 0.99 * n.figure("metadata_limit_bytes") for n in nodes):

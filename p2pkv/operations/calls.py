@@ -59,10 +59,10 @@ from p2pkv.operations.prefixes import Locator, Prefix
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.retries import keyed
 from p2pkv.operations.routing import (
-    Context,
+    CallContext,
     Location,
-    Place,
     Router,
+    ValuePlace,
     known_flags,
     unknown,
 )
@@ -103,10 +103,10 @@ class Operations:
         self._timeout_ns = nanoseconds("timeout_s", config.timeout_s)
         self._timeout_chosen = "timeout_s" in config_sources.origins(config)
 
-    def context(self, timeout: float | None, begun: Begun | None = None) -> Context:
+    def context(self, timeout: float | None, begun: Begun | None = None) -> CallContext:
         wait = self._timeout_ns if timeout is None else nanoseconds("timeout", timeout)
         waits = self._timeout_chosen or timeout is not None
-        ctx = Context(self.router, self.clock, wait, self.random, self.limits, waits)
+        ctx = CallContext(self.router, self.clock, wait, self.random, self.limits, waits)
         if begun is not None and begun.began_ns:
             ctx.count_from(begun.began_ns)
         return ctx
@@ -118,7 +118,7 @@ class Operations:
             return [None] * len(encoded)
         return table.locate(ring.buckets_of(encoded, table.bucket_count))
 
-    def _buckets(self, ctx: Context, keys: Sequence[bytes]) -> Operation[list[int]]:
+    def _buckets(self, ctx: CallContext, keys: Sequence[bytes]) -> Operation[list[int]]:
         table = self.router.table or (yield from ctx.table())
         ctx.bucket_count = table.bucket_count
         return ring.buckets_of(keys, table.bucket_count)
@@ -132,7 +132,7 @@ class Operations:
         value: bytes | None = only((yield from self._get(keys, None, timeout, begun)))
         return value
 
-    def places(self, keys: list[bytes]) -> list[Place | None]:
+    def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Where values lie in memory of this host, as far as it can be told without asking.
 
         None of them if values are to be compared with their checksums.
@@ -287,7 +287,7 @@ class Operations:
         return op.results
 
     def _get_near(
-        self, ctx: Context, op: GetBatch, near: NearCache, begun: Begun | None = None
+        self, ctx: CallContext, op: GetBatch, near: NearCache, begun: Begun | None = None
     ) -> Operation[list[Any]]:
         """Asks the near cache first, and feeds it."""
         keys, op.tell_once = op.keys, True
@@ -309,7 +309,7 @@ class Operations:
         return op.results
 
     def _run_get(
-        self, ctx: Context, op: GetBatch, begun: Begun | None = None, make: Make | None = None
+        self, ctx: CallContext, op: GetBatch, begun: Begun | None = None, make: Make | None = None
     ) -> Operation[list[Any]]:
         op.any_copy = self.any_copy
         op.hot = self.any_copy and op.kind == Kind.GET
@@ -566,7 +566,7 @@ class Operations:
 
     # -- looking at the cluster
 
-    def _chosen(self, ctx: Context, nodes: Sequence[str]) -> Operation[list[Member]]:
+    def _chosen(self, ctx: CallContext, nodes: Sequence[str]) -> Operation[list[Member]]:
         """The members of these nodes, all if empty. Raises InvalidArgument if one is not up."""
         yield from ctx.table()
         yield from ctx.refresh()
@@ -634,7 +634,7 @@ def _body(
 
 
 def _run_put(
-    ctx: Context, op: PutBatch, items: Sequence[int] | None = None, begun: Begun | None = None
+    ctx: CallContext, op: PutBatch, items: Sequence[int] | None = None, begun: Begun | None = None
 ) -> Operation[None]:
     """What did not arrive as it was sent is sent once more."""
     yield from keyed(ctx, op, items, begun)

@@ -13,7 +13,7 @@ from p2pkv.errors import CorruptValue
 from p2pkv.operations.batches import GetBatch, check_number, expect
 from p2pkv.operations.outcomes import name_of
 from p2pkv.operations.retries import Keyed, keyed
-from p2pkv.operations.routing import Context
+from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
@@ -68,7 +68,7 @@ def corrupt_value(key: bytes, what: str, place: str) -> CorruptValue:
     return CorruptValue(f"{name_of(key)}: its value {what}", key, place)
 
 
-def recheck(ctx: Context, op: GetBatch) -> Operation[None]:
+def recheck(ctx: CallContext, op: GetBatch) -> Operation[None]:
     """Give each of the batch's suspects its outcome."""
     suspects = sorted(op.suspects)
     check = CheckBatch([op.keys[i] for i in suspects], [op.buckets[i] for i in suspects])
@@ -88,7 +88,7 @@ def recheck(ctx: Context, op: GetBatch) -> Operation[None]:
         op.results[i] = check.on_the_way(again[i])
 
 
-def ask_owner(ctx: Context, key: bytes, bucket: int) -> Operation[CheckBatch]:
+def ask_owner(ctx: CallContext, key: bytes, bucket: int) -> Operation[CheckBatch]:
     """The check of one value. Raises CorruptValue if the owner has dropped it."""
     check = CheckBatch([key], [bucket])
     yield from keyed(ctx, check)

@@ -77,7 +77,7 @@ def _levelled(choices: Sequence[Sequence[int]]) -> list[int]:
     return chosen
 
 
-class Flow(NamedTuple):
+class ResponseProgress(NamedTuple):
     """What a node has sent since it was asked, until its answer was whole or until now."""
 
     bytes: int
@@ -133,7 +133,7 @@ class Hedging:
         """Whether no link may stand still for another: they are compared, or make up for one."""
         return now - self._watched_ns < WATCH_NS or bool(self.late(now))
 
-    def lagging(self, flows: Mapping[Peer, Flow]) -> set[Peer]:
+    def lagging(self, flows: Mapping[Peer, ResponseProgress]) -> set[Peer]:
         """Those that take far longer than the median one did, and would for as many bytes."""
         if len(flows) < 2:
             return set()
@@ -145,7 +145,7 @@ class Hedging:
             > LAG_FACTOR * usual.ns * max(flow.bytes, usual.bytes)
         }
 
-    def compare(self, flows: Mapping[Peer, Flow], now: int) -> None:
+    def compare(self, flows: Mapping[Peer, ResponseProgress], now: int) -> None:
         """A batch has ended."""
         if len(flows) < 2:
             return

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from p2pkv.operations.backoff import WAIT_PARTS
 from p2pkv.operations.hot_keys import FRESH_NS, Shares, choose
 from p2pkv.operations.node_health import USUAL_MIN_NS
-from p2pkv.operations.routing import Context, Table
+from p2pkv.operations.routing import CallContext, RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind
@@ -15,7 +15,7 @@ from p2pkv.types import Member
 
 
 def holders_for(
-    ctx: Context, table: Table, keys: Sequence[bytes], by_owner: Mapping[int, list[int]]
+    ctx: CallContext, table: RoutingTable, keys: Sequence[bytes], by_owner: Mapping[int, list[int]]
 ) -> Operation[dict[Member, list[int]]]:
     """Those of the items that are asked of others than their owners."""
     router, now = ctx.router, ctx.clock()
@@ -32,11 +32,11 @@ def holders_for(
     return {holder: sorted(items) for holder, items in chosen.items()}
 
 
-def _choose(ctx: Context, shares: Shares) -> Member:
+def _choose(ctx: CallContext, shares: Shares) -> Member:
     return choose(shares, [m for m, _ in shares if ctx.router.is_local(m)], ctx.random)
 
 
-def _refresh(ctx: Context, primaries: Sequence[Member]) -> Operation[None]:
+def _refresh(ctx: CallContext, primaries: Sequence[Member]) -> Operation[None]:
     hot, now = ctx.router.hot, ctx.clock()
     due = {p: t for p, t in hot.told.items() if p in primaries and now - t.at_ns >= FRESH_NS}
     if not due:

@@ -16,7 +16,7 @@ from p2pkv.operations.batches import CommitOne, Make, expect, no_room, out_of_ra
 from p2pkv.operations.corrupt_values import ask_owner
 from p2pkv.operations.outcomes import DEADLINE, RETRY, error_of, name_of, over_own_limit
 from p2pkv.operations.retries import keyed
-from p2pkv.operations.routing import Context, reason_of
+from p2pkv.operations.routing import CallContext, reason_of
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Reply, Request
@@ -35,7 +35,7 @@ GOODBYE_TIMEOUT_NS = 1 * SECOND_NS
 
 
 def get_large(
-    ctx: Context,
+    ctx: CallContext,
     copy: Copy,
     key: bytes,
     bucket: int,
@@ -93,7 +93,7 @@ def get_large(
 
 
 def put_large(
-    ctx: Context,
+    ctx: CallContext,
     key: bytes,
     bucket: int,
     value: Parts,
@@ -136,7 +136,7 @@ def put_large(
 
 
 def _read_pieces(
-    ctx: Context, copy: Copy, owner: Member, token: int, first: int, target: Parts
+    ctx: CallContext, copy: Copy, owner: Member, token: int, first: int, target: Parts
 ) -> Operation[str]:
     """Fill ``target`` from byte ``first`` on. Returns why that failed, or nothing."""
     size = size_of(target)
@@ -159,7 +159,7 @@ def _read_pieces(
     return ""
 
 
-def _write_pieces(ctx: Context, owner: Member, allocation: int, value: Parts) -> Operation[str]:
+def _write_pieces(ctx: CallContext, owner: Member, allocation: int, value: Parts) -> Operation[str]:
     """Fill the allocation. Returns why that failed, or nothing."""
     piece = ctx.limits.message_bytes_max // PIECES_PER_MESSAGE
     size = size_of(value)
@@ -180,7 +180,7 @@ def _write_pieces(ctx: Context, owner: Member, allocation: int, value: Parts) ->
 
 
 def _ask_owner(
-    ctx: Context, key: bytes, kind: Kind, body: wire.Body, answer_kind: Kind
+    ctx: CallContext, key: bytes, kind: Kind, body: wire.Body, answer_kind: Kind
 ) -> Operation[tuple[Member, Any]]:
     """One request that changes nothing, to the bucket's owner, until it is not sent away."""
     reason = DEADLINE
@@ -203,14 +203,14 @@ def _ask_owner(
     raise ctx.gave_up(reason, name_of(key))
 
 
-def _begin_again(ctx: Context, key: bytes, reason: str) -> Operation[None]:
+def _begin_again(ctx: CallContext, key: bytes, reason: str) -> Operation[None]:
     if ctx.expired():
         raise ctx.gave_up(reason, name_of(key))
     yield from ctx.backoff()
     yield from ctx.refresh()
 
 
-def _goodbye(ctx: Context, owner: Member, kind: Kind, body: wire.Body) -> Operation[None]:
+def _goodbye(ctx: CallContext, owner: Member, kind: Kind, body: wire.Body) -> Operation[None]:
     deadline = min(ctx.deadline, ctx.clock() + GOODBYE_TIMEOUT_NS)
     yield Exchange((Request(owner, kind, body),), deadline)
 

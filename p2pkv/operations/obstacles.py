@@ -11,7 +11,7 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.errors import OutOfMemory
 from p2pkv.operations.batches import PutBatch
 from p2pkv.operations.outcomes import name_of
-from p2pkv.operations.routing import Context
+from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.types import Member
@@ -20,7 +20,7 @@ SILENCE_NS = SECOND_NS
 """The error stays without its cause if the node is silent for this long."""
 
 
-def name_obstacles(ctx: Context, op: PutBatch) -> Operation[None]:
+def name_obstacles(ctx: CallContext, op: PutBatch) -> Operation[None]:
     """Gives each OutOfMemory among the results its cause, with one request to each node.
 
     What is in the way of a node's smallest refused value is in the way of the larger ones too.

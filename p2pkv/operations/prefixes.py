@@ -8,7 +8,7 @@ from typing import NamedTuple
 from p2pkv.clock import SECOND_NS
 from p2pkv.operations.batches import MatchBatch
 from p2pkv.operations.retries import keyed
-from p2pkv.operations.routing import Context
+from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Operation, Peer, Reply, Request
 from p2pkv.protocol.wire import Kind
@@ -17,7 +17,7 @@ LOAD_KEPT_NS = SECOND_NS
 """A node is asked for its load no more often."""
 
 
-class Share(NamedTuple):
+class PrefixPart(NamedTuple):
     """What one node serves of a prefix."""
 
     blocks: int
@@ -29,7 +29,7 @@ class Prefix(NamedTuple):
     """So many keys from the start are there, on these nodes, by id."""
 
     blocks: int
-    nodes: dict[str, Share]
+    nodes: dict[str, PrefixPart]
 
 
 class Locator:
@@ -38,7 +38,7 @@ class Locator:
     def __init__(self) -> None:
         self._loads: dict[Peer, tuple[float | None, int]] = {}
 
-    def locate(self, ctx: Context, match: MatchBatch) -> Operation[Prefix]:
+    def locate(self, ctx: CallContext, match: MatchBatch) -> Operation[Prefix]:
         table = yield from ctx.table()
         loads = {to: told for to, told in self._loads.items() if ctx.began < told[1]}
         unknown = set(map(table.owner, match.buckets)) - loads.keys()
@@ -51,5 +51,5 @@ class Locator:
         owners = Counter(filter(None, map(table.owner, match.buckets[:blocks])))
         return Prefix(
             blocks,
-            {m.node: Share(n, loads[m][0] if m in loads else None) for m, n in owners.items()},
+            {m.node: PrefixPart(n, loads[m][0] if m in loads else None) for m, n in owners.items()},
         )

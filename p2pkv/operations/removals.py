@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest as key_hash
 
-from p2pkv.operations.routing import Context
+from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.types import Member
 
 
-class Removals(NamedTuple):
+class RemovedKeys(NamedTuple):
     hashes: list[int]
     """The ``key_hash`` of keys that left some node."""
     gap: bool
@@ -44,7 +44,7 @@ class RemovalCursor:
         return [] if self.positions.pop(member, None) is None else None
 
 
-def follow(ctx: Context, cursor: RemovalCursor) -> Operation[Removals]:
+def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
     """What has left since the last call with this cursor."""
     table = yield from ctx.table()
     members = [m for m in table.reachable() if m not in cursor.older]
@@ -65,7 +65,7 @@ def follow(ctx: Context, cursor: RemovalCursor) -> Operation[Removals]:
     cursor.positions = {m: at for m, at in cursor.positions.items() if m in table.endpoints}
     cursor.older.intersection_update(table.members)
     hashes = [one for some in told for one in some or ()]
-    return Removals(hashes, before != cursor.ring or None in told)
+    return RemovedKeys(hashes, before != cursor.ring or None in told)
 
 
-__all__ = ["RemovalCursor", "Removals", "follow", "key_hash"]
+__all__ = ["RemovalCursor", "RemovedKeys", "follow", "key_hash"]

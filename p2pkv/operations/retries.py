@@ -15,7 +15,7 @@ Rules of retrying, for each request that got no answer:
   did is gone); else its outcome is Indeterminate.
 * An answer that makes no sense is an error for its keys, and no reason to ask again; for a write
   the outcome is Indeterminate.
-* An owner that is cut off from this client (``Context.cut_off``) is not waited for, if it fails
+* An owner that is cut off from this client (``CallContext.cut_off``) is not waited for, if it fails
   one more ping. A read that a copy may answer still waits for every copy that is not cut off
   itself and has not declined under the present ring.
 * Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
@@ -45,7 +45,7 @@ from p2pkv.operations.outcomes import (
     out_of_reach,
     refusal,
 )
-from p2pkv.operations.routing import Context, Table, reason_of
+from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import limit_of
 from p2pkv.protocol.requests import OVERDUE, Answer, Begun, Lost, Operation, Peer, Reply, Request
@@ -123,13 +123,13 @@ class Keyed:
         self.results[item] = error_of(status, self.keys[item])
 
 
-class Sent:
+class SentRequest:
     """A request under way: the items it carries and the generations of buckets at the time."""
 
     __slots__ = ("generations", "hot", "items", "losses", "request", "unsure", "why")
 
     def __init__(
-        self, request: Request, items: Sequence[int], table: Table, hot: bool = False
+        self, request: Request, items: Sequence[int], table: RoutingTable, hot: bool = False
     ) -> None:
         self.request = request
         self.hot = hot
@@ -144,7 +144,7 @@ class Sent:
 
 
 def keyed(
-    ctx: Context,
+    ctx: CallContext,
     op: Keyed,
     items: Sequence[int] | None = None,
     begun: Begun | None = None,
@@ -158,7 +158,7 @@ def keyed(
 
 
 def _rounds(
-    ctx: Context, op: Keyed, items: Sequence[int] | None, begun: Begun | None
+    ctx: CallContext, op: Keyed, items: Sequence[int] | None, begun: Begun | None
 ) -> Operation[None]:
     table = ctx.router.table
     under_way = begun is not None and bool(begun.sent)  # their answers are claimed at once
@@ -210,24 +210,24 @@ def _rounds(
             return
 
 
-def _copies_first(ctx: Context, op: Keyed, table: Table) -> bool:
+def _copies_first(ctx: CallContext, op: Keyed, table: RoutingTable) -> bool:
     """Whether the ring can wait until somebody is known who would give it."""
     router = ctx.router
     return op.any_copy and bool(table.backups and router.absences) and router.heard is None
 
 
-def _who_answered(sent: Sequence[Sent], answers: Sequence[Answer]) -> dict[Peer, bool]:
+def _who_answered(sent: Sequence[SentRequest], answers: Sequence[Answer]) -> dict[Peer, bool]:
     return {s.request.to: isinstance(a, Reply) for s, a in zip(sent, answers, strict=True)}
 
 
 class _Run:
     """The items of one batch on their way: not asked, asked without an answer, done."""
 
-    def __init__(self, op: Keyed, ctx: Context, items: Sequence[int]) -> None:
+    def __init__(self, op: Keyed, ctx: CallContext, items: Sequence[int]) -> None:
         self.op = op
         self.ctx = ctx
         self.pending: Sequence[int] = items
-        self.unanswered: list[Sent] = []
+        self.unanswered: list[SentRequest] = []
         self.disturbed = False
         self.why: dict[int, str] = {}
         self.lost: dict[Peer, int] = {}
@@ -244,14 +244,14 @@ class _Run:
         self.detoured = False
         """Whether copies were asked last in place of the late."""
 
-    def resume(self, begun: Begun, table: Table) -> None:
+    def resume(self, begun: Begun, table: RoutingTable) -> None:
         self.op.resume(begun.results)
         for member, items in begun.sent:
             request = self.op.request(member, items)
             request.id, request.sent, request.begun = begun.number, True, True
-            self.unanswered.append(Sent(request, items, table))
+            self.unanswered.append(SentRequest(request, items, table))
 
-    def choose_holders(self, table: Table) -> Operation[None]:
+    def choose_holders(self, table: RoutingTable) -> Operation[None]:
         op, ctx = self.op, self.ctx
         if not ctx.router.hot.meets(op.keys, ctx.began):
             return
@@ -260,14 +260,16 @@ class _Run:
             return
         for holder, items in holders.items():
             for part in _parts(items, None, ctx.limits):
-                self.unanswered.append(Sent(op.request_hot(holder, part), part, table, hot=True))
+                self.unanswered.append(
+                    SentRequest(op.request_hot(holder, part), part, table, hot=True)
+                )
         self.pending = list(set(self.pending).difference(*holders.values()))
         self.may_hedge = True
         ctx.router.hedging.asked(len(holders))
         if not op.within_ms:  # the owner gets its chance
             ctx.patience = min(ctx.patience, max(0, ctx.deadline - ctx.clock()) // 2)
 
-    def requests(self, table: Table) -> list[Sent]:
+    def requests(self, table: RoutingTable) -> list[SentRequest]:
         """One request per owner (several where a message's limits ask for it), and the repeats."""
         op, sent = self.op, self.unanswered
         if self.lost:
@@ -282,11 +284,11 @@ class _Run:
                 self.why.update(dict.fromkeys(items, "no owner"))
                 continue
             for part in _parts(items, op.sizes, self.ctx.limits) if len(items) > 1 else (items,):
-                sent.append(Sent(op.request(table.members[owner], part), part, table))
+                sent.append(SentRequest(op.request(table.members[owner], part), part, table))
         self.pending, self.unanswered, self.disturbed = list(homeless), [], bool(homeless)
         return sent
 
-    def _groups(self, table: Table) -> dict[int, list[int]]:
+    def _groups(self, table: RoutingTable) -> dict[int, list[int]]:
         """The pending items, by whom they are asked of."""
         hedging, detoured, self.detoured = self.ctx.router.hedging, self.detoured, False
         if old := self.is_old(table):
@@ -306,17 +308,19 @@ class _Run:
                 return detours
         return groups
 
-    def _split(self, table: Table, items: Sequence[int], late: set[Peer]) -> dict[int, list[int]]:
+    def _split(
+        self, table: RoutingTable, items: Sequence[int], late: set[Peer]
+    ) -> dict[int, list[int]]:
         if not ((late or self.lost) and self.op.any_copy and table.backups):
             return table.split(self.op.buckets, items)
         fit = self.ctx.router.welcomes.able
         return table.split_around(self.op.buckets, items, self.lost, late, fit, self.declined)
 
-    def is_old(self, table: Table) -> bool:
+    def is_old(self, table: RoutingTable) -> bool:
         """The router's revision is the lower one once the cluster was made anew."""
         return table.revision < min(self.revision_heard, self.ctx.router.revision_heard)
 
-    def find_late(self, table: Table) -> Operation[Table]:
+    def find_late(self, table: RoutingTable) -> Operation[RoutingTable]:
         """Returns the ring to go around them by."""
         router = self.ctx.router
         self.late |= router.hedging.late(self.ctx.clock())
@@ -324,7 +328,9 @@ class _Run:
             yield from self.ctx.refresh(dict.fromkeys(self.late, False))
         return self.follow_ring(table)
 
-    def hedge(self, table: Table, sent: Sequence[Sent], overdue: Sequence[Request]) -> bool:
+    def hedge(
+        self, table: RoutingTable, sent: Sequence[SentRequest], overdue: Sequence[Request]
+    ) -> bool:
         """Whether others have all that these ask for, and may be asked."""
         router, late = self.ctx.router, self.late | {request.to for request in overdue}
         items = [i for one in sent if one.request in overdue for i in one.items]
@@ -335,7 +341,7 @@ class _Run:
         self.late = late
         return router.hedging.spend(len(overdue))  # and the rest as they leave
 
-    def follow_ring(self, former: Table) -> Table:
+    def follow_ring(self, former: RoutingTable) -> RoutingTable:
         table = self.ctx.router.table or former
         if table is not former:
             self.declined.clear()
@@ -343,19 +349,19 @@ class _Run:
             self.sort_anew(table)
         return table
 
-    def sort_anew(self, table: Table) -> None:
+    def sort_anew(self, table: RoutingTable) -> None:
         """The cluster was made anew, with another number of buckets."""
         self.op.buckets = ring.buckets_of(self.op.keys, table.bucket_count)
         for one in self.unanswered:
             self._fail(one.items, "the cluster was made anew")
         self.unanswered = []
 
-    def may_ask_copies(self, table: Table) -> bool:
+    def may_ask_copies(self, table: RoutingTable) -> bool:
         """Whether somebody was lost just now whose copies can be asked at once."""
         fresh, self.freshly_lost = self.freshly_lost, False
         return fresh and self.op.any_copy and bool(table.backups)
 
-    def take(self, sent: Sequence[Sent], answers: Sequence[Answer]) -> None:
+    def take(self, sent: Sequence[SentRequest], answers: Sequence[Answer]) -> None:
         for one, answer in zip(sent, answers, strict=True):
             if answer is OVERDUE:
                 self._again(one.items, DEADLINE)
@@ -375,12 +381,12 @@ class _Run:
                 except ProtocolError as e:
                     self._fail(one.items, str(e))
 
-    def _note_hot_leased(self, one: Sent, marks: bytes) -> None:
+    def _note_hot_leased(self, one: SentRequest, marks: bytes) -> None:
         rows = zip(one.items, marks, strict=True)
         keys = [self.op.keys[i] for i, mark in rows if mark == wire.HOT_LEASED]
         self.ctx.router.hot.heard_of(one.request.to, keys, self.ctx.clock())
 
-    def _take_hot(self, one: Sent, answer: Answer) -> None:
+    def _take_hot(self, one: SentRequest, answer: Answer) -> None:
         left = one.items
         if isinstance(answer, Reply):
             with suppress(ProtocolError):
@@ -391,7 +397,7 @@ class _Run:
             self.ctx.router.hot.failed(one.request.to, self.op.keys_of(left))
             self._again(left, DEADLINE)
 
-    def _lost(self, one: Sent, answer: Lost) -> None:
+    def _lost(self, one: SentRequest, answer: Lost) -> None:
         self.disturbed = True
         if self.op.mutating and (one.unsure or one.request.sent):
             one.unsure = True
@@ -407,7 +413,7 @@ class _Run:
             self.lost[one.request.to] = ROUNDS_WITHOUT if soon else ROUNDS_WITHOUT_SILENT
             self._again(one.items, reason_of(answer))
 
-    def _excess(self, one: Sent) -> str:
+    def _excess(self, one: SentRequest) -> str:
         """In words, if a message has more bytes than its node has said, since, that it takes."""
         sizes, to = self.op.sizes, one.request.to
         welcome = None if isinstance(to, str) else self.ctx.router.welcomes.of.get(to)
@@ -431,7 +437,7 @@ class _Run:
         self.pending = [*self.pending, *items]
         self.why.update(dict.fromkeys(items, reason))
 
-    def _refused(self, one: Sent, error: wire.Error) -> None:
+    def _refused(self, one: SentRequest, error: wire.Error) -> None:
         fault = error.fault
         forgotten = one.unsure and fault == Fault.NO_SESSION
         if forgotten or fault in (Fault.FORGOTTEN, Fault.INTERNAL):
@@ -456,7 +462,7 @@ class _Run:
                 indeterminate(why, name) if self.op.mutating else ProtocolError(f"{name}: {why}")
             )
 
-    def _settle(self, one: Sent, statuses: bytes) -> None:
+    def _settle(self, one: SentRequest, statuses: bytes) -> None:
         items = one.items
         if len(statuses) != len(items):
             raise ProtocolError(f"{len(statuses)} statuses for {len(items)} keys")
@@ -475,9 +481,9 @@ class _Run:
             elif status:
                 self.op.settle(i, status)
 
-    def reconsider(self, table: Table) -> None:
+    def reconsider(self, table: RoutingTable) -> None:
         """Writes without an answer that their member will not give; see the module's rules."""
-        still: list[Sent] = []
+        still: list[SentRequest] = []
         for one in self.unanswered:
             if one.request.to in table.endpoints and not self._replaced(one, table):
                 one.generations = table.generations
@@ -491,14 +497,14 @@ class _Run:
                     self._fail((i,), f"{one.request.to} left without an answer")
         self.unanswered = still
 
-    def _replaced(self, one: Sent, table: Table) -> bool:
+    def _replaced(self, one: SentRequest, table: RoutingTable) -> bool:
         """Whether its member cannot be reached and is the owner of none of its buckets."""
         if one.losses < LOSSES_MAX:
             return False
         buckets = self.op.buckets
         return all(table.owner(buckets[i]) != one.request.to for i in one.items)
 
-    def leave_cut_off(self, table: Table) -> Operation[None]:
+    def leave_cut_off(self, table: RoutingTable) -> Operation[None]:
         """End the items that only an owner could answer which is not waited for."""
         still: list[int] = []
         groups = table.split(self.op.buckets, self.pending)
@@ -514,14 +520,14 @@ class _Run:
                     self.op.results[i] = out_of_reach(str(owner), absence.reason, name)
         self.pending = still
 
-    def _awaits_copy(self, item: int, table: Table) -> bool:
+    def _awaits_copy(self, item: int, table: RoutingTable) -> bool:
         """Whether a copy that could answer has yet to do so, and is not cut off itself."""
         if not (self.op.any_copy and table.backups):
             return False
         ctx, copies = self.ctx, (table.members[i] for i in table.backups[self.op.buckets[item]])
         return any(m not in self.declined.get(item, ()) and not ctx.cut_off(m) for m in copies)
 
-    def _at_deadline(self, item: int, table: Table) -> P2PKVError:
+    def _at_deadline(self, item: int, table: RoutingTable) -> P2PKVError:
         """That a copy is not the owner does not hide why the owner did not answer."""
         owner = table.owner(self.op.buckets[item])
         absence = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
@@ -532,7 +538,7 @@ class _Run:
             name = f"{name} (its owner {owner}: {absence.reason})"
         return self.ctx.gave_up(reason, name)
 
-    def give_up(self, table: Table) -> None:
+    def give_up(self, table: RoutingTable) -> None:
         """The deadline has passed."""
         for one in self.unanswered:
             cause = f" ({one.why})" if one.why else ""

@@ -81,7 +81,7 @@ class Location(NamedTuple):
     """Rises when the bucket is started anew, empty."""
 
 
-class Table:
+class RoutingTable:
     """One state of the ring."""
 
     __slots__ = ("backups", "bucket_count", "endpoints", "fingerprint", "generations", "members",
@@ -184,7 +184,7 @@ class Table:
         return groups
 
 
-class Place(NamedTuple):
+class ValuePlace(NamedTuple):
     """Where a value lies in the memory of a node on this host."""
 
     memory: Any
@@ -224,7 +224,7 @@ class Reads(Protocol):
     def get_into(self, keys: list[Any], targets: list[Any]) -> Known:
         """The size of each value that is now in its target."""
 
-    def places(self, keys: list[bytes]) -> list[Place | None]:
+    def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Where the values lie; None: ask."""
 
     def memory_of(self, peer: Peer) -> Any:
@@ -243,7 +243,7 @@ class Router:
         """The highest of the ring that an answer has carried."""
         self.published: Reads | None = None
         """What can be read without asking."""
-        self.table: Table | None = None
+        self.table: RoutingTable | None = None
         self.silent: frozenset[Peer] = frozenset()
         """Those that did not answer, since others were asked for the ring: it may have changed
         without anybody who could have said so."""
@@ -325,7 +325,7 @@ class Router:
 
         Raises ProtocolError for a table that makes no sense, unless it is ``trusted``.
         """
-        table, old = Table(body, trusted), self.table
+        table, old = RoutingTable(body, trusted), self.table
         if old and old.fingerprint == table.fingerprint and old.revision >= table.revision:
             return False
         if old and old.fingerprint != table.fingerprint:
@@ -335,7 +335,7 @@ class Router:
         return True
 
 
-class Context:
+class CallContext:
     """What an operation needs: the ring, the time, the deadline, and its chance.
 
     ``waits``: somebody chose the timeout, so it is used up also where there seems to be no cluster.
@@ -515,7 +515,7 @@ class Context:
         if wait > 0:
             yield Pause(wait)
 
-    def table(self) -> Operation[Table]:
+    def table(self) -> Operation[RoutingTable]:
         """The ring; asks for it if it is not known. Raises Unreachable, ClusterMismatch."""
         if self.router.silent and self.router.table is not None:
             yield from self.refresh(dict.fromkeys(self.router.silent, False))

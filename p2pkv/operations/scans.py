@@ -8,7 +8,7 @@ from p2pkv import ring
 from p2pkv.errors import ClusterMismatch, Indeterminate, P2PKVError, ProtocolError
 from p2pkv.operations.batches import expect
 from p2pkv.operations.outcomes import RETRY
-from p2pkv.operations.routing import Context, Table, reason_of
+from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
@@ -54,7 +54,7 @@ class ScanCursor:
     def next_bucket(self) -> int:
         return next(iter(self.left or ())) if self.begun is None else self.begun
 
-    def run_of(self, table: Table) -> list[int]:
+    def run_of(self, table: RoutingTable) -> list[int]:
         """The next bucket and all others left of its owner."""
         owners, first = table.owners, self.next_bucket
         others = [b for b in self.left or () if owners[b] == owners[first] and b != first]
@@ -90,7 +90,7 @@ class ScanCursor:
         return f"prefix {self.prefix[:80]!r}"
 
 
-def scan_page(ctx: Context, cursor: ScanCursor) -> Operation[list[tuple[bytes, int]]]:
+def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[list[tuple[bytes, int]]]:
     """The next keys with their sizes; ``cursor.done`` when nothing is left."""
     table = yield from ctx.table()
     cursor.begin(table.bucket_count)
@@ -110,7 +110,7 @@ def scan_page(ctx: Context, cursor: ScanCursor) -> Operation[list[tuple[bytes, i
     return []
 
 
-def delete_range(ctx: Context, cursor: ScanCursor) -> Operation[int]:
+def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
     """Delete all keys with the cursor's prefix; how many were there. Each step has the whole time.
 
     Raises Indeterminate if it ended early and some may be gone.
@@ -143,7 +143,7 @@ def delete_range(ctx: Context, cursor: ScanCursor) -> Operation[int]:
     return count
 
 
-def _insist(ctx: Context, request: Request) -> Operation[tuple[Answer, bool]]:
+def _insist(ctx: CallContext, request: Request) -> Operation[tuple[Answer, bool]]:
     """Send a write, again if need be, until its member answers or has left the ring.
 
     Returns the last answer, and whether the write may have run without one.
@@ -160,7 +160,7 @@ def _insist(ctx: Context, request: Request) -> Operation[tuple[Answer, bool]]:
     return answer, maybe_run and (isinstance(answer, Lost) or answer.kind == Kind.ERROR)
 
 
-def _next_owner(ctx: Context, cursor: ScanCursor) -> Operation[tuple[Member, list[int]]]:
+def _next_owner(ctx: CallContext, cursor: ScanCursor) -> Operation[tuple[Member, list[int]]]:
     while True:
         table = yield from ctx.table()
         cursor.begin(table.bucket_count)
@@ -173,7 +173,7 @@ def _next_owner(ctx: Context, cursor: ScanCursor) -> Operation[tuple[Member, lis
         yield from ctx.refresh()
 
 
-def _made_progress(ctx: Context, body: wire.Page | wire.Deleted) -> bool:
+def _made_progress(ctx: CallContext, body: wire.Page | wire.Deleted) -> bool:
     """Whether to go on at once. Raises ProtocolError for an answer that neither did nor refused."""
     if body.status:
         return False
@@ -183,7 +183,7 @@ def _made_progress(ctx: Context, body: wire.Page | wire.Deleted) -> bool:
     return True
 
 
-def _again(ctx: Context, answer: Answer, member: Member, cursor: ScanCursor) -> Operation[None]:
+def _again(ctx: CallContext, answer: Answer, member: Member, cursor: ScanCursor) -> Operation[None]:
     if isinstance(answer, Lost) or answer.kind == Kind.ERROR:
         reason = reason_of(answer)
     elif answer.body.status in RETRY:

@@ -32,8 +32,8 @@ from p2pkv.etcd.client import EtcdClient, LeaseLost, delete, get, if_revision, i
 from p2pkv.placement import etcd_buckets, etcd_view
 from p2pkv.placement.balancer import BUCKETS_PER_NODE
 from p2pkv.placement.disk_board import DiskBoard
-from p2pkv.placement.etcd_buckets import Outcome, Result
-from p2pkv.placement.etcd_follower import Follower
+from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
+from p2pkv.placement.etcd_follower import EtcdFollower
 from p2pkv.placement.load_board import LoadBoard
 from p2pkv.placement.records import BucketChange, Delta, LinkReport, Meta, NodeRecord, View
 from p2pkv.placement.registration import Registration
@@ -95,7 +95,7 @@ class Authority(Protocol):
         """
         ...
 
-    async def update_buckets(self, changes: Sequence[BucketChange]) -> list[Outcome]:
+    async def update_buckets(self, changes: Sequence[BucketChange]) -> list[ChangeOutcome]:
         """Change buckets, each under its own guard; outcomes in the order of ``changes``."""
         ...
 
@@ -184,7 +184,7 @@ class EtcdAuthority:
             calendar,
             lambda: not self._follower.in_doubt,
         )
-        self._follower = Follower(
+        self._follower = EtcdFollower(
             self._client,
             self._keys,
             self._decoder,
@@ -288,7 +288,7 @@ class EtcdAuthority:
                     self._registration.adopt(own)
                 yield delta
 
-    async def update_buckets(self, changes: Sequence[BucketChange]) -> list[Outcome]:
+    async def update_buckets(self, changes: Sequence[BucketChange]) -> list[ChangeOutcome]:
         """What etcd answers counts only if its data were not replaced meanwhile, as far as the
         watch tells, which ends when they are. Else the changes are issued again."""
         follower, end = self._follower, self._clock() + seconds(self._total_timeout_s)
@@ -454,4 +454,12 @@ async def clusters(config: EtcdConfig) -> list[str]:
     return [name.decode(errors="replace") for name in names if b":" not in name]
 
 
-__all__ = ["Authority", "Delta", "EtcdAuthority", "Outcome", "Result", "clusters", "discover"]
+__all__ = [
+    "Authority",
+    "ChangeOutcome",
+    "ChangeResult",
+    "Delta",
+    "EtcdAuthority",
+    "clusters",
+    "discover",
+]

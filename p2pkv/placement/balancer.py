@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from p2pkv.placement.loads import ENOUGH, LOAD_MIN, OVER, YOUNG_S, LoadReport, Offer
+from p2pkv.placement.loads import ENOUGH, LOAD_MIN, OVER, YOUNG_S, LoadReport, MoveCandidate
 from p2pkv.placement.planner import Planner
 from p2pkv.placement.records import View
 from p2pkv.types import BUCKETS_MAX, BucketId, NodeId
@@ -199,7 +199,7 @@ class _Round:
         return max(worth, key=worth.__getitem__, default=None)
 
     def _ways(
-        self, goal: int, source: _Node, offer: Offer, targets: list[_Node]
+        self, goal: int, source: _Node, offer: MoveCandidate, targets: list[_Node]
     ) -> Iterator[_Move]:
         """To each backup, which copies nothing; and to the first target that may have a copy."""
         bucket, name, placement = BucketId(offer.bucket), source.name, self._planner.placement

@@ -24,7 +24,7 @@ from p2pkv.placement.records import (
     BucketChange,
     BucketRecord,
     Delta,
-    History,
+    EtcdHistory,
     NodeRecord,
     Versioned,
     View,
@@ -141,7 +141,12 @@ class ClusterView:
         self._tell({b: current.get(b) for b in delta.buckets})
 
     def _remember(
-        self, bucket: BucketId, known: Versioned, before: History, now: History, newcomer: bool
+        self,
+        bucket: BucketId,
+        known: Versioned,
+        before: EtcdHistory,
+        now: EtcdHistory,
+        newcomer: bool,
     ) -> Versioned:
         """What is known of a bucket as another history begins."""
         if newcomer:
@@ -165,7 +170,7 @@ class ClusterView:
             self._tell(new)
 
     def _knows_better(
-        self, bucket: BucketId, known: Versioned, found: Versioned | None, history: History
+        self, bucket: BucketId, known: Versioned, found: Versioned | None, history: EtcdHistory
     ) -> bool:
         """Whether what stands in etcd is older than ``known``, which is then to be written back if
         it is of an earlier history."""

@@ -11,7 +11,7 @@ import msgspec
 from p2pkv.errors import AuthorityUnavailable, InvalidArgument, TooLarge
 from p2pkv.etcd.client import EtcdClient, get, if_revision, put
 from p2pkv.placement.etcd_view import FIRST, Decoder, Keys
-from p2pkv.placement.records import BucketChange, History, Versioned
+from p2pkv.placement.records import BucketChange, EtcdHistory, Versioned
 from p2pkv.types import BucketId, Revision
 
 CHUNK_CHANGES_MAX = 120
@@ -21,7 +21,7 @@ CHUNK_BYTES_MAX = 1 << 20
 CHUNKS_IN_FLIGHT_MAX = 8
 
 
-class Result(enum.Enum):
+class ChangeResult(enum.Enum):
     """What became of a change."""
 
     WON = "won"
@@ -29,7 +29,7 @@ class Result(enum.Enum):
     UNKNOWN = "unknown"
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class ChangeOutcome(msgspec.Struct, frozen=True):
     """What became of the change of one bucket.
 
     ``current`` is the bucket's record after it: ours if we won; if we lost, what stands there
@@ -37,23 +37,23 @@ class Outcome(msgspec.Struct, frozen=True):
     """
 
     bucket: BucketId
-    result: Result
+    result: ChangeResult
     current: Versioned | None = None
 
     @property
     def won(self) -> bool:
         """The bucket's record is the wanted one, and ``current`` has its token."""
-        return self.result is Result.WON
+        return self.result is ChangeResult.WON
 
     @property
     def lost(self) -> bool:
         """Another change came first."""
-        return self.result is Result.LOST
+        return self.result is ChangeResult.LOST
 
     @property
     def unknown(self) -> bool:
         """No answer: the change may be done, or may still be done. Issue it again to find out."""
-        return self.result is Result.UNKNOWN
+        return self.result is ChangeResult.UNKNOWN
 
 
 async def update(
@@ -61,8 +61,8 @@ async def update(
     keys: Keys,
     decoder: Decoder,
     changes: Sequence[BucketChange],
-    history: History = FIRST,
-) -> list[Outcome]:
+    history: EtcdHistory = FIRST,
+) -> list[ChangeOutcome]:
     """Carry out each change whose guard holds; outcomes in the order of ``changes``.
 
     Changes travel in chunks, one transaction each. If a chunk's guards do not all hold, its failure
@@ -85,7 +85,7 @@ async def update(
     """
     values = [msgspec.json.encode(change.record) for change in changes]
     _check(changes, values)
-    settled: dict[BucketId, Outcome] = {}
+    settled: dict[BucketId, ChangeOutcome] = {}
     limit = asyncio.Semaphore(CHUNKS_IN_FLIGHT_MAX)
 
     async def settle(chunk: dict[BucketChange, bytes]) -> None:
@@ -106,8 +106,8 @@ async def _settle(
     keys: Keys,
     decoder: Decoder,
     chunk: dict[BucketChange, bytes],
-    settled: dict[BucketId, Outcome],
-    history: History,
+    settled: dict[BucketId, ChangeOutcome],
+    history: EtcdHistory,
 ) -> None:
     declared = max(0, history.since - history.base)
     while chunk:
@@ -129,7 +129,7 @@ async def _settle(
             revision = Revision(history.base + done.revision)
             for change in chunk:
                 current = Versioned(change.record, revision)
-                settled[change.bucket] = Outcome(change.bucket, Result.WON, current)
+                settled[change.bucket] = ChangeOutcome(change.bucket, ChangeResult.WON, current)
             return
         (*history_kvs,), *reads = done.reads
         if (history_kvs[0].mod_revision if history_kvs else 0) != declared:
@@ -144,24 +144,24 @@ async def _settle(
         chunk = waiting
 
 
-def _guard(expected: Revision, history: History) -> int:
+def _guard(expected: Revision, history: EtcdHistory) -> int:
     """etcd's own number for the revision that is expected; -1 if no record can have it."""
     return expected - history.base if expected > history.base else -1 if expected else 0
 
 
-def unknown(changes: Iterable[BucketChange]) -> dict[BucketId, Outcome]:
+def unknown(changes: Iterable[BucketChange]) -> dict[BucketId, ChangeOutcome]:
     """The outcomes of changes of which there is no definite answer."""
-    return {change.bucket: Outcome(change.bucket, Result.UNKNOWN) for change in changes}
+    return {change.bucket: ChangeOutcome(change.bucket, ChangeResult.UNKNOWN) for change in changes}
 
 
-def _judge(change: BucketChange, current: Versioned | None, history: History) -> Outcome:
+def _judge(change: BucketChange, current: Versioned | None, history: EtcdHistory) -> ChangeOutcome:
     """The guard failed: because of our own earlier attempt, or of somebody else's change?"""
     ours = (
         current is not None
         and current.record == change.record
         and current.mod_revision > max(change.expected, history.since)
     )
-    return Outcome(change.bucket, Result.WON if ours else Result.LOST, current)
+    return ChangeOutcome(change.bucket, ChangeResult.WON if ours else ChangeResult.LOST, current)
 
 
 def _check(changes: Sequence[BucketChange], values: Sequence[bytes]) -> None:

@@ -48,7 +48,7 @@ class Replaced(Exception):
     """etcd does not go on from what was seen of it."""
 
 
-class Follower:
+class EtcdFollower:
     """Follows the changes after a view.
 
     ``remembers()`` tells whether this is a node that lives in the cluster: only what such a node

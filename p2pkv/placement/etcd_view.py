@@ -16,7 +16,7 @@ from p2pkv.etcd.client import EtcdClient
 from p2pkv.placement.records import (
     BucketRecord,
     Delta,
-    History,
+    EtcdHistory,
     LinkReport,
     Meta,
     NodeRecord,
@@ -40,7 +40,7 @@ NAME = re.compile(types.NAME)
 ROOT = b"/p2pkv/"
 
 
-FIRST = History()
+FIRST = EtcdHistory()
 
 
 class Declared(Exception):
@@ -48,7 +48,7 @@ class Declared(Exception):
 
 
 class Declaration(msgspec.Struct, frozen=True):
-    """The value of ``history``. Its revision is ``History.since``."""
+    """The value of ``history``. Its revision is ``EtcdHistory.since``."""
 
     mark: str
     line: tuple[str, ...]
@@ -104,7 +104,7 @@ class Decoder:
                 _set(view, place, self._value(place[0], kv, _get(before, place), history))
         return view
 
-    def delta(self, events: Iterable[pb.Event], history: History = FIRST) -> Delta:
+    def delta(self, events: Iterable[pb.Event], history: EtcdHistory = FIRST) -> Delta:
         """The last state of each key among ``events``, of which there is at least one.
 
         Raises Declared if another history begins among them.
@@ -124,11 +124,11 @@ class Decoder:
                 _set(changes, place, value)
         return changes.freeze()
 
-    def versioned(self, kvs: list[pb.KeyValue], history: History = FIRST) -> Versioned | None:
+    def versioned(self, kvs: list[pb.KeyValue], history: EtcdHistory = FIRST) -> Versioned | None:
         """The bucket record that a read found."""
         return self._value("buckets", kvs[0], None, history) if kvs else None
 
-    def history(self, kvs: Iterable[pb.KeyValue]) -> History:
+    def history(self, kvs: Iterable[pb.KeyValue]) -> EtcdHistory:
         """The one that was declared last. A declaration that cannot be read is none."""
         for kv in kvs:
             if kv.key == self._keys.history:
@@ -138,7 +138,7 @@ class Decoder:
                     self._pass_over(kv.key, str(e))
                     continue
                 since = Revision(declared.base + kv.mod_revision)
-                return History(**msgspec.structs.asdict(declared), since=since)
+                return EtcdHistory(**msgspec.structs.asdict(declared), since=since)
         return FIRST
 
     def _place(self, key: bytes) -> tuple[str, Any] | None:
@@ -157,7 +157,7 @@ class Decoder:
         self._pass_over(key, "not a key of p2pkv's")
         return None
 
-    def _value(self, kind: str, kv: pb.KeyValue, otherwise: Any, history: History) -> Any:
+    def _value(self, kind: str, kv: pb.KeyValue, otherwise: Any, history: EtcdHistory) -> Any:
         try:
             value = msgspec.json.decode(kv.value, type=_TYPES[kind])
         except msgspec.DecodeError as e:

@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import msgspec
 
-from p2pkv.placement.records import BucketRecord, Delta, History, Versioned, View
+from p2pkv.placement.records import BucketRecord, Delta, EtcdHistory, Versioned, View
 from p2pkv.types import BucketId, Epoch, Revision
 
 LINE_MAX = 16
@@ -88,14 +88,14 @@ def is_ahead(known: View, found: View) -> bool:
     return found.history == known.history or found.history.base < known.revision
 
 
-def following(known: View, mark: str) -> History:
+def following(known: View, mark: str) -> EtcdHistory:
     """The history to declare, by one who has seen ``known``."""
     before = known.history
     line = (*before.line, before.mark)[-LINE_MAX:] if before.mark else ()
-    return History(mark=mark, line=line, base=known.revision + MARGIN, provisional=True)
+    return EtcdHistory(mark=mark, line=line, base=known.revision + MARGIN, provisional=True)
 
 
-def recalled(known: Versioned, before: History, history: History) -> Versioned:
+def recalled(known: Versioned, before: EtcdHistory, history: EtcdHistory) -> Versioned:
     """What is known from ``before``, as it ranks among memories once ``history`` is declared.
 
     Who has slept through a history that is lost as well may have declared one, for want of better
@@ -127,17 +127,17 @@ def forgotten(known: Versioned) -> Versioned:
     return Versioned(known.record, Revision(0))
 
 
-def is_remembered(record: Versioned, history: History) -> bool:
+def is_remembered(record: Versioned, history: EtcdHistory) -> bool:
     """Whether we know the record from an earlier history."""
     return record.mod_revision <= history.base
 
 
-def counts(record: Versioned, history: History) -> bool:
+def counts(record: Versioned, history: EtcdHistory) -> bool:
     """Whether the record was written, or written back, in this history."""
     return record.mod_revision > history.since
 
 
-def replaces(found: Versioned, known: Versioned, history: History) -> bool:
+def replaces(found: Versioned, known: Versioned, history: EtcdHistory) -> bool:
     """Whether what stands in etcd is newer than what is known of the bucket."""
     if not is_remembered(known, history):
         return found.mod_revision > known.mod_revision
@@ -149,7 +149,7 @@ def written_back(known: Versioned) -> BucketRecord:
     return msgspec.structs.replace(known.record, epoch=Epoch(known.mod_revision))
 
 
-def next_epoch(known: Versioned, history: History) -> Epoch:
+def next_epoch(known: Versioned, history: EtcdHistory) -> Epoch:
     """Of a bucket that starts anew: above every memory, also one that is yet to be written back."""
     before = history.base if counts(known, history) else known.mod_revision
     return Epoch(max(known.record.epoch, before) + 1)

@@ -41,7 +41,7 @@ COPYING = 0.25
 """Part of a node's speed that goes into new copies."""
 
 
-class Block(NamedTuple):
+class HotBlock(NamedTuple):
     key: bytes
     size: int
 
@@ -54,13 +54,13 @@ class HeavyHitters:
 
     def __init__(self, capacity: int = KEYS_MAX) -> None:
         self._capacity = capacity
-        self._counts: dict[Block, float] = {}
+        self._counts: dict[HotBlock, float] = {}
         self._total = 0.0
 
     def __len__(self) -> int:
         return len(self._counts)
 
-    def add(self, sample: Iterable[Block | None]) -> None:
+    def add(self, sample: Iterable[HotBlock | None]) -> None:
         """None stands for the read of a value that gets no copies. Earlier samples fade."""
         counts = {block: n * KEPT for block, n in self._counts.items()}
         self._total *= KEPT
@@ -71,12 +71,12 @@ class HeavyHitters:
         cut = sorted(counts.values())[-self._capacity - 1] if len(counts) > self._capacity else 0
         self._counts = {block: n - cut for block, n in counts.items() if n > cut}
 
-    def parts(self) -> dict[Block, float]:
+    def parts(self) -> dict[HotBlock, float]:
         """Of all reads, for the keys that stand out."""
         return {block: n / self._total for block, n in self._counts.items() if n >= SEEN_MIN}
 
 
-class Peers(NamedTuple):
+class KnownPeers(NamedTuple):
     """What a primary knows of the nodes. One without a load is gone."""
 
     loads: Mapping[NodeId, float]
@@ -117,7 +117,7 @@ class HotCopies:
         self._given: defaultdict[NodeId, float] = defaultdict(float)
         """Load that the copies of this step will bring."""
 
-    def adjust(self, reads: Mapping[bytes, float], speed: float, peers: Peers) -> None:
+    def adjust(self, reads: Mapping[bytes, float], speed: float, peers: KnownPeers) -> None:
         """``reads``: per second of each of ``keys``, at all its holders, also in shared memory."""
         self._speed = speed
         self._given.clear()
@@ -135,7 +135,7 @@ class HotCopies:
                 del self.keys[key]
 
     def discover(
-        self, load: float, reads: float, sample: Iterable[Block | None], peers: Peers
+        self, load: float, reads: float, sample: Iterable[HotBlock | None], peers: KnownPeers
     ) -> None:
         """Our ``load``, ``reads`` per second and a ``sample`` of them, all without keys that have
         hot copies. The sample is not looked at while there is room."""
@@ -159,7 +159,7 @@ class HotCopies:
                     self.keys[block.key] = hot
                     load -= rates[block] * block.size / self._speed
 
-    def _grow(self, hot: HotKey, holders: int, rate: float, peers: Peers) -> None:
+    def _grow(self, hot: HotKey, holders: int, rate: float, peers: KnownPeers) -> None:
         hot.hot_steps, share = 0, 1 / len(hot.shares)
         for _ in range(holders - len(hot.shares)):
             drawn = self._chance.sample(peers.spare, min(CHOICES, len(peers.spare)))

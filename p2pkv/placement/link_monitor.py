@@ -11,8 +11,8 @@ from typing import Protocol
 
 import msgspec
 
-from p2pkv.membership.read_leases import Leases
-from p2pkv.placement.links import Links, Verdict
+from p2pkv.membership.read_leases import ReadLeases
+from p2pkv.placement.links import Links, LinkVerdict
 from p2pkv.placement.records import LinkReport, View
 from p2pkv.types import Member, NodeId
 
@@ -31,7 +31,7 @@ class Beacons(Protocol):
     """The replicas of this node, as far as they send beacons and hear the answers."""
 
     me: Member
-    leases: Leases
+    leases: ReadLeases
     dead: set[Member]
     """Peers that are thought to be gone."""
 
@@ -73,7 +73,7 @@ class _Link(msgspec.Struct):
     """What is known of one peer. Times are those of ``LinkMonitor._now``."""
 
     granted_ns: int
-    """The last that was seen of ``Leases.heard_ns``."""
+    """The last that was seen of ``ReadLeases.heard_ns``."""
     met_ns: int
     probed_ns: int = -_NEVER
     beacon_ns: int = _NEVER
@@ -106,7 +106,7 @@ class LinkMonitor:
     def __init__(
         self, replicas: Beacons, timeouts: LinkTimeouts, clients_ns: Callable[[], int], now: int
     ) -> None:
-        self.verdicts: dict[Member, Verdict] = {}
+        self.verdicts: dict[Member, LinkVerdict] = {}
         self.calm = False
         """Whether all was well at the last tick, and all earlier probes were answered."""
         self.links = Links(View())
@@ -210,7 +210,7 @@ class LinkMonitor:
             if link.question or link.asks:
                 self.verdicts[member] = self._judge(member, link, member in partners)
             elif self._now < link.trusted_ns:
-                self.verdicts[member] = Verdict.OPEN
+                self.verdicts[member] = LinkVerdict.OPEN
             if self.verdicts or link.beacon_ns != _NEVER or link.ping_ns != _NEVER:
                 self.calm = False
             if self._is_due(link, member in watched, stretch):
@@ -286,7 +286,7 @@ class LinkMonitor:
         self._questions += 1
         link.question, link.asked_ns = self._questions, _NEVER
 
-    def _judge(self, member: Member, link: _Link, partner: bool) -> Verdict:
+    def _judge(self, member: Member, link: _Link, partner: bool) -> LinkVerdict:
         """Of a peer whose link is broken."""
         now, timeouts = self._now, self._timeouts
         link.trusted_ns = _NEVER
@@ -296,18 +296,18 @@ class LinkMonitor:
                 self._ask(link)  # we may be waiting for one that has died since
         elif now - link.asked_ns > self._time_to_answer():
             link.tried, link.spoke_ns = True, _NEVER
-            return Verdict.SILENT
+            return LinkVerdict.SILENT
         return self._rank(member, link)
 
-    def _rank(self, member: Member, link: _Link) -> Verdict:
+    def _rank(self, member: Member, link: _Link) -> LinkVerdict:
         """Links fail one by one and come back one by one: the ranks in between do not count."""
         verdict, since = self.links.compare(self._me.node, member.node), link.spoke_ns
-        if verdict is Verdict.STRONGER:
+        if verdict is LinkVerdict.STRONGER:
             link.outranked_ns = self._now
         else:
             since = max(since, link.outranked_ns)
         if self._now - since < self._timeouts.settle_ns:
-            return Verdict.OPEN
+            return LinkVerdict.OPEN
         link.tried = True
         return verdict
 

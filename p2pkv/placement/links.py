@@ -39,7 +39,7 @@ from p2pkv.placement.records import LinkReport, View
 from p2pkv.types import Member, NodeId
 
 
-class Verdict(Enum):
+class LinkVerdict(Enum):
     """What a peer is to this node, if all is not well with their link."""
 
     OPEN = "open"
@@ -51,15 +51,15 @@ class Verdict(Enum):
     STRONGER = "stronger"
 
 
-Verdicts = Mapping[Member, Verdict]
+Verdicts = Mapping[Member, LinkVerdict]
 ALL_WELL: Verdicts = MappingProxyType({})
 
 
-def goes_on_without(verdict: Verdict | None, *, primary: bool, overdue: bool) -> bool:
+def goes_on_without(verdict: LinkVerdict | None, *, primary: bool, overdue: bool) -> bool:
     """The rule. ``overdue``: the replica itself has waited long enough for the peer."""
-    if verdict is None or verdict is Verdict.SILENT:
+    if verdict is None or verdict is LinkVerdict.SILENT:
         return overdue
-    return verdict is Verdict.WEAKER or (primary and verdict is Verdict.EQUAL)
+    return verdict is LinkVerdict.WEAKER or (primary and verdict is LinkVerdict.EQUAL)
 
 
 class Links:
@@ -93,12 +93,12 @@ class Links:
         """Whether it is apart from more than half of all nodes."""
         return 2 * len(self.apart_from(node)) > self._count
 
-    def compare(self, me: NodeId, peer: NodeId) -> Verdict:
+    def compare(self, me: NodeId, peer: NodeId) -> LinkVerdict:
         """How the peer ranks beside us."""
         ours, theirs = self._rank(me), self._rank(peer)
         if theirs == ours:
-            return Verdict.EQUAL
-        return Verdict.WEAKER if theirs < ours else Verdict.STRONGER
+            return LinkVerdict.EQUAL
+        return LinkVerdict.WEAKER if theirs < ours else LinkVerdict.STRONGER
 
     def _rank(self, node: NodeId) -> tuple[int, bool]:
         report = self.reports.get(node)

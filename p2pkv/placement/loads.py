@@ -31,7 +31,7 @@ DISTURBED = 0.05
 Amount = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
-class Offer(msgspec.Struct, frozen=True, array_like=True):
+class MoveCandidate(msgspec.Struct, frozen=True, array_like=True):
     """A bucket that is worth moving."""
 
     bucket: Amount
@@ -57,7 +57,7 @@ class LoadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     capacity_bytes: Amount = 0
     evicted_age_s: Amount = 0
     """0: it has evicted nothing lately."""
-    offers: tuple[Offer, ...] = ()
+    offers: tuple[MoveCandidate, ...] = ()
 
     @property
     def load(self) -> float:
@@ -193,7 +193,7 @@ class Meter:
             ),
         )
 
-    def _offers(self, *, traffic: bool, memory: bool) -> tuple[Offer, ...]:
+    def _offers(self, *, traffic: bool, memory: bool) -> tuple[MoveCandidate, ...]:
         """Those that carry most for their bytes, and not just because they are nearly empty."""
         buckets = self._buckets.items()
         size = {n: b.size for n, b in buckets}
@@ -207,6 +207,6 @@ class Meter:
         if memory:
             best += nlargest(OFFERS // 2, [(b.inflow / (size[n] + toll), n) for n, b in buckets])
         return tuple(
-            Offer(n, size[n], int(b.serving), int(b.holding), max(0, int(b.inflow)))
+            MoveCandidate(n, size[n], int(b.serving), int(b.holding), max(0, int(b.inflow)))
             for n, b in {n: self._buckets[n] for worth, n in best if worth > 0}.items()
         )

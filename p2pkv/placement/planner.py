@@ -24,7 +24,7 @@ from p2pkv.placement.census import copies as copies
 from p2pkv.placement.detours import Detours
 from p2pkv.placement.histories import counts, next_epoch
 from p2pkv.placement.provisional import Provisional
-from p2pkv.placement.records import BucketChange, BucketRecord, History, Versioned, View
+from p2pkv.placement.records import BucketChange, BucketRecord, EtcdHistory, Versioned, View
 from p2pkv.ring import Factors, NodeSpec, Placement, sample
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
@@ -116,9 +116,9 @@ class Planner:
         self._gone_since: dict[NodeId, int] = {}
         """Nodes that ought to hold copies and are not there."""
         self._return_ns = seconds(self.limits.return_s)
-        self._returned = History()
+        self._returned = EtcdHistory()
         """The history in which they had their time."""
-        self._returning_to = History()
+        self._returning_to = EtcdHistory()
         self._returning_ns = 0
         self.provisional = Provisional(seconds(self.limits.reset_after_s))
         self._inputs: _Inputs | None = None

@@ -29,13 +29,13 @@ import msgspec
 from p2pkv.clock import seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.placement.census import copies
-from p2pkv.placement.records import BucketRecord, History, View
+from p2pkv.placement.records import BucketRecord, EtcdHistory, View
 from p2pkv.types import Epoch, Member, NodeId
 
 RESET_AFTER_NS = seconds(default(NodeConfig, "reset_after_s"))
 
 
-def provisional_base(history: History) -> int:
+def provisional_base(history: EtcdHistory) -> int:
     """Returns the epoch up to which records are provisional in this history, or 0 if none are."""
     return history.base if history.provisional else 0
 
@@ -49,7 +49,7 @@ class Provisional:
         self.stale = False
         """True if this node may have missed a reset, and so accepts no provisional record."""
         self._reset_after_ns = reset_after_ns
-        self._history: History | None = None
+        self._history: EtcdHistory | None = None
         self._members: set[Member] = set()
         """The members that were registered, or held copies, when the history began."""
         self._quorum_ns: int | None = None

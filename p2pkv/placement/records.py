@@ -101,7 +101,7 @@ class BucketChange(msgspec.Struct, frozen=True):
     record: BucketRecord
 
 
-class History(msgspec.Struct, frozen=True, kw_only=True):
+class EtcdHistory(msgspec.Struct, frozen=True, kw_only=True):
     """Which history of etcd's this is: another one begins when its data are replaced by older ones.
 
     Revisions are etcd's plus ``base`` everywhere, so that they never go back.
@@ -123,7 +123,7 @@ class View(msgspec.Struct, kw_only=True):
     """Everything of one cluster at one revision."""
 
     revision: Revision = Revision(0)
-    history: History = History()
+    history: EtcdHistory = EtcdHistory()
     meta: Meta | None = None
     nodes: dict[NodeId, NodeRecord] = msgspec.field(default_factory=dict)
     boots: dict[NodeId, BootId] = msgspec.field(default_factory=dict)
@@ -150,7 +150,7 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
     revision: Revision
     gap: bool = False
     newcomer: bool = False
-    history: History | msgspec.UnsetType = msgspec.UNSET
+    history: EtcdHistory | msgspec.UnsetType = msgspec.UNSET
     meta: Meta | msgspec.UnsetType | None = msgspec.UNSET
     nodes: dict[NodeId, NodeRecord | None] = msgspec.field(default_factory=dict)
     boots: dict[NodeId, BootId | None] = msgspec.field(default_factory=dict)

@@ -13,7 +13,7 @@ import msgspec
 from p2pkv.clock import Clock, seconds
 from p2pkv.errors import AuthorityUnavailable, ConfigError, Conflict, InvalidArgument, P2PKVError
 from p2pkv.etcd import _etcd_pb2 as pb
-from p2pkv.etcd.client import EtcdClient, Lease, LeaseLost, get, if_revision, if_value, put
+from p2pkv.etcd.client import EtcdClient, EtcdLease, LeaseLost, get, if_revision, if_value, put
 from p2pkv.placement.etcd_view import NAME, UNREVISED_MIN, Keys, boot_of, written_to
 from p2pkv.placement.records import NodeRecord
 from p2pkv.types import NAME_IN_WORDS, BootId, NodeId
@@ -68,7 +68,7 @@ class Registration:
         self._task: asyncio.Task[None] | None = None
         self._node = NodeId("")
         self._record: NodeRecord | None = None
-        self._lease: Lease | None = None
+        self._lease: EtcdLease | None = None
         self._affirmed = True
         self.superseded = False
         self.restored = 0
@@ -267,7 +267,7 @@ class Registration:
     # -- keeping it
 
     async def _keep(self) -> None:
-        lost: Lease | None = None
+        lost: EtcdLease | None = None
         while not self.superseded and (lease := self._lease) is not None:
             try:
                 if lease is not lost:
@@ -280,7 +280,7 @@ class Registration:
                 log.warning("the session of node %s: %s", self._node, e)
             await asyncio.sleep(self._rng.uniform(0.1, 0.5))
 
-    async def _restore(self, lost: Lease) -> None:
+    async def _restore(self, lost: EtcdLease) -> None:
         """Under the lock: ``update`` may have noticed the loss first and have dealt with it."""
         async with self._changing:
             if self._lease is lost and await self._renew():

@@ -16,7 +16,7 @@ TAKEN = Struct("<Q")
 """Behind the arena its file has a random proof, and then how many bytes of it have pages."""
 
 
-class State(IntEnum):
+class ObjectState(IntEnum):
     """The life of an object; it only goes on."""
 
     ALLOCATED = 0
@@ -52,4 +52,4 @@ HEADER = Struct("<QQQQQII16x")
 def read_header(view: memoryview, offset: int) -> Header | None:
     """The header of the value at ``offset``, or None if no committed object is there."""
     header = Header(*HEADER.unpack_from(view, offset - HEADER_BYTES))
-    return header if header.magic == MAGIC and header.state == State.COMMITTED else None
+    return header if header.magic == MAGIC and header.state == ObjectState.COMMITTED else None

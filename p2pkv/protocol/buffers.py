@@ -90,7 +90,7 @@ def copy(target: memoryview, source: memoryview) -> None:
     ctypes.memmove(kind.from_buffer(target), kind.from_buffer(source), n)
 
 
-class Run:
+class ArenaRun:
     """A piece of the arena. ``done`` gives its objects' tokens back; any thread may call it."""
 
     __slots__ = ("done", "view")
@@ -101,7 +101,7 @@ class Run:
 
 
 class Lending:
-    """Notices when the last user of a lent view lets go of it, on whatever thread: ``Run.done`` is
+    """Notices when the last user of a lent view lets go of it, on whatever thread: ``ArenaRun.done`` is
     called there."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class Lending:
     def __len__(self) -> int:
         return len(self._lent)
 
-    def lend(self, run: Run) -> memoryview:
+    def lend(self, run: ArenaRun) -> memoryview:
         """The run's view; the run itself forgets it."""
         view, done = run.view, run.done
         run.view = memoryview(b"")

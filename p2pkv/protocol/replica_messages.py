@@ -134,7 +134,7 @@ class SteppedDown(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     epoch: _Count
 
 
-class Commit(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class CommitNotice(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Everything up to ``commit`` is committed."""
 
     bucket: _Bucket
@@ -168,7 +168,7 @@ class ControlMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     to: Member
     beacon: Beacon | None = None
     grant: Grant | None = None
-    commits: Annotated[list[Commit], _Items] = []
+    commits: Annotated[list[CommitNotice], _Items] = []
     new_epochs: Annotated[list[NewEpoch], _Items] = []
     new_epoch_acks: Annotated[list[NewEpochAck], _Items] = []
     stepped_down: Annotated[list[SteppedDown], _Items] = []

@@ -841,7 +841,7 @@ class Fetched(Body, frozen=True):
     entries: Annotated[list[Entry], Limit(max_length=BATCH_KEYS_MAX)]
 
 
-class Dropped(Body, frozen=True):
+class DroppedCopies(Body, frozen=True):
     """Tells primaries how many copies this node had to give up, by bucket."""
 
     copies: Annotated[dict[Bucket, Count], Limit(max_length=BATCH_KEYS_MAX)]
@@ -963,7 +963,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.COMPARED: Compared,
     Kind.FETCH: Fetch,
     Kind.FETCHED: Fetched,
-    Kind.DROPPED: Dropped,
+    Kind.DROPPED: DroppedCopies,
     Kind.STAGE: Stage,
     Kind.STAGED: Staged,
     Kind.OFFER: Offer,

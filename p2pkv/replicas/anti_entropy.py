@@ -26,18 +26,18 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import State
+from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.requests import Exchange, Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.snapshots import allocate, entry_of, holding, kept_of
-from p2pkv.replicas.state_machine import Journal, Outcome
+from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.store.digests import (
     DOUBTS,
     Difference,
+    DigestNote,
     MissingCopies,
-    Note,
     Slice,
     difference,
     key_hash,
@@ -45,7 +45,7 @@ from p2pkv.store.digests import (
     slices,
     unpack,
 )
-from p2pkv.store.objects import METADATA_BYTES, Object, Reason, extent_bytes
+from p2pkv.store.objects import METADATA_BYTES, Object, RemovalReason, extent_bytes
 from p2pkv.types import BucketId, Member
 
 log = logging.getLogger("p2pkv.comparing")
@@ -61,10 +61,10 @@ SPARE_SHARE = 32
 """One part in so many of the arena is no room: it is left for writes of clients."""
 
 
-class Copies(NamedTuple):
+class ComparedCopies(NamedTuple):
     """What one note says, here and at the members that have answered."""
 
-    note: Note
+    note: DigestNote
     answers: dict[Member, wire.Compared]
     stamps: dict[Member, dict[int, int]]
     """Of a slice."""
@@ -72,7 +72,7 @@ class Copies(NamedTuple):
     """In which this node asked for the note."""
 
 
-class Peers(Protocol):
+class RequestCarrier(Protocol):
     """Who carries requests to other nodes, as ``AsyncDriver`` does."""
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]: ...
@@ -87,7 +87,7 @@ class AntiEntropy:
         self,
         config: NodeConfig,
         journal: Journal,
-        driver: Peers,
+        driver: RequestCarrier,
         random: Random,
         now: Callable[[], int] = clock.monotonic,
         has_disk: Callable[[Member], bool] = lambda _: False,
@@ -178,17 +178,17 @@ class AntiEntropy:
 
     async def _noted(
         self, bucket: BucketId, part: Slice | None, members: Sequence[Member]
-    ) -> Copies | None:
+    ) -> ComparedCopies | None:
         """The notes of all copies as of one operation; None if this node made none."""
         tenure = self._replicas.by_bucket[bucket].tenure
-        outcome = Outcome(1, lambda done: done.statuses[0])
+        outcome = RequestOutcome(1, lambda done: done.statuses[0])
         self._journal.compare(bucket, part, outcome)
         outcome.close()
         status = await _told(outcome)
         note = self._journal.notes.last(bucket)
         if status is not Status.OK or note is None:
             return None
-        copies = Copies(note, {}, {}, tenure)
+        copies = ComparedCopies(note, {}, {}, tenure)
         waiting = list(members)
         for _ in range(ASKED_MAX):
             waiting = await self._ask(bucket, copies, waiting)
@@ -197,7 +197,9 @@ class AntiEntropy:
             await asyncio.sleep(self._config.beacon_s / 4)
         return copies
 
-    async def _ask(self, bucket: int, copies: Copies, members: Sequence[Member]) -> list[Member]:
+    async def _ask(
+        self, bucket: int, copies: ComparedCopies, members: Sequence[Member]
+    ) -> list[Member]:
         """Take the answers of those who have come so far; who has not."""
         body = wire.Compare(bucket, copies.note.position)
         requests = [Request(m, Kind.COMPARE, body) for m in members]
@@ -239,7 +241,7 @@ class AntiEntropy:
         self._tell_lacking(bucket)
 
     async def _add_stored(
-        self, bucket: int, member: Member, note: Note, stamps: dict[int, int]
+        self, bucket: int, member: Member, note: DigestNote, stamps: dict[int, int]
     ) -> None:
         """Add to a member's stamps those of our objects that it has on disk alone."""
         found = difference(note, stamps)
@@ -274,7 +276,7 @@ class AntiEntropy:
 
     # -- mending
 
-    def _resend(self, bucket: int, hashes: set[int], copies: Copies) -> None:
+    def _resend(self, bucket: int, hashes: set[int], copies: ComparedCopies) -> None:
         """Write these objects again, as far as all copies have free memory."""
         answers = copies.answers.values()
         room = min(answer.room for answer in answers)
@@ -305,10 +307,10 @@ class AntiEntropy:
         """What is written again replaces every copy, also the good ones of a corrupt value."""
         with holding(self._store, item.bucket, [item.key], 0) as held:
             corrupt = self._store.corrupt_among(filter(None, held))
-            self._store.remove_batch(corrupt, Reason.CORRUPT)
+            self._store.remove_batch(corrupt, RemovalReason.CORRUPT)
         return not corrupt
 
-    async def _mend_extra(self, bucket: int, copies: Copies) -> None:
+    async def _mend_extra(self, bucket: int, copies: ComparedCopies) -> None:
         """Objects that only other copies have. Giving one up takes it from all of them, so each
         is tried first."""
         extra = {m: difference(copies.note, stamps).extra for m, stamps in copies.stamps.items()}
@@ -378,7 +380,7 @@ class AntiEntropy:
     ) -> bool:
         """Fill the object with ``value`` and what follows it. Whether all of it is there."""
         at = 0
-        while self._store.state_of(item) is State.ALLOCATED and len(value) <= item.size - at:
+        while self._store.state_of(item) is ObjectState.ALLOCATED and len(value) <= item.size - at:
             self._store.write(item.offset + at, memoryview(value))
             at += len(value)
             if at == item.size:
@@ -408,11 +410,11 @@ class AntiEntropy:
             replica = self._replicas.get(bucket)
             if replica is not None and replica.record is not None and not replica.tenure:
                 told.setdefault(replica.record.primary, {})[bucket] = count
-        requests = [Request(m, Kind.DROPPED, wire.Dropped(d)) for m, d in told.items()]
+        requests = [Request(m, Kind.DROPPED, wire.DroppedCopies(d)) for m, d in told.items()]
         if requests:
             await self._driver.exchange(requests, self._now() + ANSWER_TIMEOUT_NS)
 
-    def on_dropped(self, member: Member, body: wire.Dropped) -> Response:
+    def on_dropped(self, member: Member, body: wire.DroppedCopies) -> Response:
         """A backup tells how many copies it has given up."""
         in_step = self.in_step()
         for bucket, count in body.copies.items():
@@ -458,7 +460,7 @@ class AntiEntropy:
         return Kind.FETCHED, wire.Fetched(entries), [v for v in values if v]
 
 
-async def _told(outcome: Outcome) -> Status:
+async def _told(outcome: RequestOutcome) -> Status:
     """What became of an operation; STALLED if that is not known in time."""
     told: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 

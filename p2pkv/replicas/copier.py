@@ -13,7 +13,15 @@ from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.protocol.requests import Exchange, Pause
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.snapshots import PIECE_BYTES, PIECE_KEYS, Cut, Failed, NotYet, Outgoing, Wait
+from p2pkv.replicas.snapshots import (
+    PIECE_BYTES,
+    PIECE_KEYS,
+    CutOver,
+    Failed,
+    NotYet,
+    OutgoingSnapshot,
+    Wait,
+)
 from p2pkv.replication import Copy
 from p2pkv.store.store import Store
 from p2pkv.types import Member
@@ -94,9 +102,9 @@ class Copier:
                 self.failed_total += 1
                 self._replicas.copy_failed(bucket, session, now)
 
-    def _outgoing(self, copy: Copy) -> Outgoing:
+    def _outgoing(self, copy: Copy) -> OutgoingSnapshot:
         limits = self._config.limits
-        return Outgoing(
+        return OutgoingSnapshot(
             self._store,
             self._replicas.by_bucket[copy.bucket],
             copy,
@@ -130,7 +138,7 @@ class Copier:
                 elif isinstance(effect, Wait):
                     result = await self._wait(effect.call)
                 else:
-                    assert isinstance(effect, Cut)
+                    assert isinstance(effect, CutOver)
                     now = clock.monotonic()
                     result = self._replicas.copy_cut(copy.bucket, copy.session, now)
         except StopIteration:

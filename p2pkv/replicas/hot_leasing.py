@@ -9,7 +9,7 @@ from p2pkv import ring
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.wire import HotLease, RenewHot
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.store.objects import DECIDED, Object, Reason
+from p2pkv.store.objects import DECIDED, Object, RemovalReason
 from p2pkv.store.store import Store
 
 
@@ -80,7 +80,7 @@ class Holder:
             if leased[item] and reads is not None:
                 self._reads[item.key] = reads
             elif self.copies.get(item.key) is item:
-                self._store.remove_batch([self.copies.pop(item.key)], Reason.DROPPED)
+                self._store.remove_batch([self.copies.pop(item.key)], RemovalReason.DROPPED)
         return [
             hot_lease
             for hot_lease in hot_leases
@@ -110,4 +110,4 @@ class Holder:
         self.copies |= {item.key: item for item in items}
 
     def close(self) -> None:
-        self._store.remove_batch(self.copies.values(), Reason.DROPPED)
+        self._store.remove_batch(self.copies.values(), RemovalReason.DROPPED)

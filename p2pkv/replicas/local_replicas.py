@@ -16,14 +16,14 @@ import msgspec
 
 from p2pkv.clock import seconds
 from p2pkv.config import NodeConfig, default
-from p2pkv.membership.read_leases import Leases
+from p2pkv.membership.read_leases import ReadLeases
 from p2pkv.placement.census import copies
 from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned, View
 from p2pkv.protocol.replica_messages import (
     CONTROL_ITEMS_MAX,
     Beacon,
-    Commit,
+    CommitNotice,
     ControlMessage,
     Grant,
     NewEpoch,
@@ -58,7 +58,7 @@ class Objects(Protocol):
     def take(self, event: Event, now: int) -> None: ...
 
 
-class Pace(msgspec.Struct, frozen=True, kw_only=True):
+class ReplicaPace(msgspec.Struct, frozen=True, kw_only=True):
     """How often, and how much at once."""
 
     beacon_ns: int = seconds(default(NodeConfig, "beacon_s"))
@@ -77,7 +77,7 @@ class Replicas:
     def __init__(
         self,
         settings: Settings,
-        pace: Pace,
+        pace: ReplicaPace,
         lease_ns: int,
         objects: Objects,
         member_of: Callable[[NodeId], Member | None],
@@ -85,7 +85,7 @@ class Replicas:
     ) -> None:
         self.me = settings.me
         self.logs = Logs(objects.store, settings.min_in_sync, pace.log)
-        self.leases = Leases(lease_ns)
+        self.leases = ReadLeases(lease_ns)
         self.hot_leases = settings.hot_leases
         self.served: set[int] = set()
         """Buckets that this node is primary of and may serve, as far as etcd and peers agree."""
@@ -442,7 +442,9 @@ class Replicas:
                 doubtful[bucket] = now
             if bucket in doubtful:
                 told[bucket] = applied
-                self.control_messages.setdefault(member, []).append(Commit(bucket, epoch, applied))
+                self.control_messages.setdefault(member, []).append(
+                    CommitNotice(bucket, epoch, applied)
+                )
 
     def _promote(self, now: int) -> None:
         if not self._may_grant(now):
@@ -636,7 +638,7 @@ def _control_message(me: Member, to: Member, items: Sequence[Any]) -> ControlMes
     """Later beacons and grants replace earlier ones."""
     beacon: Beacon | None = None
     grant: Grant | None = None
-    commits: list[Commit] = []
+    commits: list[CommitNotice] = []
     offers: list[NewEpoch] = []
     acks: list[NewEpochAck] = []
     words: list[SteppedDown] = []
@@ -645,7 +647,7 @@ def _control_message(me: Member, to: Member, items: Sequence[Any]) -> ControlMes
             beacon = item
         elif isinstance(item, Grant):
             grant = item
-        elif isinstance(item, Commit):
+        elif isinstance(item, CommitNotice):
             commits.append(item)
         elif isinstance(item, NewEpoch):
             offers.append(item)

@@ -33,10 +33,10 @@ from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.quorum_leases import QuorumLeases
-from p2pkv.replicas.senders import Sender, Threads
+from p2pkv.replicas.senders import BatchSender, Threads
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE
 from p2pkv.replicas.ticker import Ticker
-from p2pkv.transport.datagrams import Gossip
+from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.stream import parse_endpoint
 from p2pkv.types import Member
 
@@ -73,7 +73,7 @@ class Replicator:
         cluster_view: ClusterView,
         driver: AsyncDriver,
         threads: Threads,
-        sockets: Gossip,
+        sockets: GossipSocket,
         copier: Copier,
         link_prober: LinkProber,
         authority: Authority,
@@ -97,7 +97,7 @@ class Replicator:
         self._on_granted = on_granted
         self._quorum_leases = quorum_leases
         self._proposing = self._decided_ns = 0
-        self._senders: dict[Member, Sender] = {}
+        self._senders: dict[Member, BatchSender] = {}
         self._tcp_probes: set[Member] = set()
         self._group: asyncio.TaskGroup | None = None
         self._flush_wanted = False
@@ -187,10 +187,10 @@ class Replicator:
             self._tcp_probes.add(member)
             self._group.create_task(self._tcp_probe_at(member))
 
-    def _sender(self, to: Member, group: asyncio.TaskGroup) -> Sender:
+    def _sender(self, to: Member, group: asyncio.TaskGroup) -> BatchSender:
         if to not in self._senders:
             piece_bytes = self._config.limits.message_bytes_max // PIECES_PER_MESSAGE
-            self._senders[to] = Sender(
+            self._senders[to] = BatchSender(
                 to, self._replicas, self._driver, self._threads, group, self.wake, piece_bytes
             )
         return self._senders[to]

@@ -35,7 +35,7 @@ REOPEN_NS = clock.SECOND_NS
 """From the end of a feed to the next."""
 
 
-class Flow(NamedTuple):
+class BatchProgress(NamedTuple):
     """Counts batches, and the bytes of their connection: those queued, and those that arrived."""
 
     sent: int = 0
@@ -50,7 +50,7 @@ class ReplicationStream(Protocol):
     @property
     def ended(self) -> bool: ...
 
-    def flow(self) -> Flow: ...
+    def flow(self) -> BatchProgress: ...
 
     def drop(self) -> None: ...
 
@@ -67,7 +67,7 @@ class Threads(Protocol):
         """Send what the logs have for feeds, and answer the writes that have finished."""
 
 
-class Sender:
+class BatchSender:
     """See the module. ``wake`` has ``send`` called soon."""
 
     def __init__(
@@ -99,7 +99,7 @@ class Sender:
         """Buckets of which a value goes in pieces."""
         self._pieces_arrived = 0
         """How many bytes of the connection that carries them had arrived at the last tick."""
-        self._flow = Flow()
+        self._flow = BatchProgress()
         self._moved_ns = clock.monotonic()
         self._retry_ns = self._reopen_ns = self._apart_ns = 0
 
@@ -235,8 +235,8 @@ class Sender:
                 self._replicas.note_arrival(self._to, now)
             self._pieces_arrived = arrived
 
-    def _own_flow(self) -> Flow:
+    def _own_flow(self) -> BatchProgress:
         queued = arrived = 0
         with suppress(OSError):  # the connection's own events tell
             queued, arrived = self._driver.sent_to(self._to) if self._posted else (0, 0)
-        return Flow(self._answered + len(self._posted), self._answered, queued, arrived)
+        return BatchProgress(self._answered + len(self._posted), self._answered, queued, arrived)

@@ -44,7 +44,7 @@ from p2pkv.protocol.replica_messages import COPIED, COSTLY, SyncSession
 from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replication import Copy, Replica
-from p2pkv.store.objects import COLD, DECIDED, Object, Reason
+from p2pkv.store.objects import COLD, DECIDED, Object, RemovalReason
 from p2pkv.types import BucketId, Member
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class NotYet(Failed):
     """The learner has not seen the newest record yet; it will in a moment."""
 
 
-class Cut(msgspec.Struct, frozen=True):
+class CutOver(msgspec.Struct, frozen=True):
     """Effect: from now on nothing is committed without the learner. Answer: the operation up to
     which everything is committed, or None if the copy is not wanted any more."""
 
@@ -80,10 +80,10 @@ class Wait(msgspec.Struct, frozen=True):
     call: Callable[[], object]
 
 
-Steps = Generator[Effect | Cut | Wait, Any, None]
+Steps = Generator[Effect | CutOver | Wait, Any, None]
 
 
-class Outgoing:
+class OutgoingSnapshot:
     """One attempt to copy a bucket; ``run`` is the generator that does it."""
 
     def __init__(
@@ -124,7 +124,7 @@ class Outgoing:
             if disk := self._disk:
                 yield from self._scan_disk(clock, disk)
             yield from self._passes(clock)
-            base = yield Cut()
+            base = yield CutOver()
             if base is None:
                 raise Failed("the copy is not wanted any more")
             self._base = base
@@ -339,7 +339,7 @@ class Outgoing:
         if ack.status == Status.CORRUPT:
             with holding(self._store, self.bucket, [e.key for e in entries], 0) as sent:
                 dropped = self._store.corrupt_among(filter(None, sent))
-                self._store.remove_batch(dropped, Reason.CORRUPT)
+                self._store.remove_batch(dropped, RemovalReason.CORRUPT)
             raise Failed(f"a value arrived corrupt; {len(dropped)} were corrupt here")
         if ack.status or ack.nonce != self.session.nonce or ack.seq != self._seq:
             raise Failed(f"{self.target} answered status {ack.status} to piece {self._seq}")

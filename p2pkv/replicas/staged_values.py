@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from p2pkv.clock import SECOND_NS, Clock
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
-from p2pkv.protocol.arena_layout import State
+from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.replica_messages import OpKind, Prepare
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
@@ -190,7 +190,9 @@ class Oversized:
 
     def _is_gone(self, value: _Value) -> bool:
         """Whether its memory was taken back, as when the bucket was dropped."""
-        return value.item is not None and self._store.state_of(value.item) is not State.ALLOCATED
+        return (
+            value.item is not None and self._store.state_of(value.item) is not ObjectState.ALLOCATED
+        )
 
     def _expected(self, sender: Member, bucket: int, epoch: int, seq: int) -> bool:
         replica = self._replica_of(bucket)

@@ -19,13 +19,13 @@ from p2pkv.replicas.range_chunks import RangeChunks
 from p2pkv.replicas.staged_values import Oversized
 from p2pkv.replication_log import LAPSED_KEPT_NS, Event, LostCopy, Noted, Pinned, Results, Row
 from p2pkv.store.digests import (
-    Note,
+    DigestNote,
     Notes,
     Slice,
     Turns,
 )
 from p2pkv.store.objects import Object
-from p2pkv.store.pins import Pins
+from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import ALL, Store
 from p2pkv.types import BucketId
 
@@ -44,7 +44,7 @@ def status_of_copies(copies: int, required: int) -> Status:
     return Status.NOT_ENOUGH_REPLICAS if 0 < copies < required else Status.OK
 
 
-class Outcome(Deferred):
+class RequestOutcome(Deferred):
     """The statuses of one request, some of which are known later.
 
     ``copies[i]`` is how many members in sync have what key i's write did; 0: nothing was done.
@@ -52,7 +52,9 @@ class Outcome(Deferred):
 
     __slots__ = ("_build", "_left", "copies", "required", "statuses")
 
-    def __init__(self, size: int, build: Callable[[Outcome], Any], required: int = 1) -> None:
+    def __init__(
+        self, size: int, build: Callable[[RequestOutcome], Any], required: int = 1
+    ) -> None:
         super().__init__()
         self.statuses = bytearray(size)
         self.copies = bytearray(size)
@@ -101,7 +103,7 @@ class Journal:
     def __init__(
         self,
         store: Store,
-        pins: Pins,
+        pins: KeyPins,
         clock: Callable[[], int],
         make_replicas: Callable[[Objects], Replicas],
         *,
@@ -143,7 +145,7 @@ class Journal:
         return self.replicas.by_bucket[bucket].log.whole_copies
 
     def _submit(
-        self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: Outcome, now: int
+        self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: RequestOutcome, now: int
     ) -> None:
         if self.replicas.hot_leases.ends:
             rows, at = self._without_hot_leased(op, rows, at, outcome, now)
@@ -153,7 +155,7 @@ class Journal:
             self.wake()
 
     def _without_hot_leased(
-        self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: Outcome, now: int
+        self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: RequestOutcome, now: int
     ) -> tuple[Sequence[Row], Sequence[int]]:
         """A key with hot copies is not changed before their loans end: its client asks again."""
         shortens = op.kind == OpKind.EXPIRE and op.ttl_ms
@@ -167,7 +169,9 @@ class Journal:
                 free[i] = row
         return list(free.values()), list(free)
 
-    def put(self, items: Sequence[Object], at: Sequence[int], outcome: Outcome, now: int) -> None:
+    def put(
+        self, items: Sequence[Object], at: Sequence[int], outcome: RequestOutcome, now: int
+    ) -> None:
         """Make allocated objects, whose bytes are there, visible; or take them back."""
         rows = [(item.bucket, item.key, item.ref, item.checksum) for item in items]
         self._submit(Op(OpKind.PUT, b""), rows, at, outcome, now)
@@ -180,7 +184,7 @@ class Journal:
         buckets: Sequence[int],
         keys: Sequence[bytes],
         at: Sequence[int],
-        outcome: Outcome,
+        outcome: RequestOutcome,
         now: int,
     ) -> None:
         self._submit(Op(OpKind.DELETE, b""), _rows(buckets, keys), at, outcome, now)
@@ -191,13 +195,13 @@ class Journal:
         keys: Sequence[bytes],
         ttl_ms: int,
         at: Sequence[int],
-        outcome: Outcome,
+        outcome: RequestOutcome,
         now: int,
     ) -> None:
         self._submit(Op(OpKind.EXPIRE, b"", ttl_ms=ttl_ms), _rows(buckets, keys), at, outcome, now)
 
     def delete_range(
-        self, bucket: int, prefix: bytes, limit: int, outcome: Outcome, now: int
+        self, bucket: int, prefix: bytes, limit: int, outcome: RequestOutcome, now: int
     ) -> tuple[int, bool, Status]:
         """Deletes about ``limit`` keys that start with ``prefix``.
 
@@ -225,7 +229,7 @@ class Journal:
         return turn
 
     def pin(
-        self, owner: bytes, bucket: int, key: bytes, ttl_ms: int, outcome: Outcome, at: int
+        self, owner: bytes, bucket: int, key: bytes, ttl_ms: int, outcome: RequestOutcome, at: int
     ) -> None:
         """Tell the copies of a pin that was made here; ``ttl_ms`` 0: that was undone."""
         if bucket in self.replicas.shared:
@@ -255,7 +259,7 @@ class Journal:
             del self._unpassed[bucket]
             return
 
-        def passed(outcome: Outcome) -> None:
+        def passed(outcome: RequestOutcome) -> None:
             refused = [pin[1:] for pin in compress(turn, outcome.statuses)]
             self._unpassed[bucket] += refused
             if len(refused) < len(turn):
@@ -263,13 +267,13 @@ class Journal:
             else:
                 self._pins_refused.add(bucket)
 
-        outcome = Outcome(len(turn), passed)
+        outcome = RequestOutcome(len(turn), passed)
         for (ttl_ms, owner), alike in groupby(range(len(turn)), lambda i: turn[i][:2]):
             at, op = list(alike), Op(OpKind.PIN, b"", ttl_ms=ttl_ms, extra=owner)
             self._submit(op, [(bucket, turn[i][2], 0, 0) for i in at], at, outcome, now)
         outcome.close()
 
-    def compare(self, bucket: int, part: Slice | None, outcome: Outcome) -> None:
+    def compare(self, bucket: int, part: Slice | None, outcome: RequestOutcome) -> None:
         """Let each copy note what it holds at this point of the log (``notes``)."""
         op = Op(OpKind.COMPARE, b"", extra=part.encode() if part else b"")
         self._submit(op, _rows([bucket], [b""]), [0], outcome, self._clock())
@@ -300,7 +304,7 @@ class Journal:
                 self._repin(bucket, ref, op, now)
             case Noted(bucket, position, summary, pairs, unsettled):
                 stamps = None if pairs is None else dict(pairs)
-                note = Note(position, summary.objects, summary.digest, stamps, unsettled)
+                note = DigestNote(position, summary.objects, summary.digest, stamps, unsettled)
                 self.notes.add(bucket, note)
 
     def _note_lost(self, lost: LostCopy) -> None:

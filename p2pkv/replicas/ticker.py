@@ -15,7 +15,7 @@ ALONE_STRETCH = 50
 """A resting node that shares no bucket has no lease to renew, and ticks so much more seldom."""
 
 
-class Prober(Protocol):
+class LinkMonitorDriver(Protocol):
     """Drives a ``LinkMonitor``."""
 
     @property
@@ -27,7 +27,9 @@ class Prober(Protocol):
 class Ticker:
     """See the module. It has no time but that of ``rhythm``, so the simulator runs it too."""
 
-    def __init__(self, replicas: Replicas, prober: Prober, rhythm: Rhythm, beacon_s: float) -> None:
+    def __init__(
+        self, replicas: Replicas, prober: LinkMonitorDriver, rhythm: Rhythm, beacon_s: float
+    ) -> None:
         self._replicas = replicas
         self._prober = prober
         self._rhythm = rhythm

@@ -8,7 +8,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind, Status
-from p2pkv.replicas.state_machine import Journal, Outcome, status_of_copies
+from p2pkv.replicas.state_machine import Journal, RequestOutcome, status_of_copies
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
@@ -122,7 +122,7 @@ class Allocating:
         self, session: Session, body: wire.Commit, frames: Frames, now: int
     ) -> Response | Deferred:
         check_sums(body.checksums, len(body.ids))
-        outcome = Outcome(len(body.ids), answers.told)
+        outcome = RequestOutcome(len(body.ids), answers.told)
         ready: list[int] = []
         items: list[Object] = []
         shared = session.shared or ()

@@ -8,7 +8,7 @@ from typing import Any
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.state_machine import Outcome
+from p2pkv.replicas.state_machine import RequestOutcome
 from p2pkv.server.sessions import Session
 
 Frames = Sequence[wire.Buffer]
@@ -23,7 +23,7 @@ def statuses(statuses: Sequence[int]) -> Response:
     return Kind.STATUSES, wire.Statuses(bytes(statuses) if any(statuses) else b""), ()
 
 
-def told(outcome: Outcome) -> Response:
+def told(outcome: RequestOutcome) -> Response:
     """The answer to a write."""
     statuses, copies = outcome.statuses, outcome.copies
     several = max(copies, default=0) > 1

@@ -10,14 +10,18 @@ from collections.abc import Callable
 from p2pkv.protocol import wire
 from p2pkv.server.sessions import Sessions
 from p2pkv.transport import challenge, stream
-from p2pkv.transport.guard import Guard, Refusal, Refused, Unauthenticated
+from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
 
 
 class Challenger:
     """Closes the socket, or calls ``admit`` with its session's id. Raises OSError."""
 
     def __init__(
-        self, sock: socket.socket, guard: Guard, sessions: Sessions, admit: Callable[[bytes], None]
+        self,
+        sock: socket.socket,
+        guard: AccessGuard,
+        sessions: Sessions,
+        admit: Callable[[bytes], None],
     ) -> None:
         self._sock = sock
         self._guard = guard

@@ -28,7 +28,7 @@ _READ: Final = Decoder(tuple[Raw, int, Found])
 _STAGED: Final = Decoder(list[Object | Status])
 
 
-class Core:
+class ServerCore:
     """Owns the node's ``struct p2pkv_service``, which lies at ``address``.
 
     ``refused`` is as ``Admission.admit`` gives it. Calls raise ProtocolError for a malformed body.

@@ -23,9 +23,9 @@ from p2pkv.clock import monotonic
 from p2pkv.errors import ConfigError, ProtocolError
 from p2pkv.host.forks import leave_socket
 from p2pkv.protocol import wire
-from p2pkv.protocol.buffers import Run, address_of
+from p2pkv.protocol.buffers import ArenaRun, address_of
 from p2pkv.protocol.responses import Deferred, Response
-from p2pkv.replicas.senders import Flow
+from p2pkv.replicas.senders import BatchProgress
 from p2pkv.replication_log import number_of
 from p2pkv.server import events
 from p2pkv.server.challenger import Challenger
@@ -35,7 +35,7 @@ from p2pkv.server.linger import Linger
 from p2pkv.server.sessions import Shared
 from p2pkv.server.traffic import TRANSPORTS
 from p2pkv.transport.accepting import Acceptor, listen
-from p2pkv.transport.guard import Guard
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import configure, room
 from p2pkv.transport.zeromq import NODE
@@ -84,7 +84,7 @@ class DataServer:
     """Listens for data connections. With no ``threads`` the event loop drives them all."""
 
     def __init__(
-        self, threads: int, stall_ns: int, connections_max: int, guard: Guard | None = None
+        self, threads: int, stall_ns: int, connections_max: int, guard: AccessGuard | None = None
     ) -> None:
         self.dropped = 0
         """Connections that were closed for nonsense, for standing still, or as one too many."""
@@ -178,9 +178,9 @@ class DataServer:
         elif event.connection in self._streams:  # it has ended
             self._streams.pop(event.connection).close()
             self._handlers.journal.wake()
-        elif isinstance(event, events.Sent):
+        elif isinstance(event, events.PayloadSent):
             self._peers[event.connection].sent()
-        elif isinstance(event, events.Ended):
+        elif isinstance(event, events.ConnectionEnded):
             self._peers.pop(event.connection).close(proven=event.how is Ending.CLOSED)
             if event.how is Ending.DROPPED:
                 self.dropped += 1
@@ -247,8 +247,8 @@ class _ReplicationStream:
         self._name, self._sock, self._source = (server, id), sock, source
         _introduce(server, id, number_of(to), source, 0, 0, True)
 
-    def flow(self) -> Flow:
-        return Flow() if self.ended else Flow(*_stream_state(*self._name))
+    def flow(self) -> BatchProgress:
+        return BatchProgress() if self.ended else BatchProgress(*_stream_state(*self._name))
 
     def drop(self) -> None:
         if not self.ended:
@@ -341,7 +341,7 @@ class _Peer:
             return
         if payload:
             self._lent.append(payload)
-        views = [piece.view if isinstance(piece, Run) else piece for piece in payload]
+        views = [piece.view if isinstance(piece, ArenaRun) else piece for piece in payload]
         _answer(self._server, self._id, kind, request, encode(body), views)
 
     def sent(self) -> None:
@@ -379,5 +379,5 @@ def _decoded(head: bytes) -> wire.Head | _BadRequest:
 
 def _give_back(payload: Sequence[Any]) -> None:
     for piece in payload:
-        if isinstance(piece, Run):
+        if isinstance(piece, ArenaRun):
             piece.done()

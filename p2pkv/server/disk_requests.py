@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.disk.blocks import Block
-from p2pkv.disk.pages import Pages
+from p2pkv.disk.pages import ListingPages
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.wire import Kind, Status
@@ -65,7 +65,7 @@ class DiskRequests:
         }
         self._store = store
         self._tier = tier
-        self._pages = Pages(tier.disk)
+        self._pages = ListingPages(tier.disk)
         self._admission = admission
         self._ranges = ranges
         self._handlers = handlers

@@ -66,11 +66,11 @@ class NeedsPages(_Event, tag=3):
     size: int
 
 
-class Sent(_Event, tag=4):
+class PayloadSent(_Event, tag=4):
     """The oldest payload that Python lent has left, or never will."""
 
 
-class Ended(_Event, tag=5):
+class ConnectionEnded(_Event, tag=5):
     """A connection's last event: native code uses its socket no more."""
 
     how: Ending
@@ -83,7 +83,7 @@ class LogsWait(_Event, tag=6):
 
 Pausing = Requested | Arrived | Sealed | NeedsPages
 """After these a connection waits until it is resumed."""
-Event = Pausing | Sent | Ended | LogsWait
+Event = Pausing | PayloadSent | ConnectionEnded | LogsWait
 
 
 class RequestCounters(msgspec.Struct, array_like=True, frozen=True):

@@ -15,7 +15,7 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.protocol import wire
-from p2pkv.protocol.buffers import Lending, Run
+from p2pkv.protocol.buffers import ArenaRun, Lending
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
@@ -166,5 +166,5 @@ class Frontend:
 
     def _reply(self, response: Response) -> Reply:
         kind, body, payload = response
-        frames = [self._lending.lend(p) if isinstance(p, Run) else p for p in payload]
+        frames = [self._lending.lend(p) if isinstance(p, ArenaRun) else p for p in payload]
         return Reply(kind, body, frames, self.revision())

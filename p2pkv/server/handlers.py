@@ -24,14 +24,14 @@ from p2pkv.server.admission import Admission
 from p2pkv.server.allocations import Allocating
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals
-from p2pkv.server.core import Core
+from p2pkv.server.core import ServerCore
 from p2pkv.server.disk_requests import DiskRequests
 from p2pkv.server.events import Sealed
 from p2pkv.server.obstacles import Obstacles
 from p2pkv.server.peer_requests import Receiving
 from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.ranges import Ranges
-from p2pkv.server.reads import Reading
+from p2pkv.server.reads import ReadHandlers
 from p2pkv.server.sessions import FORGOTTEN, Session, Sessions, Shared
 from p2pkv.server.shared_extents import Sharing
 from p2pkv.server.traffic import Traffic
@@ -72,7 +72,7 @@ class Handlers:
         store = journal.store
         self.sessions = sessions
         self.journal = journal
-        self.core = Core(journal.logs, sessions, limits, bucket_count, arriving)
+        self.core = ServerCore(journal.logs, sessions, limits, bucket_count, arriving)
         self.requests: dict[int, int] = {}
         """How many came here, by kind."""
         self.traffic = Traffic()
@@ -81,7 +81,7 @@ class Handlers:
         self.sharing = Sharing(
             self.admission, store, sessions, Quarantine(store, quarantine_ns), view_quota_bytes
         )
-        self.reading = Reading(self.admission, self.sharing, self.core, sessions)
+        self.reading = ReadHandlers(self.admission, self.sharing, self.core, sessions)
         self.writing = Writing(self.admission, self.core, journal, sessions)
         self.allocating = Allocating(
             self.admission, self.sharing, self.arrivals, journal, sessions, one_sided

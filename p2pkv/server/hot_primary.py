@@ -15,7 +15,7 @@ from p2pkv.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.membership.rhythm import Pause
 from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.hot_copies import SEEN_MIN, Block, HotCopies, Peers
+from p2pkv.placement.hot_copies import SEEN_MIN, HotBlock, HotCopies, KnownPeers
 from p2pkv.placement.loads import KEY_BYTES, LOAD_MIN
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
@@ -131,18 +131,18 @@ class HotPrimary:
             elif self._granter.marked:
                 self._granter.mark((), now)
 
-    def _block_of(self, item: Object | None) -> Block | None:
+    def _block_of(self, item: Object | None) -> HotBlock | None:
         """Small values get no copies: choosing one would cost a client more than it saves."""
         if item is None or not item.write_once or item.bucket not in self._replicas.served:
             return None
         fits = KEY_BYTES <= item.size <= self._config.limits.message_bytes_max
-        return Block(item.key, item.size) if fits else None
+        return HotBlock(item.key, item.size) if fits else None
 
-    def _is_hot(self, sample: Sequence[Block | None], now: int) -> bool:
+    def _is_hot(self, sample: Sequence[HotBlock | None], now: int) -> bool:
         seen = max(Counter(filter(None, sample)).values(), default=0)
         return seen >= SEEN_MIN and bool(self._others()) and self._reporter.ratio(now) > LOAD_MIN
 
-    def _decide(self, reads: int, sample: list[Block | None], seconds: float, now: int) -> None:
+    def _decide(self, reads: int, sample: list[HotBlock | None], seconds: float, now: int) -> None:
         rules, load = self._rules, self._reporter.ratio(now)
         rules.keys = {o.key: rules.keys[o.key] for o in self._granter.leasable(rules.keys, now)}
         rates = {key: self._reads[key] / seconds for key in rules.keys}
@@ -160,12 +160,12 @@ class HotPrimary:
         rules.adjust(rates, speed, peers)
         rules.discover(plain_load, rate_each * len(plain), plain, peers)
 
-    def _known(self, load: float, size: int, now: int) -> Peers:
+    def _known(self, load: float, size: int, now: int) -> KnownPeers:
         self._peers = {m: p for m, p in self._peers.items() if now - p.heard_ns < SILENCE_NS}
         loads = {m.node: peer.spare.load for m, peer in self._peers.items()} | {self._me.node: load}
         spare = [m.node for m, peer in self._peers.items() if peer.spare.room >= extent_bytes(size)]
         hot_leases = sum(len(hot.shares) - 1 for hot in self._rules.keys.values())
-        return Peers(
+        return KnownPeers(
             loads, sum(loads.values()) / len(loads), spare if hot_leases < HOT_LEASES_MAX else []
         )
 

@@ -12,8 +12,8 @@ from p2pkv.placement.records import NodeRecord
 from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
-from p2pkv.transport.datagrams import Gossip
-from p2pkv.transport.guard import Guard
+from p2pkv.transport.datagrams import GossipSocket
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import endpoint_of, new_context
 from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import BootId, Member
@@ -31,7 +31,12 @@ class Listeners:
     """
 
     def __init__(
-        self, config: NodeConfig, guard: Guard, token: bytes, gossip: Heard, control_messages: Heard
+        self,
+        config: NodeConfig,
+        guard: AccessGuard,
+        token: bytes,
+        gossip: Heard,
+        control_messages: Heard,
     ) -> None:
         self.guard = guard
         self.context = new_context()
@@ -39,8 +44,8 @@ class Listeners:
         self.server = ServerSocket(
             config.limits, stall_ns=stall_ns, connections_max=4 * config.sessions_max, guard=guard
         )
-        self.gossip = Gossip(self.context, config.limits, token, *gossip, guard=guard)
-        self.control_messages = Gossip(
+        self.gossip = GossipSocket(self.context, config.limits, token, *gossip, guard=guard)
+        self.control_messages = GossipSocket(
             self.context,
             config.limits,
             token,

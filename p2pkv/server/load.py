@@ -20,7 +20,7 @@ from p2pkv.placement.joining import is_loopback
 from p2pkv.placement.load_board import LoadBoard
 from p2pkv.placement.loads import LoadReport, Meter, Sample
 from p2pkv.server.data_connections import DataServer
-from p2pkv.store.objects import Reason, StoreStats
+from p2pkv.store.objects import RemovalReason, StoreStats
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId
 
@@ -162,8 +162,8 @@ class LoadReporter:
         )
         records = {b: found.record for b in carried if (found := view.buckets.get(BucketId(b)))}
         new, old = stats.counters, self._counters
-        evicted = new.lost[Reason.EVICTED] - old.lost[Reason.EVICTED]
-        whole_seconds = new.age_sums[Reason.EVICTED] - old.age_sums[Reason.EVICTED]
+        evicted = new.lost[RemovalReason.EVICTED] - old.lost[RemovalReason.EVICTED]
+        whole_seconds = new.age_sums[RemovalReason.EVICTED] - old.age_sums[RemovalReason.EVICTED]
         if stats.free_bytes > stats.size_bytes // 4:  # it only follows copies that lack room
             evicted = whole_seconds = 0
         memory = max(1, stats.size_bytes - stats.hard_pinned_bytes)

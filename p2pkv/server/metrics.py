@@ -17,7 +17,7 @@ from p2pkv.cluster_key import ids
 from p2pkv.config import NodeConfig
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
-from p2pkv.membership.messages import Status
+from p2pkv.membership.messages import MemberStatus
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.protocol import wire
@@ -37,10 +37,10 @@ from p2pkv.server.listeners import Listeners
 from p2pkv.server.load import LoadReporter
 from p2pkv.server.one_sided import Fabric
 from p2pkv.server.reach_reports import ReachReports
-from p2pkv.server.scrub import Scrub
+from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Sessions
 from p2pkv.server.used_values import UsedValues
-from p2pkv.store.objects import Reason, StoreStats
+from p2pkv.store.objects import RemovalReason, StoreStats
 from p2pkv.store.store import Store
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
@@ -67,7 +67,7 @@ class Metrics:
     frontend: Frontend
     handlers: Handlers
     sessions: Sessions
-    scrub: Scrub
+    scrub: Scrubber
     reach: ReachReports
     planner: ElectedPlanner
     reporter: LoadReporter
@@ -127,9 +127,9 @@ class Metrics:
             "uptime_s": (now - self.started_ns) / 1e9,
             "etcd_contact_age_s": (now - contact) / 1e9 if contact else -1.0,
             "members_seen": swim.present,
-            "members_suspected": sum(e.status == Status.SUSPECT for e in entries),
-            "members_dead": sum(e.status == Status.DEAD for e in entries),
-            "members_left": sum(e.status == Status.LEFT for e in entries),
+            "members_suspected": sum(e.status == MemberStatus.SUSPECT for e in entries),
+            "members_dead": sum(e.status == MemberStatus.DEAD for e in entries),
+            "members_left": sum(e.status == MemberStatus.LEFT for e in entries),
             "heartbeats_sent_total": self.heartbeats.sent_total,
             "gossip_awareness": swim.awareness,
             "gossip_away_total": swim.away_total,
@@ -321,6 +321,6 @@ class Metrics:
             if counter.requests:
                 requests[counter.kind] += counter.requests
         return {
-            **{f"objects_{reason.name.lower()}_total": lost[reason] for reason in Reason},
+            **{f"objects_{reason.name.lower()}_total": lost[reason] for reason in RemovalReason},
             **{f"requests_{Kind(kind).name.lower()}_total": n for kind, n in requests.items()},
         }

@@ -27,7 +27,7 @@ from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 from p2pkv.transport import ucx_library
 from p2pkv.transport.paths import Ability
-from p2pkv.transport.ucx_memory import Region
+from p2pkv.transport.ucx_memory import UcxRegion
 from p2pkv.ucx_transfer import Peer, RemoteRegion, UcxConfig, UcxEngine, UcxUnavailable
 
 log = logging.getLogger("p2pkv.node")
@@ -36,7 +36,7 @@ log = logging.getLogger("p2pkv.node")
 class Fabric:
     """The engine of a node. Made by ``open``."""
 
-    def __init__(self, engine: UcxEngine, region: Region) -> None:
+    def __init__(self, engine: UcxEngine, region: UcxRegion) -> None:
         self.engine = engine
         self.ability = Ability.RDMA if engine.pull_works else Ability.TCP
         self.pushes_total = 0

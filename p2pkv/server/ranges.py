@@ -12,7 +12,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.state_machine import Journal, Outcome
+from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session
@@ -119,11 +119,11 @@ class Ranges:
         count, finished, limit = 0, 0, min(body.limit, self._keys_max)
         status = Status.OK
 
-        def told(outcome: Outcome) -> Response:
+        def told(outcome: RequestOutcome) -> Response:
             ended = Status(outcome.statuses[0]) or status
             return Kind.DELETED, wire.Deleted(count, finished, ended), ()
 
-        outcome = Outcome(1, told)
+        outcome = RequestOutcome(1, told)
         for bucket in stored or self.in_turn(body.buckets):
             status = self._admission.bucket_status(bucket, now)
             if status or count >= limit:

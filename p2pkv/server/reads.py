@@ -15,18 +15,18 @@ from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
-from p2pkv.server.core import Core, Found
+from p2pkv.server.core import Found, ServerCore
 from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
-from p2pkv.store.objects import Object, Reason
+from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.payload import FRAME_JOIN_MAX, STREAM_JOIN_MAX, Span, payload_of
 
 
-class Reading:
+class ReadHandlers:
     """Answers by what the store holds."""
 
     def __init__(
-        self, admission: Admission, sharing: Sharing, core: Core, sessions: Sessions
+        self, admission: Admission, sharing: Sharing, core: ServerCore, sessions: Sessions
     ) -> None:
         self.held_total = 0
         """Values that were located for clients on other hosts."""
@@ -143,7 +143,7 @@ class Reading:
             there = [f for f, s in zip(found, statuses, strict=True) if f is not None and not s]
             with self._releasing(found):
                 corrupt = set(self._store.corrupt_among(there))
-                self._store.remove_batch(corrupt, Reason.CORRUPT)
+                self._store.remove_batch(corrupt, RemovalReason.CORRUPT)
             for i, item in zip(items, found, strict=True):
                 offsets[i] = 0 if item is None else item.offset
             return [

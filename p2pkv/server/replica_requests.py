@@ -32,7 +32,7 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
         _member_of(session)
         return anti_entropy.on_fetch(body, now)
 
-    def dropped(session: Session, body: wire.Dropped, frames: Frames, now: int) -> Response:
+    def dropped(session: Session, body: wire.DroppedCopies, frames: Frames, now: int) -> Response:
         return anti_entropy.on_dropped(_member_of(session), body)
 
     return {

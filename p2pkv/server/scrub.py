@@ -22,7 +22,7 @@ from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session
-from p2pkv.store.objects import Object, Reason
+from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.store import Store
 
 SLICE_BYTES = 4 << 20
@@ -30,7 +30,7 @@ SLICE_BYTES = 4 << 20
 SLICE_OBJECTS = 1024
 
 
-class Scrub:
+class Scrubber:
     """The scrub of a node: one at a time, started by ``ask``, carried out by ``run``.
 
     ``give``: whether objects without a checksum are given one.
@@ -114,7 +114,7 @@ class Scrub:
         self.checked_bytes += sum(item.size for item in items)
         found = list(zip(items, sums, strict=True))
         corrupt = [item for item, real in found if item.checksum and real != item.checksum]
-        self.corrupt += store.remove_batch(corrupt, Reason.CORRUPT)
+        self.corrupt += store.remove_batch(corrupt, RemovalReason.CORRUPT)
         store.seal_batch(replace(item, checksum=real) for item, real in found if not item.checksum)
 
 

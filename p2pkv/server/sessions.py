@@ -20,11 +20,11 @@ from msgspec.msgpack import decode, encode
 from p2pkv._native.library import builtin
 from p2pkv.cluster_key import Key, Keys, Purpose
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol.arena_layout import State
+from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status, decode_body
 from p2pkv.store.objects import Object
-from p2pkv.store.pins import Pins
+from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import Store
 from p2pkv.types import Member
 
@@ -264,7 +264,7 @@ class Sessions:
         """Cancelled writes of sessions that are not known, and since when: a greeting, and those
         writes behind it, may still wait in a socket."""
         self._next_id = 0
-        self.pins = Pins(store)
+        self.pins = KeyPins(store)
         self.reaped = 0
         self._on_end = on_end
 
@@ -351,7 +351,7 @@ class Sessions:
 
     def touch_allocation(self, session: Session, id: int, now: int) -> Allocation | None:
         allocation = session.allocations.get(id)
-        if allocation is None or self._store.state_of(allocation.item) is not State.ALLOCATED:
+        if allocation is None or self._store.state_of(allocation.item) is not ObjectState.ALLOCATED:
             return None
         allocation.deadline, allocation.connection = now + self._alloc_ns, session.connection
         return allocation

@@ -30,7 +30,7 @@ _OPERATIONS: dict[int, str] = {
 }
 
 
-class Flow(msgspec.Struct):
+class TrafficFlow(msgspec.Struct):
     requests: int = 0
     keys: int = 0
     bytes: int = 0
@@ -39,13 +39,13 @@ class Flow(msgspec.Struct):
     """As those of a Tally. Empty: nobody has timed them."""
 
 
-Flows = dict[tuple[str, str], Flow]
+Flows = dict[tuple[str, str], TrafficFlow]
 """By operation and transport."""
 
 
 class Traffic:
     def __init__(self) -> None:
-        self._flows: Flows = defaultdict(lambda: Flow(durations=[0] * DURATIONS))
+        self._flows: Flows = defaultdict(lambda: TrafficFlow(durations=[0] * DURATIONS))
 
     def count(
         self, kind: int, body: Any, over: str, began: int, answer: Response | Deferred
@@ -78,9 +78,9 @@ class Traffic:
         for counter in request_counters:
             if (counter.requests or counter.duration_ns) and counter.kind in _OPERATIONS:
                 over = _transport(counter.kind, None, TRANSPORTS[counter.transport])
-                _add(flows.setdefault((_OPERATIONS[counter.kind], over), Flow()), counter)
+                _add(flows.setdefault((_OPERATIONS[counter.kind], over), TrafficFlow()), counter)
         keys = readers.hits + readers.misses + readers.present + readers.absent
-        return flows | {("read", "shm"): Flow(readers.calls, keys, readers.bytes)}
+        return flows | {("read", "shm"): TrafficFlow(readers.calls, keys, readers.bytes)}
 
 
 def _moved(values: Any, answer: Any) -> int:
@@ -89,7 +89,7 @@ def _moved(values: Any, answer: Any) -> int:
     return sum([size for size, failed in outcomes if not failed])
 
 
-def _add(flow: Flow, counter: RequestCounters) -> None:
+def _add(flow: TrafficFlow, counter: RequestCounters) -> None:
     flow.requests += counter.requests
     flow.keys += counter.keys
     flow.bytes += counter.value_bytes

@@ -27,7 +27,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.anti_entropy import ANSWER_TIMEOUT_NS, AntiEntropy, Peers
+from p2pkv.replicas.anti_entropy import ANSWER_TIMEOUT_NS, AntiEntropy, RequestCarrier
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session
@@ -63,7 +63,7 @@ class UsedValues:
         self,
         journal: Journal,
         anti_entropy: AntiEntropy,
-        driver: Peers,
+        driver: RequestCarrier,
         welcomes: Callable[[Member], wire.Welcome | None],
         now: Callable[[], int] = clock.monotonic,
     ) -> None:

@@ -16,12 +16,12 @@ from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.scatter_gather import flat
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.state_machine import Journal, Outcome
+from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import check_sums
-from p2pkv.server.core import Core
+from p2pkv.server.core import ServerCore
 from p2pkv.server.events import Sealed
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.objects import Object, extent_bytes
@@ -32,7 +32,7 @@ class Writing:
     """Puts that no native thread has committed, and changes by key."""
 
     def __init__(
-        self, admission: Admission, core: Core, journal: Journal, sessions: Sessions
+        self, admission: Admission, core: ServerCore, journal: Journal, sessions: Sessions
     ) -> None:
         self._admission = admission
         self._core = core
@@ -57,12 +57,12 @@ class Writing:
         self,
         keys: Sequence[bytes],
         now: int,
-        act: Callable[[Sequence[int], Sequence[bytes], Sequence[int], Outcome], None],
+        act: Callable[[Sequence[int], Sequence[bytes], Sequence[int], RequestOutcome], None],
     ) -> Response | Deferred:
         """``act(buckets, keys, at, outcome)`` for the keys that may be written; the statuses."""
         buckets, refused = self._admission.admit(keys, now)
         refused = refused or self._journal.refused(buckets, 1)
-        outcome = Outcome(len(keys), answers.told)
+        outcome = RequestOutcome(len(keys), answers.told)
         if not refused:
             act(buckets, keys, range(len(keys)), outcome)
         else:
@@ -96,7 +96,7 @@ class Writing:
         buckets, refused = self._check(body, now)
         values = payloads.gathered(frames, body.sizes)
         refused = refused or self._journal.refused(buckets, body.options.min_replicas)
-        outcome = Outcome(len(buckets), answers.told, body.options.min_replicas)
+        outcome = RequestOutcome(len(buckets), answers.told, body.options.min_replicas)
         for part in self._parts(body.sizes):
             put = wire.Put(body.keys[part], body.sizes[part], body.options, body.checksums[part])
             made = self._core.stage(put, flat(values[part]), refused[part], now)
@@ -121,7 +121,7 @@ class Writing:
 
     def commit_sealed(self, put: Sealed, now: int) -> Response | Deferred:
         """The answer of a put that a thread has received."""
-        outcome = Outcome(len(put.made), answers.told, put.min_replicas)
+        outcome = RequestOutcome(len(put.made), answers.told, put.min_replicas)
         self._commit(put.made, put.buckets, range(len(put.made)), outcome, now)
         result: Response | Deferred = outcome.result
         return result
@@ -131,7 +131,7 @@ class Writing:
         made: Sequence[Object | Status],
         buckets: Sequence[int],
         at: Sequence[int],
-        outcome: Outcome,
+        outcome: RequestOutcome,
         now: int,
     ) -> None:
         """Commit what is sealed, as far as this node may still serve it."""
@@ -195,7 +195,10 @@ class Writing:
         """Pin or unpin what is here, and tell the copies."""
 
         def repin(
-            buckets: Sequence[int], keys: Sequence[bytes], at: Sequence[int], outcome: Outcome
+            buckets: Sequence[int],
+            keys: Sequence[bytes],
+            at: Sequence[int],
+            outcome: RequestOutcome,
         ) -> None:
             for i, bucket, key in zip(at, buckets, keys, strict=True):
                 status = Status.MISS

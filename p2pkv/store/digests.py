@@ -53,7 +53,7 @@ def slices(objects: int) -> Iterator[Slice]:
     return (Slice(bits, number) for number in range(1 << bits))
 
 
-class Note(NamedTuple):
+class DigestNote(NamedTuple):
     """What a copy held when an operation was carried out."""
 
     position: int
@@ -70,21 +70,21 @@ class Notes:
     """The last note of each bucket; the oldest goes when there are too many."""
 
     def __init__(self) -> None:
-        self._notes: dict[int, Note] = {}
+        self._notes: dict[int, DigestNote] = {}
 
     def __len__(self) -> int:
         return len(self._notes)
 
-    def add(self, bucket: int, note: Note) -> None:
+    def add(self, bucket: int, note: DigestNote) -> None:
         self._notes.pop(bucket, None)
         while len(self._notes) >= NOTES_MAX:
             del self._notes[next(iter(self._notes))]
         self._notes[bucket] = note
 
-    def last(self, bucket: int) -> Note | None:
+    def last(self, bucket: int) -> DigestNote | None:
         return self._notes.get(bucket)
 
-    def at(self, bucket: int, position: int) -> Note | None:
+    def at(self, bucket: int, position: int) -> DigestNote | None:
         """The note that was taken there, if it still is the last one."""
         note = self._notes.get(bucket)
         return note if note is not None and note.position == position else None
@@ -118,7 +118,7 @@ class Difference(NamedTuple):
     """The primary lacks them."""
 
 
-def difference(primary: Note, copy: Mapping[int, int]) -> Difference:
+def difference(primary: DigestNote, copy: Mapping[int, int]) -> Difference:
     """How a copy's slice differs from the primary's, both as of the same operation."""
     ours = primary.stamps or {}
     sure = primary.unsettled

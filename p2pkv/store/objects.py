@@ -49,7 +49,7 @@ class Obstacle(Flag):
     RESERVATION = 64
 
 
-class Reason(IntEnum):
+class RemovalReason(IntEnum):
     """Why an object left."""
 
     EVICTED = 0
@@ -139,17 +139,17 @@ class Loss(msgspec.Struct, array_like=True, frozen=True, gc=False):
     key: bytes
     stamp: int
     checksum: int
-    reason: Reason
+    reason: RemovalReason
 
 
-class History(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class KeyAges(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How many seconds ago what happened to a key."""
 
     written_s: int
     read_s: int | None = None
     """None: not since eviction last passed it. It starts again from 0 after 18 hours."""
     left_s: int | None = None
-    reason: Reason | None = None
+    reason: RemovalReason | None = None
 
 
 class Counters(msgspec.Struct, frozen=True):

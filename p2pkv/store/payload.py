@@ -7,7 +7,7 @@ from functools import partial
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from p2pkv.protocol.buffers import Run
+from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
@@ -27,14 +27,14 @@ class Span(NamedTuple):
     size: int
 
 
-def payload_of(store: Store, spans: Sequence[Span], join_max: int) -> list[bytes | Run]:
-    """The caller holds the objects meanwhile; a ``Run`` holds its own until it is done."""
+def payload_of(store: Store, spans: Sequence[Span], join_max: int) -> list[bytes | ArenaRun]:
+    """The caller holds the objects meanwhile; a ``ArenaRun`` holds its own until it is done."""
     store.acquire_batch([span.item for span in spans if span.size >= join_max])
-    frames: list[bytes | Run] = []
+    frames: list[bytes | ArenaRun] = []
     for lent, group in groupby(spans, lambda span: span.size >= join_max):
         views = [(item, store.value(item)[at : at + size]) for item, at, size in group if size]
         if lent:
-            frames += [Run(view, partial(store.release_batch, [item])) for item, view in views]
+            frames += [ArenaRun(view, partial(store.release_batch, [item])) for item, view in views]
         else:
             frames += _joined([view for _, view in views])
     return frames

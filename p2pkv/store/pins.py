@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pkv.protocol.arena_layout import State
+from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import CLIENT_PIN, Object
 from p2pkv.store.store import ALL, Store
@@ -10,7 +10,7 @@ from p2pkv.store.store import ALL, Store
 PINS_SLACK = 1024
 
 
-class Pins:
+class KeyPins:
     """Pins by key and client. They belong to an object, and do not pass to its successor."""
 
     def __init__(self, store: Store) -> None:
@@ -79,13 +79,15 @@ class Pins:
         if key not in self._pins:
             return 0
         item, owners = self._pins[key]
-        return owners.get(owner, 0) if self._store.state_of(item) is State.COMMITTED else 0
+        return owners.get(owner, 0) if self._store.state_of(item) is ObjectState.COMMITTED else 0
 
     def _sweep(self) -> None:
         """Drop pins whose object has left, so that they are never many more than the objects."""
         if len(self._pins) > self._sweep_at:
             state_of = self._store.state_of
-            for key in [k for k, p in self._pins.items() if state_of(p[0]) is not State.COMMITTED]:
+            for key in [
+                k for k, p in self._pins.items() if state_of(p[0]) is not ObjectState.COMMITTED
+            ]:
                 self._forget(key)
             self._sweep_at = 2 * len(self._pins) + PINS_SLACK
 

@@ -17,24 +17,24 @@ from msgspec.msgpack import Decoder, encode
 from p2pkv._native.library import builtin, ffi, lib
 from p2pkv.config import Limits, NodeConfig, default
 from p2pkv.errors import ConfigError
-from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, State
+from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, ObjectState
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Buffer, Removed, Status
 from p2pkv.store.arena import WAY_OUT, Arena
-from p2pkv.store.curve import Curve
+from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.store.objects import (
     METADATA_BYTES,
     Carried,
     Counters,
-    History,
+    KeyAges,
     Loss,
     Object,
     Obstacle,
     Presence,
     ReaderCounts,
-    Reason,
+    RemovalReason,
     Reservation,
     StoreStats,
     Summary,
@@ -52,7 +52,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "delete": list[Status],
     "expire": list[Status],
     "find": list[Object | None],
-    "history": History | None,
+    "history": KeyAges | None,
     "hold": list[Object | None],
     "objects": list[Object],
     "presence": list[Presence | None],
@@ -209,8 +209,8 @@ class Store:
         fields: list[Any] = [*figures, *derived, Counters(*counts), ReaderCounts(*readers)]
         return StoreStats(*fields)
 
-    def curve(self, now: int) -> Curve:
-        return Curve.of(array("d", self._call("demand", now)))
+    def curve(self, now: int) -> MissRatioCurve:
+        return MissRatioCurve.of(array("d", self._call("demand", now)))
 
     def validate(self) -> None:
         """Raises AssertionError if index, extents, rings and figures disagree. For tests."""
@@ -429,13 +429,13 @@ class Store:
         found: list[Presence | None] = self._call("presence", now, int(use), rows)
         return found
 
-    def history(self, bucket: int, key: bytes, now: int) -> History | None:
+    def history(self, bucket: int, key: bytes, now: int) -> KeyAges | None:
         """None: it is not here, nor among the tens of thousands that left last."""
-        history: History | None = self._call("history", now, (bucket, key))
+        history: KeyAges | None = self._call("history", now, (bucket, key))
         return history
 
-    def state_of(self, item: Object) -> State:
-        return State(self._call("state", item.ref))
+    def state_of(self, item: Object) -> ObjectState:
+        return ObjectState(self._call("state", item.ref))
 
     def acquire_batch(self, items: Iterable[Object]) -> list[Object | None]:
         """Hold those that are not gone; each as it is now."""
@@ -478,7 +478,7 @@ class Store:
         statuses: list[Status] = self._call("delete", now, list(zip(buckets, keys, strict=True)))
         return statuses
 
-    def remove_batch(self, items: Iterable[Object], reason: Reason) -> int:
+    def remove_batch(self, items: Iterable[Object], reason: RemovalReason) -> int:
         """Remove those that are still there; how many. Only what is corrupt counts as a loss."""
         return int(self._call("remove", reason, [item.ref for item in items]).count(Status.OK))
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.blocking_driver import Driver
+from p2pkv.drivers.blocking_driver import SyncDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
 from p2pkv.operations.arguments import Key, encode_keys, pairs_of
 from p2pkv.operations.calls import Operations
@@ -28,12 +28,12 @@ from p2pkv.tensors import arrays
 from p2pkv.tensors.arrays import HOST, TensorMemory
 from p2pkv.tensors.direct_copies import STAGED, DeviceValues, DirectGets, direct_puts
 from p2pkv.tensors.header import TensorHeader, decode
-from p2pkv.tensors.staging import Downloads, Outgoing, Uploads, check_same
+from p2pkv.tensors.staging import Downloads, OutgoingTensor, Uploads, check_same
 
 T = TypeVar("T")
 
 
-class Wanted:
+class WantedTensors:
     """How tensors are to be had: into ``outs``, or made by a framework on a device.
 
     Raises InvalidArgument for what does not fit together, ConfigError for a framework that is
@@ -71,7 +71,7 @@ class Wanted:
 
 
 def get_on_host(
-    ops: Operations, keys: list[bytes], wanted: Wanted, timeout: float | None
+    ops: Operations, keys: list[bytes], wanted: WantedTensors, timeout: float | None
 ) -> Operation[list[Any]]:
     """Outcome of each key: the tensor, None, or the exception."""
     if wanted.outs is None:
@@ -97,7 +97,7 @@ _OTHERWISE = object()
 
 
 def _scattered(
-    ops: Operations, keys: list[bytes], wanted: Wanted, timeout: float | None
+    ops: Operations, keys: list[bytes], wanted: WantedTensors, timeout: float | None
 ) -> Operation[list[Any]]:
     """Straight into the outs, where they are such that their runs can be filled."""
     assert wanted.outs is not None
@@ -162,7 +162,7 @@ class _Puts:
     def __init__(self, ops: Operations, keys: list[bytes], tensors: Sequence[Any]) -> None:
         self._ops = ops
         self._keys = keys
-        self._tensors = [Outgoing(tensor, ops.limits) for tensor in tensors]
+        self._tensors = [OutgoingTensor(tensor, ops.limits) for tensor in tensors]
         self.direct: list[int] = []
         if any(tensor.staged_bytes for tensor in self._tensors):
             bound = ops.limits.message_bytes_max
@@ -196,7 +196,7 @@ class _Puts:
 class _Gets:
     """Tensors that are to go to a GPU: straight from where they lie, as far as may be."""
 
-    def __init__(self, ops: Operations, keys: list[bytes], wanted: Wanted) -> None:
+    def __init__(self, ops: Operations, keys: list[bytes], wanted: WantedTensors) -> None:
         self._keys = keys
         self._wanted = wanted
         self.results: list[Any] = [STAGED] * len(keys)
@@ -223,7 +223,7 @@ class TensorCalls:
     """Tensors, for the blocking client."""
 
     _ops: Operations
-    _driver: Driver
+    _driver: SyncDriver
 
     def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                    write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
@@ -308,7 +308,7 @@ class TensorCalls:
         timeout: float | None,
     ) -> list[Any]:
         encoded = encode_keys(keys, self._ops.limits)
-        wanted = Wanted(len(encoded), outs, device, like, framework)
+        wanted = WantedTensors(len(encoded), outs, device, like, framework)
         if wanted.device == HOST:
             return self._driver.run(get_on_host(self._ops, encoded, wanted, timeout))
         gets = _Gets(self._ops, encoded, wanted)
@@ -417,7 +417,7 @@ class AsyncTensorCalls:
         timeout: float | None,
     ) -> list[Any]:
         encoded = encode_keys(keys, self._ops.limits)
-        wanted = Wanted(len(encoded), outs, device, like, framework)
+        wanted = WantedTensors(len(encoded), outs, device, like, framework)
         if wanted.device == HOST:
             return await self._driver.run(get_on_host(self._ops, encoded, wanted, timeout))
         gets = _Gets(self._ops, encoded, wanted)

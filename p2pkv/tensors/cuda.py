@@ -35,7 +35,7 @@ Stream = tuple[int, int]
 """Device, and stream."""
 
 
-class Driver(Protocol):
+class GpuDriver(Protocol):
     """Copies and memory of GPUs. Every call raises DeviceError when the driver refuses."""
 
     def device_of(self, address: int) -> int:
@@ -182,7 +182,7 @@ class _Owned:
         self._end()
 
 
-class Copies:
+class DeviceCopies:
     """Copies that may be under way. Whatever goes wrong, ``wait`` before their memory is left."""
 
     def __init__(self) -> None:
@@ -226,10 +226,10 @@ def _marked(device: int, stream: int) -> Callable[[], None]:
     return wait
 
 
-_driver: Driver | None = None
+_driver: GpuDriver | None = None
 
 
-def driver() -> Driver:
+def driver() -> GpuDriver:
     """The one in use. Raises ConfigError where there is none."""
     global _driver
     if _driver is None:
@@ -238,7 +238,7 @@ def driver() -> Driver:
 
 
 @contextmanager
-def using(other: Driver) -> Iterator[None]:
+def using(other: GpuDriver) -> Iterator[None]:
     """Another driver for a while, for tests."""
     global _driver
     before, _driver = _driver, other

@@ -17,11 +17,11 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv.errors import DeviceError, P2PKVError
 from p2pkv.operations.outcomes import name_of
-from p2pkv.operations.routing import Place
+from p2pkv.operations.routing import ValuePlace
 from p2pkv.tensors import arrays, cuda, gpu_arena
 from p2pkv.tensors.arrays import TensorMemory
 from p2pkv.tensors.header import HEADER_BYTES_MAX, TensorHeader, decode
-from p2pkv.tensors.staging import Outgoing, runs_of, scattered
+from p2pkv.tensors.staging import OutgoingTensor, runs_of, scattered
 from p2pkv.transport.shared_memory import SHARED_PUT_MIN, SharedArena
 
 STAGED: Final = object()
@@ -34,7 +34,9 @@ STAGED: Final = object()
 class DeviceValues:
     """The values of some GPUs' tensors, as the ``Source`` of a request."""
 
-    def __init__(self, tensors: Sequence[Outgoing], failures: list[DeviceError] | None = None):
+    def __init__(
+        self, tensors: Sequence[OutgoingTensor], failures: list[DeviceError] | None = None
+    ):
         self._tensors = tensors
         self.failures: list[DeviceError] = [] if failures is None else failures
         """What the GPU's driver refused; then nothing is tried again."""
@@ -75,7 +77,7 @@ class DeviceValues:
 
     def _copy(self, items: Sequence[int], begin: Callable[[int], None]) -> None:
         """Begin these copies, and wait for all that were begun, whatever happens."""
-        copies = cuda.Copies()
+        copies = cuda.DeviceCopies()
         with self._noting_failure():
             try:
                 for i in items:
@@ -95,7 +97,10 @@ class DeviceValues:
 
 
 def direct_puts(
-    tensors: Sequence[Outgoing], keys: Sequence[bytes], memories: Sequence[Any], bytes_max: int
+    tensors: Sequence[OutgoingTensor],
+    keys: Sequence[bytes],
+    memories: Sequence[Any],
+    bytes_max: int,
 ) -> list[int]:
     """Which of these tensors are to be put straight to the memory of their owners, if known.
 
@@ -123,7 +128,7 @@ class _Landing(NamedTuple):
 
     item: int
     key: bytes
-    place: Place
+    place: ValuePlace
     tensor: Any
     memory: TensorMemory
 
@@ -134,7 +139,7 @@ class DirectGets:
     def __init__(
         self,
         keys: Sequence[bytes],
-        places: Sequence[Place | None],
+        places: Sequence[ValuePlace | None],
         outs: Sequence[Any] | None,
         memories: Sequence[TensorMemory],
         framework: str,
@@ -150,7 +155,7 @@ class DirectGets:
     def run(self) -> list[Any]:
         """The tensors, which have arrived, and STAGED. Raises DeviceError."""
         results: list[Any] = [STAGED] * len(self._keys)
-        copies = cuda.Copies()
+        copies = cuda.DeviceCopies()
         landing: list[_Landing] = []
         try:
             for i, place in enumerate(self._places):
@@ -166,7 +171,7 @@ class DirectGets:
                 results[one.item] = one.tensor
         return results
 
-    def _prepared(self, i: int, place: Place) -> _Landing | None:
+    def _prepared(self, i: int, place: ValuePlace) -> _Landing | None:
         """None: what is there is to be had otherwise, or is wrong, which staging then tells."""
         if not gpu_arena.of(place.memory).reach([(place.offset, place.size)], self._device):
             return None
@@ -188,7 +193,7 @@ class DirectGets:
             return None
         return _Landing(i, self._keys[i], place, tensor, arrays.memory_of(tensor))
 
-    def _header(self, i: int, place: Place) -> TensorHeader | None:
+    def _header(self, i: int, place: ValuePlace) -> TensorHeader | None:
         start = _start(place, min(place.size, HEADER_BYTES_MAX))
         if not _unchanged(self._keys[i], place):
             return None
@@ -198,11 +203,11 @@ class DirectGets:
             return None
 
 
-def _start(place: Place, size: int) -> bytes:
+def _start(place: ValuePlace, size: int) -> bytes:
     return bytes(place.memory.view[place.offset : place.offset + size])
 
 
-def _unchanged(key: bytes, place: Place) -> bool:
+def _unchanged(key: bytes, place: ValuePlace) -> bool:
     memory: SharedArena = place.memory
     return memory.unchanged(key, place.offset, place.size, place.version)
 

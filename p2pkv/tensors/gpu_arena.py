@@ -24,7 +24,7 @@ from p2pkv.errors import DeviceError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda
-from p2pkv.tensors.cuda import Driver, Run
+from p2pkv.tensors.cuda import GpuDriver, Run
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class Mapped(Protocol):
 class GpuArena:
     """A mapping that is registered with CUDA as far as it is used. For any thread."""
 
-    def __init__(self, view: memoryview, driver: Driver, taken: Callable[[], int]) -> None:
+    def __init__(self, view: memoryview, driver: GpuDriver, taken: Callable[[], int]) -> None:
         self.driver = driver
         self.address = address_of(view)
         self.refused = ""

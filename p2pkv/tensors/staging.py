@@ -68,7 +68,7 @@ def groups(sizes: Sequence[int], keys_max: int, bytes_max: int) -> list[slice]:
     return result
 
 
-class Outgoing:
+class OutgoingTensor:
     """A tensor that is to be put: in host memory already, or with its runs on a GPU.
 
     Raises InvalidArgument if it cannot be stored.
@@ -120,14 +120,14 @@ class Uploads:
     ``abandon`` when something went wrong before.
     """
 
-    def __init__(self, tensors: Sequence[Outgoing]) -> None:
+    def __init__(self, tensors: Sequence[OutgoingTensor]) -> None:
         self._all = tensors
         sizes = [one.staged_bytes for one in self._all]
         self.on_device = any(sizes)
         self._groups = groups(sizes, len(sizes) or 1, STAGE_BYTES)
         self._stages: list[memoryview] = []
         self._at = 0
-        self._copies = cuda.Copies()
+        self._copies = cuda.DeviceCopies()
         self._values: list[Parts] = []
         """Of the group that is being copied."""
 
@@ -191,7 +191,7 @@ class Downloads:
         sizes = [m.layout.nbytes + 64 for m in self._targets] if self._targets else [0] * count
         self.groups = groups(sizes, count if self._targets else GROUP_KEYS, STAGE_BYTES)
         self._stages: list[memoryview] = []
-        self._copies, self._copies_before = cuda.Copies(), cuda.Copies()
+        self._copies, self._copies_before = cuda.DeviceCopies(), cuda.DeviceCopies()
         """Of this group, and of the one before."""
         self._group = -1
         self._used = 0

@@ -34,14 +34,14 @@ from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.faultplan import OF_LINKS, FaultKind, plan
 from p2pkv.testing.faults import inject
 from p2pkv.testing.history import Record, Recorder
-from p2pkv.testing.observer import Observer
+from p2pkv.testing.observer import EtcdObserver
 from p2pkv.testing.pressure import Pressure
 from p2pkv.testing.probe import quantiles
 from p2pkv.testing.recording import RecordedClient
 from p2pkv.testing.rounds import Injected, Scene
 from p2pkv.testing.targets import Target
-from p2pkv.testing.workers import Workers
-from p2pkv.testing.workload import Job
+from p2pkv.testing.workers import ClientProcesses
+from p2pkv.testing.workload import WorkloadJob
 
 START_TIMEOUT_S = 60.0
 AUDIT_TIMEOUT_S = 60.0
@@ -181,16 +181,16 @@ def run(
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="p2pkv-run-")))
         if any(directory.glob(f"*{history.SUFFIX}")):
             raise ConfigError(f"history = {str(directory)!r}: holds another run's history")
-        observer = stack.enter_context(Observer(target.etcd_config(), cluster))
-        session = Session(wanted, target, cluster, directory, observer, watch)
+        observer = stack.enter_context(EtcdObserver(target.etcd_config(), cluster))
+        session = HarnessRun(wanted, target, cluster, directory, observer, watch)
         return session.run()
 
 
-class Session:
+class HarnessRun:
     """One run."""
 
     def __init__(
-        self, wanted: Plan, target: Target, cluster: str, directory: Path, observer: Observer,
+        self, wanted: Plan, target: Target, cluster: str, directory: Path, observer: EtcdObserver,
         watch: Watch,
     ) -> None:  # fmt: skip
         self._plan = wanted
@@ -259,9 +259,9 @@ class Session:
                     self._stopped.set()
                 running.result()
 
-    def _load(self, scene: Scene, jobs: list[Job], kv: Client) -> list[str]:
+    def _load(self, scene: Scene, jobs: list[WorkloadJob], kv: Client) -> list[str]:
         """Clients at work, and all faults; what went wrong with the harness itself."""
-        with Workers(jobs) as workers:
+        with ClientProcesses(jobs) as workers:
             wait_for(lambda: workers.all_at_work, "the clients do not begin", START_TIMEOUT_S)
             failures: list[str] = []
             faults = threading.Thread(target=self._hurt, args=(scene, failures), daemon=True)
@@ -301,12 +301,12 @@ class Session:
                 failures.append(f"round {number}, {fault.kind.value}: {type(e).__name__}: {e}")
                 return
 
-    def _jobs(self) -> list[Job]:
+    def _jobs(self) -> list[WorkloadJob]:
         wanted = self._plan
         threads = wanted.processes * wanted.threads
         epoch_ns = clock.monotonic()
         return [
-            Job(
+            WorkloadJob(
                 name=f"c{i}",
                 directory=str(self._directory),
                 client=self._target.client_config(

@@ -21,7 +21,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.testing import isolation
 from p2pkv.testing.failover import Plan, Report, Watch, run
 from p2pkv.testing.faultplan import OF_LINKS, FaultKind, in_turn, parse
-from p2pkv.testing.observer import Observer
+from p2pkv.testing.observer import EtcdObserver
 from p2pkv.testing.targets import Commands, OperatedCluster, OwnCluster
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
@@ -187,7 +187,7 @@ def _run_own(wanted: Plan, own: OwnCluster, history: Path | None, watch: Watch) 
 
 def _operated(etcd: str, cluster: str, nodes: list[str], commands: Commands) -> OperatedCluster:
     config = EtcdConfig(endpoints=tuple(etcd.split(",")))
-    with Observer(config, cluster) as observer:
+    with EtcdObserver(config, cluster) as observer:
         hosts = observer.hosts()
     if missing := set(nodes) - hosts.keys():
         raise ConfigError(f"nodes = {sorted(missing)}: are not registered in {cluster!r}")

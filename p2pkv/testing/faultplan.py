@@ -108,7 +108,7 @@ DURATIONS_S = {
 """From the fault to its end: shorter and longer than the store's own deadlines."""
 
 
-class Fault(NamedTuple):
+class PlannedFault(NamedTuple):
     """One fault. ``choice`` and ``other`` (0 to 1) pick its victims among those there are then."""
 
     kind: FaultKind
@@ -180,7 +180,7 @@ def plan(
     pause_s: float,
     duration_s_max: float = math.inf,
     duration_s: float = 0.0,
-) -> list[Fault]:
+) -> list[PlannedFault]:
     """The faults in a random order; ``pause_s`` is the mean pause between them.
 
     ``duration_s``: how long each lasts, whatever its kind; 0: by chance, up to ``duration_s_max``.
@@ -188,7 +188,7 @@ def plan(
     kinds = [kind for kind in FaultKind for _ in range(counts.get(kind, 0))]
     rng.shuffle(kinds)
     return [
-        Fault(
+        PlannedFault(
             kind=kind,
             pause_s=rng.uniform(0.2, 1.8) * pause_s,
             duration_s=duration_s or min(duration_s_max, _log_uniform(rng, *DURATIONS_S[kind])),
@@ -212,8 +212,8 @@ __all__ = [
     "ETCD",
     "OF_LINKS",
     "Cut",
-    "Fault",
     "FaultKind",
+    "PlannedFault",
     "both_ways",
     "directions",
     "in_turn",

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pkv.testing import network_faults
-from p2pkv.testing.faultplan import Fault, FaultKind
+from p2pkv.testing.faultplan import FaultKind, PlannedFault
 from p2pkv.testing.rounds import Injected, Round, Scene
 
 
-def inject(scene: Scene, fault: Fault, number: int) -> Injected:
+def inject(scene: Scene, fault: PlannedFault, number: int) -> Injected:
     """One fault, up to its repair."""
     this = Round(scene, fault, number)
     _ACTS.get(fault.kind, network_faults.inject)(this)

@@ -25,7 +25,7 @@ AUDITOR = "audit"
 """The client that reads every key once at the end."""
 
 
-class Finding(msgspec.Struct, frozen=True, kw_only=True):
+class Anomaly(msgspec.Struct, frozen=True, kw_only=True):
     """One thing that must not be."""
 
     what: str
@@ -49,11 +49,11 @@ def _told(record: Record) -> str:
 class Verdict(msgspec.Struct, kw_only=True):
     """All findings about a history."""
 
-    lost: list[Finding] = []
-    stale: list[Finding] = []
-    failed_reads: list[Finding] = []
+    lost: list[Anomaly] = []
+    stale: list[Anomaly] = []
+    failed_reads: list[Anomaly] = []
     """Reads of a block that was acknowledged and not deleted, which gave an error or nothing."""
-    damaged: list[Finding] = []
+    damaged: list[Anomaly] = []
     """Values that are torn, or of another key, and reads that found them corrupt."""
     unexplained: dict[str, str] = {}
     """Of each register whose history is not linearizable: the violation, for people."""
@@ -99,27 +99,27 @@ def operations(records: Iterable[Record]) -> list[Operation]:
     return [op for r in records if not r.fault and (op := r.operation()) is not None]
 
 
-def damaged(key: str, records: Iterable[Record]) -> list[Finding]:
+def damaged(key: str, records: Iterable[Record]) -> list[Anomaly]:
     """Values with wrong bytes."""
     return [
-        Finding(what=r.fault or "corrupt", key=key, operation=r)
+        Anomaly(what=r.fault or "corrupt", key=key, operation=r)
         for r in records
         if r.fault or r.error == "CorruptValue"
     ]
 
 
-def lost(key: str, records: Sequence[Record]) -> list[Finding]:
+def lost(key: str, records: Sequence[Record]) -> list[Anomaly]:
     """The acknowledged writes that are gone; each counts once."""
     writes = _Latest(r for r in records if _stored(r))
     deletes = _Reach(r for r in records if _may_delete(r))
-    found: dict[int, Finding] = {}
+    found: dict[int, Anomaly] = {}
     for record in records:
         if not record.acknowledged or not _found_nothing(record):
             continue
         write = writes.returned_before(record.called)
         if write is not None and not deletes.reaches(write.called, record.returned):
             what = "lost write"
-            finding = Finding(what=what, key=key, operation=record, write=write)
+            finding = Anomaly(what=what, key=key, operation=record, write=write)
             found.setdefault(write.called, finding)
     for finding in stale(key, [*records]):
         write = finding.write
@@ -128,7 +128,7 @@ def lost(key: str, records: Sequence[Record]) -> list[Finding]:
     return list(found.values())
 
 
-def stale(key: str, records: Sequence[Record]) -> list[Finding]:
+def stale(key: str, records: Sequence[Record]) -> list[Anomaly]:
     """The reads of what had been replaced before they began."""
     settled = _Latest(r for r in records if r.acknowledged and _settles(r))
     by_tag = {r.value: r for r in records if r.value}
@@ -139,11 +139,11 @@ def stale(key: str, records: Sequence[Record]) -> list[Finding]:
             continue
         later = settled.returned_before(record.called)
         if later is not None and later.called > writer.returned:
-            found.append(Finding(what="stale read", key=key, operation=record, write=later))
+            found.append(Anomaly(what="stale read", key=key, operation=record, write=later))
     return found
 
 
-def failed_reads(key: str, records: Sequence[Record], evicted: bool) -> list[Finding]:
+def failed_reads(key: str, records: Sequence[Record], evicted: bool) -> list[Anomaly]:
     """The reads of a block that had to find it and did not."""
     writes = _Latest(r for r in records if _stored(r))
     deletes = _Reach(r for r in records if _may_delete(r))
@@ -155,7 +155,7 @@ def failed_reads(key: str, records: Sequence[Record], evicted: bool) -> list[Fin
         there = write is not None and not deletes.reaches(write.called, record.returned)
         if there and not (evicted and record.acknowledged):
             found.append(
-                Finding(what="failed read of a block", key=key, operation=record, write=write)
+                Anomaly(what="failed read of a block", key=key, operation=record, write=write)
             )
     return found
 
@@ -218,7 +218,7 @@ class _Reach:
 
 __all__ = [
     "AUDITOR",
-    "Finding",
+    "Anomaly",
     "Verdict",
     "damaged",
     "failed_reads",

@@ -17,7 +17,7 @@ from p2pkv.testing.cluster import wait_for
 from p2pkv.testing.faultplan import CLIENTS, Cut, FaultKind, both_ways, directions
 from p2pkv.testing.rounds import Round
 from p2pkv.testing.targets import OwnCluster
-from p2pkv.testing.workers import Workers
+from p2pkv.testing.workers import ClientProcesses
 
 TIMEOUT_S = 20.0
 """A fault is kept up so much longer for the cluster to get around it: twice ``rebuild_delay_s``."""
@@ -57,7 +57,7 @@ def _witness(this: Round, hosts: OwnCluster) -> Iterator[None]:
         keys=tuple(this.keys),
         operations_per_s=50,
     )
-    with Workers([job], hosts.network.prefix(this.victim)) as witness:
+    with ClientProcesses([job], hosts.network.prefix(this.victim)) as witness:
         wait_for(lambda: witness.all_at_work, "the client on the victim's host begins")
         yield
         failures = witness.finish()

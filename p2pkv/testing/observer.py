@@ -44,7 +44,7 @@ def lacking(view: View, dead: Collection[Member] = ()) -> dict[int, str]:
     return found
 
 
-class Observer:
+class EtcdObserver:
     """The view of one cluster, kept current on a thread of its own. A context manager."""
 
     def __init__(self, config: EtcdConfig, cluster: str) -> None:
@@ -143,4 +143,4 @@ class Observer:
         await asyncio.wait([self._task])
 
 
-__all__ = ["Observer", "lacking"]
+__all__ = ["EtcdObserver", "lacking"]

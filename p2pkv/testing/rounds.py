@@ -10,12 +10,12 @@ from typing import NamedTuple
 import msgspec
 
 from p2pkv import clock
-from p2pkv.testing.faultplan import Fault, FaultKind
-from p2pkv.testing.observer import Observer
+from p2pkv.testing.faultplan import FaultKind, PlannedFault
+from p2pkv.testing.observer import EtcdObserver
 from p2pkv.testing.probe import Probe, keys_of_buckets
 from p2pkv.testing.recording import RecordedClient
 from p2pkv.testing.targets import Target
-from p2pkv.testing.workload import Job
+from p2pkv.testing.workload import WorkloadJob
 from p2pkv.types import Member
 
 PROBED_BUCKETS_MAX = 12
@@ -46,10 +46,10 @@ class Scene(NamedTuple):
     """What all rounds of a run share."""
 
     target: Target
-    observer: Observer
+    observer: EtcdObserver
     client: RecordedClient
     """Of the probes."""
-    job: Job
+    job: WorkloadJob
     """What further processes of clients are made from."""
     dead: set[Member]
     """Killed, though their sessions may not have run out."""
@@ -76,7 +76,7 @@ class Scene(NamedTuple):
 class Round:
     """The steps that faults are made of. ``begin`` comes first, ``end`` last."""
 
-    def __init__(self, scene: Scene, fault: Fault, number: int) -> None:
+    def __init__(self, scene: Scene, fault: PlannedFault, number: int) -> None:
         self.scene = scene
         self.fault = fault
         self.number = number

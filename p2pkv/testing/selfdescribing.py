@@ -14,7 +14,7 @@ from xxhash import xxh3_128_digest
 _NAMES_BYTES_MAX = 2048
 
 
-class Fault(enum.Enum):
+class Damage(enum.Enum):
     """What may be wrong with the bytes of a value."""
 
     TORN = "torn"
@@ -23,11 +23,11 @@ class Fault(enum.Enum):
     """They were written, to another key."""
 
 
-class Reading(NamedTuple):
+class DecodedValue(NamedTuple):
     """Which write a value is of, and what is wrong with it."""
 
     tag: str
-    fault: Fault | None
+    fault: Damage | None
 
 
 def make(key: str, tag: str, size: int) -> bytes:
@@ -38,13 +38,13 @@ def make(key: str, tag: str, size: int) -> bytes:
     return head + (pattern * (missing // len(pattern) + 1))[:missing]
 
 
-def read(key: str, value: bytes) -> Reading:
+def read(key: str, value: bytes) -> DecodedValue:
     """Which write made ``value``, found under ``key``."""
     names = value[:_NAMES_BYTES_MAX].split(b"|", 3)[:3]
     tag, size, owner = (name.decode(errors="replace") for name in (*names, b"", b"", b"")[:3])
     if not _is_size(size, len(value)) or make(owner, tag, int(size)) != value:
-        return Reading(tag, Fault.TORN)
-    return Reading(tag, None if owner == key else Fault.FOREIGN)
+        return DecodedValue(tag, Damage.TORN)
+    return DecodedValue(tag, None if owner == key else Damage.FOREIGN)
 
 
 def _is_size(text: str, size_max: int) -> bool:
@@ -52,4 +52,4 @@ def _is_size(text: str, size_max: int) -> bool:
     return text.isascii() and text.isdigit() and len(text) < 12 and int(text) <= size_max
 
 
-__all__ = ["Fault", "Reading", "make", "read"]
+__all__ = ["Damage", "DecodedValue", "make", "read"]

@@ -47,7 +47,7 @@ LIMITS = Limits(
 )
 
 
-class Trouble:
+class Mishaps:
     """How likely each mishap is: of each message, or (``ring``, ``stall``) before each exchange."""
 
     def __init__(self, *, refused: float = 0, lost: float = 0, answer_lost: float = 0,
@@ -370,12 +370,12 @@ class SimCluster:
         members: int = 3,
         bucket_count: int = 8,
         limits: Limits = LIMITS,
-        trouble: Trouble | None = None,
+        trouble: Mishaps | None = None,
     ) -> None:
         self.random = random
         self.bucket_count = bucket_count
         self.limits = limits
-        self.trouble = trouble or Trouble()
+        self.trouble = trouble or Mishaps()
         self.now = 1_000 * MILLISECOND_NS
         self.revision = 1
         self.owners: list[Member | None] = [None] * bucket_count
@@ -574,7 +574,7 @@ class SimCluster:
             self.late.append((member.member, request))
         return Lost("connection lost")
 
-    def _through(self, member: SimMember, request: Request, trouble: Trouble) -> Answer:
+    def _through(self, member: SimMember, request: Request, trouble: Mishaps) -> Answer:
         chance = self.random.random
         if chance() < trouble.lost:
             return Lost("connection lost")
@@ -647,7 +647,7 @@ class SimCluster:
 
     def calm(self) -> None:
         """No more mishaps; everything that is owned is served."""
-        self.trouble = Trouble()
+        self.trouble = Mishaps()
         self.restart_lost()
         for member in self.members.values():
             member.moving.clear()

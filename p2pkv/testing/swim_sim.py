@@ -3,7 +3,7 @@
     python -m p2pkv.testing.swim_sim --nodes 64 --loss 0.1 --slow 1 --seconds 3600 --json
 
 The real state machines run in simulated time. Packets are encoded and decoded as on the wire, get
-lost, and are late; nodes are slow, paused, killed, cut off and started again. ``Simulation`` is
+lost, and are late; nodes are slow, paused, killed, cut off and started again. ``GossipSimulation`` is
 what tests use.
 """
 
@@ -29,7 +29,7 @@ SLOW_NS = 700 * MILLISECOND_NS
 """What a slow node needs for each packet that comes in."""
 
 
-class SimNode:
+class GossipNode:
     """A node: its state machine, and what befalls it."""
 
     def __init__(self, member: Member, swim: Swim) -> None:
@@ -42,7 +42,7 @@ class SimNode:
         self.timer_ns = -1
 
 
-class Simulation:
+class GossipSimulation:
     """``nodes`` members that know each other from the start; time stands until ``run``.
 
     ``loss`` is the part of packets that gets lost, ``log`` has (time, who saw it, event).
@@ -61,7 +61,7 @@ class Simulation:
         self.rng = random.Random(seed)
         self.loss = loss
         self.now = SECOND_NS
-        self.nodes: dict[NodeId, SimNode] = {}
+        self.nodes: dict[NodeId, GossipNode] = {}
         self.cut: set[tuple[NodeId, NodeId]] = set()
         self.log: list[tuple[int, Member, Event]] = []
         self.packets: Counter[NodeId] = Counter()
@@ -78,20 +78,20 @@ class Simulation:
 
     # -- nodes
 
-    def start(self, name: str, introduce: bool = True) -> SimNode:
+    def start(self, name: str, introduce: bool = True) -> GossipNode:
         """A node's (next) life begins. ``introduce``: all know it from etcd at once."""
         node_id = NodeId(name)
         self._boots[node_id] += 1
         member = Member(node_id, BootId(self._boots[node_id]))
         rng = random.Random(self.rng.random())
         swim = Swim(self.config, member, f"sim://{name}", rng, self.now)
-        node = self.nodes[node_id] = SimNode(member, swim)
+        node = self.nodes[node_id] = GossipNode(member, swim)
         if introduce:
             self.introduce()
         self._arm(node)
         return node
 
-    def introduce(self, to: Iterable[SimNode] | None = None) -> None:
+    def introduce(self, to: Iterable[GossipNode] | None = None) -> None:
         """All that run are registered, and told so (or only ``to`` are told)."""
         addresses = {n.member: f"sim://{n.member.node}" for n in self.nodes.values()}
         for node in self.nodes.values() if to is None else to:
@@ -143,10 +143,10 @@ class Simulation:
     def heal(self) -> None:
         self.cut.clear()
 
-    def linked(self, source: SimNode, target: SimNode) -> bool:
+    def linked(self, source: GossipNode, target: GossipNode) -> bool:
         return (source.member.node, target.member.node) not in self.cut
 
-    def _carry_out(self, node: SimNode, actions: list[Action]) -> None:
+    def _carry_out(self, node: GossipNode, actions: list[Action]) -> None:
         for action in actions:
             if isinstance(action, Send):
                 self._send(node, action)
@@ -154,7 +154,7 @@ class Simulation:
                 self.log.append((self.now, node.member, action))
         self._arm(node)
 
-    def _send(self, source: SimNode, action: Send) -> None:
+    def _send(self, source: GossipNode, action: Send) -> None:
         frame = encode(action.packet)
         self.packets[source.member.node] += 1
         self.packet_bytes += len(frame)
@@ -165,13 +165,13 @@ class Simulation:
         latency_ns = round(LATENCY_NS * self.rng.uniform(0.5, 2)) + target.slow_ns
         self._later(latency_ns, lambda: self._arrive(target, frame))
 
-    def _arrive(self, target: SimNode, frame: bytes) -> None:
+    def _arrive(self, target: GossipNode, frame: bytes) -> None:
         self._handle(target, lambda: target.swim.receive(decode(frame), self.now))
 
-    def _broke(self, node: SimNode, member: Member) -> None:
+    def _broke(self, node: GossipNode, member: Member) -> None:
         self._handle(node, lambda: node.swim.connection_broke(member, self.now))
 
-    def _handle(self, node: SimNode, event: Callable[[], list[Action]]) -> None:
+    def _handle(self, node: GossipNode, event: Callable[[], list[Action]]) -> None:
         if self.nodes.get(node.member.node) is not node:
             return
         if node.paused:
@@ -185,18 +185,18 @@ class Simulation:
         self._order += 1
         heapq.heappush(self._queue, (self.now + delay_ns, self._order, event))
 
-    def _arm(self, node: SimNode) -> None:
+    def _arm(self, node: GossipNode) -> None:
         due_ns = max(self.now, node.swim.due_ns)
         if node.timer_ns < self.now or due_ns < node.timer_ns:
             node.timer_ns = due_ns
             self._later(due_ns - self.now, lambda: self._timer(node, due_ns))
 
-    def _timer(self, node: SimNode, due_ns: int) -> None:
+    def _timer(self, node: GossipNode, due_ns: int) -> None:
         if due_ns == node.timer_ns:
             node.timer_ns = -1
             self._fire(node)
 
-    def _fire(self, node: SimNode) -> None:
+    def _fire(self, node: GossipNode) -> None:
         if self.nodes.get(node.member.node) is node and not node.paused:
             self._carry_out(node, node.swim.tick(self.now))
 
@@ -233,16 +233,16 @@ class Simulation:
 
 def healthy_run(
     nodes: int, duration_s: float, *, loss: float, slow: int, seed: int, config: SwimConfig
-) -> Simulation:
+) -> GossipSimulation:
     """Nothing happens but loss and slowness; the first ``slow`` nodes are slow."""
-    sim = Simulation(nodes, config=config, seed=seed, loss=loss)
+    sim = GossipSimulation(nodes, config=config, seed=seed, loss=loss)
     for i in range(slow):
         sim.nodes[NodeId(f"n{i}")].slow_ns = SLOW_NS
     sim.run(duration_s)
     return sim
 
 
-def figures(sim: Simulation, duration_s: float, slow: int) -> dict[str, Any]:
+def figures(sim: GossipSimulation, duration_s: float, slow: int) -> dict[str, Any]:
     """What a healthy run cost, and whom it wronged."""
     slow_nodes = {f"n{i}" for i in range(slow)}
     suspected = [e.member.node for _, _, e in sim.log if type(e).__name__ == "Suspect"]
@@ -267,7 +267,7 @@ def detection(nodes: int, *, notice: bool, seed: int, config: SwimConfig) -> dic
     """How long it takes until all others know of a death."""
     from p2pkv.membership.members import Suspect
 
-    sim = Simulation(nodes, config=config, seed=seed)
+    sim = GossipSimulation(nodes, config=config, seed=seed)
     sim.run(10 * sim.config.probe_interval_s)
     began_ns, member = sim.now, sim.kill("n1", notice=notice)
     sim.run(200 * sim.config.probe_interval_s)

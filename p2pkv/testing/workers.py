@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.testing.workload import JOIN_S, Job
+from p2pkv.testing.workload import JOIN_S, WorkloadJob
 
 END_TIMEOUT_S = JOIN_S + 30
 
@@ -19,7 +19,7 @@ END_TIMEOUT_S = JOIN_S + 30
 class WorkerProcess:
     """One process of the workload and the last that it said of itself."""
 
-    def __init__(self, job: Job, prefix: Sequence[str] = ()) -> None:
+    def __init__(self, job: WorkloadJob, prefix: Sequence[str] = ()) -> None:
         self.name = job.name
         self.operations = 0
         self.errors = 0
@@ -84,15 +84,15 @@ class WorkerProcess:
             self._errors = (self._errors + chunk)[-1 << 16 :]
 
 
-class Workers:
+class ClientProcesses:
     """Several of them, each run behind ``prefix``. A context manager that leaves none behind."""
 
-    def __init__(self, jobs: Sequence[Job], prefix: Sequence[str] = ()) -> None:
+    def __init__(self, jobs: Sequence[WorkloadJob], prefix: Sequence[str] = ()) -> None:
         self._prefix = prefix
         self._jobs = jobs
         self._processes: list[WorkerProcess] = []
 
-    def __enter__(self) -> Workers:
+    def __enter__(self) -> ClientProcesses:
         self._processes = [WorkerProcess(job, self._prefix) for job in self._jobs]
         return self
 
@@ -120,4 +120,4 @@ class Workers:
         return [failure for process in self._processes for failure in process.wait()]
 
 
-__all__ = ["WorkerProcess", "Workers"]
+__all__ = ["ClientProcesses", "WorkerProcess"]

@@ -36,7 +36,7 @@ JOIN_S = 30.0
 REGISTER, BLOCK = "r/", "w/"
 
 
-class Job(msgspec.Struct, frozen=True, kw_only=True):
+class WorkloadJob(msgspec.Struct, frozen=True, kw_only=True):
     """What one process is to do."""
 
     name: str
@@ -64,7 +64,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 class Worker:
     """What one client thread does, from ``thread.start`` until ``stopped`` is set."""
 
-    def __init__(self, job: Job, index: int, kv: Any, blocks: deque[str],
+    def __init__(self, job: WorkloadJob, index: int, kv: Any, blocks: deque[str],
                  stopped: threading.Event) -> None:  # fmt: skip
         name = f"{job.name}.{index}"
         self.name = name
@@ -176,7 +176,9 @@ def make_client(config: ClientConfig, asynchronous: bool) -> Any:
     return Client.from_config(config)
 
 
-def work(job: Job, ended: Callable[[float], bool], tell: Callable[[dict[str, Any]], None]) -> bool:
+def work(
+    job: WorkloadJob, ended: Callable[[float], bool], tell: Callable[[dict[str, Any]], None]
+) -> bool:
     """Let the threads work until ``ended`` (which waits so many seconds); whether all went well."""
     stopped = threading.Event()
     kv = make_client(job.client, job.asynchronous)
@@ -206,7 +208,7 @@ def progress(workers: list[Worker]) -> dict[str, Any]:
 
 
 def main() -> None:
-    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=Job)
+    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=WorkloadJob)
     ended = threading.Event()
 
     def listen() -> None:

@@ -98,15 +98,15 @@ class Acceptor:
                     self._rest()
                 return
             place = descriptors.place(sock.fileno())
-            if place is not descriptors.Place.FREE:
+            if place is not descriptors.DescriptorUse.FREE:
                 shortage.tell("too many open files")
                 self._rest()
-            if place is descriptors.Place.OWN:
+            if place is descriptors.DescriptorUse.OWN:
                 sock.close()
                 continue
             try:
                 sock.setblocking(False)
-                self._take(sock, place is descriptors.Place.NODES)
+                self._take(sock, place is descriptors.DescriptorUse.NODES)
             except OSError:  # it is gone again, or cannot be watched
                 sock.close()
 

@@ -18,7 +18,7 @@ from typing import Any
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.errors import ProtocolError
 from p2pkv.host.interrupts import raise_if_interrupt
-from p2pkv.protocol.buffers import Run
+from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.transport.stream import IOV_MAX, Closed, advance, receive_some, unacknowledged
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ LOOK_NS = SECOND_NS
 """After so long without a system call that moved bytes the kernel is asked."""
 
 
-class Outgoing:
+class OutgoingMessage:
     """A message on its way out, and the pieces of the arena it holds."""
 
     __slots__ = ("dones", "left", "size", "views")
@@ -44,10 +44,10 @@ class Outgoing:
         self.dones: list[Callable[[], None]] = []
         self.size = len(begin)
         for piece in payload:
-            view = memoryview(piece.view if isinstance(piece, Run) else piece)
+            view = memoryview(piece.view if isinstance(piece, ArenaRun) else piece)
             self.size += len(view)
             self.views.append(view)
-            if isinstance(piece, Run):
+            if isinstance(piece, ArenaRun):
                 self.dones.append(piece.done)
         self.left = self.size
 
@@ -79,7 +79,7 @@ class Stream:
         self._fd = sock.fileno()
         self._loop = loop
         self._outgoing_max = outgoing_max
-        self._outgoing: deque[Outgoing] = deque()
+        self._outgoing: deque[OutgoingMessage] = deque()
         self._outgoing_bytes = 0
         self._slice_bytes = 0
         self._reading = self._writing = False
@@ -175,13 +175,13 @@ class Stream:
 
     # -- writing
 
-    def _queue(self, outgoing: Outgoing) -> None:
+    def _queue(self, outgoing: OutgoingMessage) -> None:
         """It leaves when ``_write`` is called."""
         self._outgoing.append(outgoing)
         self._outgoing_bytes += outgoing.size
         self.queued_total += outgoing.size
 
-    def _withdraw(self, outgoing: Outgoing) -> None:
+    def _withdraw(self, outgoing: OutgoingMessage) -> None:
         """Nothing of it has left."""
         self._outgoing.remove(outgoing)
         self._outgoing_bytes -= outgoing.size

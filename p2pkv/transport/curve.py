@@ -36,7 +36,7 @@ MESSAGE = b"\x07MESSAGE"
 MORE, COMMAND = 1, 2
 
 
-class Curve:
+class CurveConnection:
     """One connection, from the body of its HELLO on. Everything raises ProtocolError."""
 
     def __init__(self, keys: Keys, hello: bytes) -> None:

@@ -20,7 +20,7 @@ from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError, TooManyOpenFiles
 from p2pkv.protocol.wire import Buffer
 from p2pkv.transport.accepting import shortage
-from p2pkv.transport.guard import Guard
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import (
     CONNECT_TIMEOUT_MS,
     LEAVE_MS,
@@ -29,7 +29,7 @@ from p2pkv.transport.zeromq import (
     refusal_in,
     use_key,
 )
-from p2pkv.transport.zmtp import Role, ServerSocket
+from p2pkv.transport.zmtp import ServerSocket, SocketRole
 from p2pkv.types import Member
 
 FRAME_BYTES_MAX = 1 << 20
@@ -117,7 +117,7 @@ class _Peer(NamedTuple):
             connection.close(linger_ms)
 
 
-class Gossip:
+class GossipSocket:
     """Sends to peers, and hands what comes in to the handler of its kind.
 
     ``token`` (the cluster's fingerprint) goes in front of each message, so that a node of another
@@ -133,7 +133,7 @@ class Gossip:
         handlers: Mapping[bytes, Handler],
         on_broken: Callable[[Member], object],
         *,
-        guard: Guard | None = None,
+        guard: AccessGuard | None = None,
         port_name: str = "gossip",
     ) -> None:
         self._context = context
@@ -147,7 +147,7 @@ class Gossip:
         self.dropped = 0
         """Messages to peers that could not take them."""
         self._inbox = ServerSocket(
-            limits, Role.PULL, frame_max=FRAME_BYTES_MAX, guard=guard, port_name=port_name
+            limits, SocketRole.PULL, frame_max=FRAME_BYTES_MAX, guard=guard, port_name=port_name
         )
 
     def _connection(self, member: Member, key: Key | None) -> _Connection:

@@ -42,7 +42,7 @@ class Refused(ProtocolError):
         self.reason = reason
 
 
-class Guard:
+class AccessGuard:
     """``refusals`` and ``admits_token`` are for any thread."""
 
     def __init__(self, file: KeyFile) -> None:
@@ -82,7 +82,7 @@ class Unauthenticated:
     """``close`` ends its connection. Raises OSError if that is gone already."""
 
     def __init__(
-        self, guard: Guard, port: str, sock: socket.socket, close: Callable[[], None]
+        self, guard: AccessGuard, port: str, sock: socket.socket, close: Callable[[], None]
     ) -> None:
         self.refused = False
         self._guard = guard

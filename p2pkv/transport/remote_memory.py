@@ -39,7 +39,7 @@ ROUND_MIN_BYTES = 256 << 10
 """Rounds have this size until the rate is known, and on the slowest links."""
 
 
-class Staging:
+class StagingSlots:
     """Memory to be registered, in ``slots`` of equal size. It is a file, to be read from off the
     GIL."""
 
@@ -73,7 +73,7 @@ class Slot:
 
     __slots__ = ("in_use", "offset", "size", "staging")
 
-    def __init__(self, staging: Staging, offset: int, size: int) -> None:
+    def __init__(self, staging: StagingSlots, offset: int, size: int) -> None:
         self.staging = staging
         self.in_use = False
         """Whether UCX or a node may still be at it."""

@@ -63,13 +63,13 @@ _mprotect: Any = ctypes.CDLL(None, use_errno=True).mprotect
 _mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
-class Memory(Protocol):
+class NodeMemory(Protocol):
     """A node's memory that is reached without its help: mapped, or on another host."""
 
     def holds(self, offset: int, size: int) -> bool: ...
 
 
-class Checked(Memory, Protocol):
+class MemoryWithHeaders(NodeMemory, Protocol):
     """One whose headers are here."""
 
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool: ...
@@ -310,7 +310,7 @@ class SharedPut:
     Raises ProtocolError for an answer that makes no sense.
     """
 
-    def __init__(self, arena: Memory, request: Request, body: wire.Allocated) -> None:
+    def __init__(self, arena: NodeMemory, request: Request, body: wire.Allocated) -> None:
         put: Any = request.body
         if len(body.ids) != len(put.keys) or len(body.offsets) != len(put.keys):
             raise ProtocolError(f"{len(body.ids)} allocations for {len(put.keys)} keys")
@@ -376,7 +376,7 @@ class LocatedValues:
     Raises ProtocolError for an answer that makes no sense.
     """
 
-    def __init__(self, arena: Checked, request: Request, reply: Reply) -> None:
+    def __init__(self, arena: MemoryWithHeaders, request: Request, reply: Reply) -> None:
         body: wire.Values = reply.body
         asked: Any = request.body
         self._keys: list[bytes] = asked.keys

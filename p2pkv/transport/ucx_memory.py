@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 DEVICES: Final = {"": "ANY_MEMORY", "host": "HOST", "cuda": "CUDA", "rocm": "ROCM"}
 
 
-class Region:
+class UcxRegion:
     """Registered memory. Made by ``UcxEngine.register``."""
 
     __slots__ = ("_keep", "_native", "_regions", "address", "device", "handle", "length")
@@ -49,15 +49,17 @@ class Regions:
         self._chunk_bytes = chunk_bytes
         self._ffi, self._lib = extension()
         self._lock = threading.Lock()
-        self._all: set[Region] = set()
+        self._all: set[UcxRegion] = set()
 
-    def register(self, memory: Buffer | tuple[int, int, str]) -> Region:
+    def register(self, memory: Buffer | tuple[int, int, str]) -> UcxRegion:
         """See ``UcxEngine.register``."""
         address, length, device, keep = self._place(memory)
         with self._lock:
             if self._native is None:
                 raise ClosedClient("the UCX engine was closed")
-            region = Region(self, self._map(address, length, device), address, length, device, keep)
+            region = UcxRegion(
+                self, self._map(address, length, device), address, length, device, keep
+            )
             try:
                 region.handle = self._pack(region)
             except BaseException:
@@ -102,7 +104,7 @@ class Regions:
             )
         return out[0]
 
-    def _pack(self, region: Region) -> bytes:
+    def _pack(self, region: UcxRegion) -> bytes:
         out, length = self._ffi.new("uint8_t[]", KEY_BYTES_MAX), self._ffi.new("size_t *")
         keys = []
         for chunk in range(self._lib.p2pkv_ucx_region_chunks(region._native)):
@@ -114,7 +116,7 @@ class Regions:
             keys.append(bytes(self._ffi.buffer(out, length[0])))
         return pack_region(region.address, region.length, self._chunk_bytes, keys)
 
-    def unregister(self, region: Region) -> None:
+    def unregister(self, region: UcxRegion) -> None:
         with self._lock:
             if region not in self._all:
                 return
@@ -134,4 +136,4 @@ class Regions:
         return unfinished
 
 
-__all__ = ["DEVICES", "Region", "Regions"]
+__all__ = ["DEVICES", "Regions", "UcxRegion"]

@@ -1,6 +1,6 @@
 """ZeroMQ sockets that connect: frames in and out, nothing of what they mean.
 
-``Link`` is a client's (or node's) connection to one peer; ``zmtp`` is the side that listens. It is
+``ZmqLink`` is a client's (or node's) connection to one peer; ``zmtp`` is the side that listens. It is
 non-blocking; whoever owns it waits for readiness. ``Waiter`` adapts ZeroMQ's edge-triggered
 descriptor to an asyncio loop.
 
@@ -29,7 +29,7 @@ from p2pkv.cluster_key import Key, KeyFile, Purpose, ids
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, TooManyOpenFiles
 from p2pkv.host import descriptors
-from p2pkv.host.finalizers import DESCRIPTORS, Context
+from p2pkv.host.finalizers import DESCRIPTORS, ZmqContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import limit_of
 from p2pkv.protocol.requests import Lost, Reply, Request
@@ -87,7 +87,7 @@ def endpoint_of(address: str, port: int) -> str:
 
 def new_context() -> zmq.Context[Any]:
     """A context for many sockets. Raises TooManyOpenFiles."""
-    context = Context()
+    context = ZmqContext()
     context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
     return context
 
@@ -184,7 +184,7 @@ class ClientSession:
         return session
 
 
-class Link:
+class ZmqLink:
     """A connection to one peer: sends requests, collects replies, tells when the peer is lost.
 
     The session's id is the socket's routing id; it is kept when the connection is made anew, so

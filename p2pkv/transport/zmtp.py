@@ -36,15 +36,15 @@ from p2pkv.cluster_key import Key, KeyFile
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
-from p2pkv.protocol.buffers import Run
+from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.transport.accepting import Acceptor, listen
-from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, Outgoing
-from p2pkv.transport.guard import Guard, Refusal, Refused, Unauthenticated
+from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, OutgoingMessage
+from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
 from p2pkv.transport.stream import configure, room
 from p2pkv.transport.zeromq import HANDSHAKE_MS, NODE, frame_bytes_max
 
 if TYPE_CHECKING:
-    from p2pkv.transport.curve import Curve
+    from p2pkv.transport.curve import CurveConnection
 
 log = logging.getLogger("p2pkv.node")
 
@@ -80,7 +80,7 @@ SWEEP_S = 1.0
 STALL_NS = 30 * SECOND_NS
 
 
-class Role(Enum):
+class SocketRole(Enum):
     """What a socket does with messages, and whom it talks to."""
 
     ROUTER = (b"ROUTER", (b"DEALER", b"REQ", b"ROUTER"))
@@ -154,7 +154,7 @@ class _Peer(Connection):
         self._pongs = 0
         self._in_turn = False
         super().__init__(sock, loop, OUTGOING_BYTES_MAX)
-        self._queue(Outgoing(self._first_words))
+        self._queue(OutgoingMessage(self._first_words))
         self._leave()
 
     @property
@@ -290,7 +290,7 @@ class _Peer(Connection):
         self._introduce(dict(properties(body)))
 
     def _say_ready(self, own: bytes) -> None:
-        self._queue(Outgoing(command(b"READY", own)))
+        self._queue(OutgoingMessage(command(b"READY", own)))
 
     def _introduce(self, said: dict[bytes, bytes]) -> None:
         """The peer has said who it is."""
@@ -298,7 +298,7 @@ class _Peer(Connection):
         name = said.get(b"identity", b"")
         if said.get(b"socket-type") not in wanted:
             raise ProtocolError(f"not for a {role.decode()}")
-        if self._last and self._server.role is Role.ROUTER and name[:1] != NODE:
+        if self._last and self._server.role is SocketRole.ROUTER and name[:1] != NODE:
             raise ProtocolError("the last descriptors are for nodes")
         self.ready = True
         self.name = name or b"\0" + secrets.token_bytes(8)
@@ -313,7 +313,7 @@ class _Peer(Connection):
 
     # -- writing
 
-    def send(self, frames: Sequence[wire.Buffer | Run]) -> bool:
+    def send(self, frames: Sequence[wire.Buffer | ArenaRun]) -> bool:
         """Queue a message; False: too many wait already."""
         if self._messages >= self._server.queue_max:
             return False
@@ -323,29 +323,29 @@ class _Peer(Connection):
         self._leave()
         return True
 
-    def _queue_frames(self, frames: Sequence[wire.Buffer | Run]) -> None:
+    def _queue_frames(self, frames: Sequence[wire.Buffer | ArenaRun]) -> None:
         joined: list[wire.Buffer] = []
-        copied: list[Run] = []
+        copied: list[ArenaRun] = []
         flags = MORE
         for left, piece in enumerate(frames, 1 - len(frames)):
             flags = MORE if left else 0
-            view = piece.view if isinstance(piece, Run) else piece
+            view = piece.view if isinstance(piece, ArenaRun) else piece
             joined.append(frame(flags, len(view)))
             if len(view) > JOINED_MAX:
-                self._queue(Outgoing(b"".join(joined), (piece,)))
+                self._queue(OutgoingMessage(b"".join(joined), (piece,)))
                 joined = []
                 continue
             joined.append(view)
-            if isinstance(piece, Run):
+            if isinstance(piece, ArenaRun):
                 copied.append(piece)
         if joined:
-            self._queue(Outgoing(b"".join(joined)))
+            self._queue(OutgoingMessage(b"".join(joined)))
         for run in copied:
             run.done()
 
     def _pong(self, context: bytes) -> None:
         """It leaves behind the frame that is leaving, before what waits."""
-        outgoing = Outgoing(command(b"PONG", context))
+        outgoing = OutgoingMessage(command(b"PONG", context))
         outgoing.dones.append(self._pong_left)
         self._outgoing.insert(1, outgoing)
         self._outgoing_bytes += outgoing.size
@@ -391,7 +391,7 @@ class _GuardedPeer(_Peer):
     ) -> None:
         self._unauthenticated = Unauthenticated(server.guard, server.port_name, sock, self.close)
         self._keyless = False
-        self._curve: Curve | None = None
+        self._curve: CurveConnection | None = None
         self._refusal = b""
         self._ignored = 0
         super().__init__(sock, server, loop, last)
@@ -404,7 +404,7 @@ class _GuardedPeer(_Peer):
         greeting = GREETING if self._keyless else CURVE_GREETING
         if mechanism != greeting[MECHANISM]:
             raise ProtocolError("neither NULL nor CURVE")
-        self._queue(Outgoing(greeting[MECHANISM.start :]))
+        self._queue(OutgoingMessage(greeting[MECHANISM.start :]))
 
     def _make_room(self) -> None:
         if not self.ready:
@@ -412,7 +412,7 @@ class _GuardedPeer(_Peer):
         super()._make_room()
 
     def _shake_hands(self, name: bytes, body: bytes) -> None:
-        from p2pkv.transport.curve import Curve
+        from p2pkv.transport.curve import CurveConnection
 
         try:
             if self._keyless and name == b"READY":
@@ -420,8 +420,8 @@ class _GuardedPeer(_Peer):
             elif self._curve and name == b"INITIATE":
                 self._admit(self._curve.key, self._curve.initiate(body))
             elif not (self._keyless or self._curve) and name == b"HELLO":
-                self._curve = Curve(self._server.guard.keys, body)
-                self._queue(Outgoing(command(b"WELCOME", self._curve.welcome)))
+                self._curve = CurveConnection(self._server.guard.keys, body)
+                self._queue(OutgoingMessage(command(b"WELCOME", self._curve.welcome)))
             else:
                 raise ProtocolError("a command out of its turn")
         except Refused as e:
@@ -443,12 +443,12 @@ class _GuardedPeer(_Peer):
         a key is told in a message, which also versions that know of no keys show their user."""
         self._unauthenticated.refuse(reason)
         self._start = self._end
-        if self._keyless and self._server.role is Role.ROUTER:
+        if self._keyless and self._server.role is SocketRole.ROUTER:
             error = wire.encode(wire.Kind.ERROR, 0, 0, wire.KEY_REQUIRED)
             self._refusal = frame(0, len(error)) + error
-            self._queue(Outgoing(ready({b"Socket-Type": b"ROUTER"}) + self._refusal))
+            self._queue(OutgoingMessage(ready({b"Socket-Type": b"ROUTER"}) + self._refusal))
         else:
-            self._queue(Outgoing(command(b"ERROR", b"\x03400")))  # "authentication failed"
+            self._queue(OutgoingMessage(command(b"ERROR", b"\x03400")))  # "authentication failed"
 
     def _take_message(self) -> bool:
         if not self._unauthenticated.refused:
@@ -458,7 +458,7 @@ class _GuardedPeer(_Peer):
         if self._ignored > IGNORED_MAX:
             raise ProtocolError("a peer that was refused goes on")
         if self._refusal and not self._outgoing:
-            self._queue(Outgoing(self._refusal))
+            self._queue(OutgoingMessage(self._refusal))
         return False
 
     # -- messages
@@ -473,14 +473,14 @@ class _GuardedPeer(_Peer):
                 self._has_message()
         super()._take_frame(flags, data)
 
-    def _queue_frames(self, frames: Sequence[wire.Buffer | Run]) -> None:
+    def _queue_frames(self, frames: Sequence[wire.Buffer | ArenaRun]) -> None:
         if self._curve is None:
             super()._queue_frames(frames)
             return
         for left, piece in enumerate(frames, 1 - len(frames)):
-            view = piece.view if isinstance(piece, Run) else piece
+            view = piece.view if isinstance(piece, ArenaRun) else piece
             super()._queue_frames([self._curve.seal(view, more=bool(left))])
-            if isinstance(piece, Run):
+            if isinstance(piece, ArenaRun):
                 piece.done()
 
     def _pong(self, context: bytes) -> None:
@@ -509,15 +509,15 @@ class ServerSocket:
     def __init__(
         self,
         limits: Limits,
-        role: Role = Role.ROUTER,
+        role: SocketRole = SocketRole.ROUTER,
         *,
         frame_max: int = 0,
         stall_ns: int = STALL_NS,
         connections_max: int = 16384,
-        guard: Guard | None = None,
+        guard: AccessGuard | None = None,
         port_name: str = "control",
     ) -> None:
-        self.guard = guard or Guard(KeyFile())
+        self.guard = guard or AccessGuard(KeyFile())
         if self.guard.keyed:  # now, not while the first peer waits
             import_module("p2pkv.transport.curve")
         self.port_name = port_name
@@ -615,14 +615,16 @@ class ServerSocket:
         except Exception:  # what a message does wrong is no fault of its connection
             log.exception("a message failed")
 
-    def send(self, name: bytes, head: bytes, payload: Sequence[wire.Buffer | Run] = ()) -> bool:
+    def send(
+        self, name: bytes, head: bytes, payload: Sequence[wire.Buffer | ArenaRun] = ()
+    ) -> bool:
         """Answer. A peer that is gone or does not read loses the message (counted)."""
         peer = self._named.get(name)
         if peer is not None and peer.send((head, *payload)):
             return True
         self.dropped += 1
         for piece in payload:
-            if isinstance(piece, Run):
+            if isinstance(piece, ArenaRun):
                 piece.done()
         return False
 

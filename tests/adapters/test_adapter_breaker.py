@@ -5,7 +5,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.adapters.breaker import Breaker, BreakerPolicy, Breakers, State
+from p2pkv.adapters.breaker import Breaker, BreakerPolicy, Breakers, BreakerState
 
 MS = 1_000_000
 POLICY = BreakerPolicy(
@@ -23,9 +23,9 @@ def opened(now: int = 0, seed: int = 1) -> Breaker:
 def test_it_opens_after_so_many_failures_in_a_row() -> None:
     breaker, random = Breaker(POLICY), Random(1)
     assert not breaker.failed("late", 0, random)
-    assert breaker.state is State.CLOSED
+    assert breaker.state is BreakerState.CLOSED
     assert breaker.failed("late", 5, random)
-    assert (breaker.state, breaker.since) == (State.OPEN, 5)
+    assert (breaker.state, breaker.since) == (BreakerState.OPEN, 5)
 
 
 def test_calls_that_were_under_way_when_it_opened_change_nothing() -> None:
@@ -34,7 +34,7 @@ def test_calls_that_were_under_way_when_it_opened_change_nothing() -> None:
     assert not breaker.failed("late", 10 * MS, Random(2))
     assert breaker.probe(until)
     assert not breaker.failed("late", until, Random(2))
-    assert breaker.state is State.PROBING
+    assert breaker.state is BreakerState.PROBING
 
 
 def test_one_probe_is_made_once_its_time_is_over() -> None:

@@ -12,9 +12,9 @@ from envelopes import action, envelope, fetch, release, retain
 from vllmside import BLOCK, FINGERPRINT, FULL, chain
 
 from p2pkv.adapters import hints
-from p2pkv.adapters.hints import Leases, PendingRetains, parse
+from p2pkv.adapters.hints import PendingRetains, PinLeases, parse
 from p2pkv.adapters.vllm import hinted
-from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
 from p2pkv.clock import SECOND_NS
 
@@ -79,7 +79,7 @@ def test_a_release_cancels_the_retains_of_running_requests_but_not_of_its_envelo
 
 
 def test_a_turn_retains_the_windows_at_the_ends_of_prompt_and_answer() -> None:
-    window = LayerGroup(1, Kind.LOCAL, BLOCK, lambda tokens: max(0, tokens - BLOCK))
+    window = LayerGroup(1, LayerKind.LOCAL, BLOCK, lambda tokens: max(0, tokens - BLOCK))
     layers, hashes = LayerGroups([FULL, window], BLOCK), chain(9)
     keys = SequenceKeys(FINGERPRINT, layers, [[0], [0]], 64)
     ends = hinted.ends_of_turn(layers, prompt=3 * BLOCK + 1, saved=8 * BLOCK + 1, last_state=0)
@@ -97,7 +97,7 @@ def test_a_fetch_reaches_to_the_last_block_that_it_names() -> None:
 class Node:
     """Keeps one client's pins as a node does. With ``chance`` it loses calls and answers."""
 
-    def __init__(self, leases: Leases, chance: random.Random | None = None) -> None:
+    def __init__(self, leases: PinLeases, chance: random.Random | None = None) -> None:
         self.leases, self.stored, self._chance = leases, set(KEYS), chance
         self._ends: dict[bytes, int] = {}
 
@@ -121,7 +121,7 @@ class Node:
 
 
 def test_a_lease_grows_and_is_prolonged_up_to_the_limit_but_never_shortened() -> None:
-    node = Node(Leases(1000, ttl_max_s=60))
+    node = Node(PinLeases(1000, ttl_max_s=60))
     node.leases.retain("a", KEYS[:2], 10**400, 0)
     node.leases.retain("a", KEYS[2:4], 1, 0)
     assert node.pinned_at(0) == node.pinned_at(59) == set(KEYS[:4])
@@ -132,7 +132,7 @@ def test_a_lease_grows_and_is_prolonged_up_to_the_limit_but_never_shortened() ->
 
 
 def test_a_shared_key_is_pinned_until_its_last_lease_ends() -> None:
-    node = Node(Leases(1000, 60))
+    node = Node(PinLeases(1000, 60))
     node.leases.retain("long", KEYS[:4], 50, 0)
     node.leases.retain("short", KEYS[:2], 5, 0)
     assert node.pinned_at(0) == set(KEYS[:4])
@@ -142,7 +142,7 @@ def test_a_shared_key_is_pinned_until_its_last_lease_ends() -> None:
 
 
 def test_a_key_is_pinned_once_it_is_stored_and_given_up_if_it_never_is() -> None:
-    node = Node(Leases(1000, 3600))
+    node = Node(PinLeases(1000, 3600))
     node.stored = set()
     node.leases.retain("a", KEYS[:2], 3600, 0)
     assert node.pinned_at(0) == set()
@@ -154,7 +154,7 @@ def test_a_key_is_pinned_once_it_is_stored_and_given_up_if_it_never_is() -> None
 def test_leases_and_their_keys_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints, "LEASES_MAX", 2)
     monkeypatch.setattr(hints, "KEYS_MAX", 5)
-    node = Node(Leases(1000, 60))
+    node = Node(PinLeases(1000, 60))
     asked = [("a", KEYS[:1]), ("b", KEYS[1:2]), ("c", KEYS[9:10]), ("a", KEYS[2:9])]
     assert [node.leases.retain(name, keys, 9, 0) for name, keys in asked] == [0, 0, 1, 4]
     assert node.pinned_at(0) == set(KEYS[:5])
@@ -163,7 +163,7 @@ def test_leases_and_their_keys_are_limited(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("seed", range(20))
 def test_pins_stay_within_their_bytes_whatever_is_lost(seed: int) -> None:
     chance = random.Random(seed)
-    node, most = Node(Leases(8 * SIZE, 30), chance), 0
+    node, most = Node(PinLeases(8 * SIZE, 30), chance), 0
     for now in range(200):
         name = chance.choice("abcd")
         if chance.random() < 0.4:

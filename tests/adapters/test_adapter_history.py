@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.adapters.history import Fate, History, Note, Reason, explain, with_disk
+from p2pkv.adapters.history import KeyHistory, KeyNote, KeyOutcome, Reason, explain, with_disk
 from p2pkv.adapters.hits import REPORT_NS, HitCounter
 
 S = 1_000_000_000
@@ -12,19 +12,39 @@ S = 1_000_000_000
     ("note", "generation", "reason", "text"),
     [
         (None, 0, Reason.NEVER_STORED, "has not stored it"),
-        (Note(Fate.STORED, 0, generation=1), 1, Reason.EVICTED, "stored 9.0 s ago, and evicted"),
-        (Note(Fate.STORED, 0, generation=1), 2, Reason.LOST, "its bucket was started anew"),
-        (Note(Fate.STORED, 0, generation=-1), 2, Reason.EVICTED, "evicted"),
-        (Note(Fate.STORED, 0, generation=2), -1, Reason.EVICTED, "evicted"),
-        (Note(Fate.STORED, 0, ttl_ns=9 * S), 0, Reason.EXPIRED, "a time to live of 9 s"),
-        (Note(Fate.STORED, 0, ttl_ns=9 * S + 1), 0, Reason.EVICTED, "evicted"),
-        (Note(Fate.DELETED, 0), 0, Reason.DELETED, "this process deleted it 9.0 s ago"),
-        (Note(Fate.DROPPED, 0, detail="full"), 0, Reason.PUT_DROPPED, "dropped 9.0 s ago: full"),
-        (Note(Fate.FAILED, 0, detail="no room"), 0, Reason.PUT_FAILED, "failed 9.0 s ago: no room"),
+        (
+            KeyNote(KeyOutcome.STORED, 0, generation=1),
+            1,
+            Reason.EVICTED,
+            "stored 9.0 s ago, and evicted",
+        ),
+        (
+            KeyNote(KeyOutcome.STORED, 0, generation=1),
+            2,
+            Reason.LOST,
+            "its bucket was started anew",
+        ),
+        (KeyNote(KeyOutcome.STORED, 0, generation=-1), 2, Reason.EVICTED, "evicted"),
+        (KeyNote(KeyOutcome.STORED, 0, generation=2), -1, Reason.EVICTED, "evicted"),
+        (KeyNote(KeyOutcome.STORED, 0, ttl_ns=9 * S), 0, Reason.EXPIRED, "a time to live of 9 s"),
+        (KeyNote(KeyOutcome.STORED, 0, ttl_ns=9 * S + 1), 0, Reason.EVICTED, "evicted"),
+        (KeyNote(KeyOutcome.DELETED, 0), 0, Reason.DELETED, "this process deleted it 9.0 s ago"),
+        (
+            KeyNote(KeyOutcome.DROPPED, 0, detail="full"),
+            0,
+            Reason.PUT_DROPPED,
+            "dropped 9.0 s ago: full",
+        ),
+        (
+            KeyNote(KeyOutcome.FAILED, 0, detail="no room"),
+            0,
+            Reason.PUT_FAILED,
+            "failed 9.0 s ago: no room",
+        ),
     ],
 )
 def test_the_reason_of_a_miss(
-    note: Note | None, generation: int, reason: Reason, text: str
+    note: KeyNote | None, generation: int, reason: Reason, text: str
 ) -> None:
     why = explain(note, generation, 0, 9 * S)
     assert why.reason is reason
@@ -32,20 +52,23 @@ def test_the_reason_of_a_miss(
 
 
 def test_a_history_that_had_to_forget_says_so() -> None:
-    history = History(2)
-    history.note([b"a", b"b"], Note(Fate.STORED, 0))
-    history.note([b"a"], Note(Fate.DELETED, 1))
-    history.note([b"c"], Note(Fate.STORED, 2))
+    history = KeyHistory(2)
+    history.note([b"a", b"b"], KeyNote(KeyOutcome.STORED, 0))
+    history.note([b"a"], KeyNote(KeyOutcome.DELETED, 1))
+    history.note([b"c"], KeyNote(KeyOutcome.STORED, 2))
     assert history.of(b"b") is None
-    assert [history.of(k) for k in (b"a", b"c")] == [Note(Fate.DELETED, 1), Note(Fate.STORED, 2)]
+    assert [history.of(k) for k in (b"a", b"c")] == [
+        KeyNote(KeyOutcome.DELETED, 1),
+        KeyNote(KeyOutcome.STORED, 2),
+    ]
     why = explain(history.of(b"b"), 0, history.forgotten_total, 3)
     assert why.reason is Reason.NEVER_STORED
     assert "the last 1 keys" in why.text
 
 
 def test_a_history_of_nothing_keeps_nothing() -> None:
-    history = History(0)
-    history.note([b"a"], Note(Fate.STORED, 0))
+    history = KeyHistory(0)
+    history.note([b"a"], KeyNote(KeyOutcome.STORED, 0))
     assert history.of(b"a") is None
 
 
@@ -112,6 +135,6 @@ def test_the_first_lookup_and_the_first_hit_are_reported_and_then_each_minute() 
 
 
 def test_a_disk_that_is_off_is_named() -> None:
-    why = explain(Note(Fate.STORED, 0), 0, 0, 0)
+    why = explain(KeyNote(KeyOutcome.STORED, 0), 0, 0, 0)
     assert with_disk(why, {}) == why
     assert with_disk(why, {"disk_errno": 28}).text.endswith("is off (ENOSPC)")

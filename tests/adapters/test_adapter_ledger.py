@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from p2pkv.adapters.ledger import SILENCE_NS, SWEEP_EVERY_NS, Ledger
-from p2pkv.operations.removals import RemovalCursor, Removals, key_hash
+from p2pkv.operations.removals import RemovalCursor, RemovedKeys, key_hash
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Reply
 from p2pkv.types import Member
@@ -35,7 +35,7 @@ def test_routers_hear_each_change_once_and_end_up_right(seed):
             reports.append(key_hash(block + b"1"))
             there -= {block} if random.random() < 0.5 else set()
         elif step == 2:
-            ledger.doubt(random.choice([Removals(reports, False), Removals([], True)]))
+            ledger.doubt(random.choice([RemovedKeys(reports, False), RemovedKeys([], True)]))
             reports = []
         elif step == 3:
             ledger.answered(answer, 0)
@@ -53,7 +53,7 @@ def test_silence_removes_a_block_only_if_it_lasts():
     ledger = Ledger(9)
     add(ledger, b"a")
     assert check(ledger, None) == check(ledger, True, 1) == set()
-    ledger.doubt(Removals([], gap=True))
+    ledger.doubt(RemovedKeys([], gap=True))
     assert check(ledger, None, SILENCE_NS) == set()
     assert check(ledger, None, 2 * SILENCE_NS) == {b"a"}
 

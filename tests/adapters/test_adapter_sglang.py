@@ -209,18 +209,21 @@ def flags(text: str) -> list[bool]:
 
 
 def test_every_page_counts_for_one_policy_and_a_window_for_the_other() -> None:
-    wanted = [hits.Wanted("all", hits.ALL_PAGES), hits.Wanted("tail", hits.TRAILING_PAGES, 2)]
+    wanted = [
+        hits.WantedPool("all", hits.ALL_PAGES),
+        hits.WantedPool("tail", hits.TRAILING_PAGES, 2),
+    ]
     found = hits.fold(flags("xxxxx."), {"all": flags("xxxx.."), "tail": flags(".xx.xx")}, wanted)
     assert found == hits.Hits(3, 5, {"all": 4, "tail": 3}, [3])
 
 
 def test_a_policy_that_is_not_known_limits_nothing() -> None:
-    found = hits.fold(flags("xx"), {}, [hits.Wanted("groups", "of_next_year")])
+    found = hits.fold(flags("xx"), {}, [hits.WantedPool("groups", "of_next_year")])
     assert found == hits.Hits(2, 2, {}, [1, 2])
 
 
 def test_a_pool_with_a_page_for_each_block_serves_whole_leading_blocks() -> None:
-    wanted = [hits.Wanted("c128", hits.BLOCK_GROUPS, block=2)]
+    wanted = [hits.WantedPool("c128", hits.BLOCK_GROUPS, block=2)]
     found = hits.fold(flags("xxxxxxxxx"), {"c128": flags(".x.x...x.")}, wanted)
     assert found == hits.Hits(4, 9, {"c128": 4}, [2, 4])
 
@@ -233,7 +236,7 @@ def test_windows_agree_with_their_definition() -> None:
         there = [chance.random() < 0.7 for _ in range(chance.randint(0, 12))]
         need = chance.randint(1, 4)
         expected = {n for n in range(1, len(there) + 1) if all(there[max(0, n - need) : n])}
-        assert hits.served(there, hits.Wanted("w", hits.TRAILING_PAGES, need)) == expected
+        assert hits.served(there, hits.WantedPool("w", hits.TRAILING_PAGES, need)) == expected
 
 
 # -- memory

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from vllmside import BLOCK, FINGERPRINT, Memory, Pool, Request, Store, chain, request, scheduling_of
 
 from p2pkv.adapters.vllm import fingerprints, shards
-from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
@@ -25,19 +25,19 @@ NULL = Pool.null_block.block_id
 
 
 def full(number: int, block: int = BLOCK) -> LayerGroup:
-    return LayerGroup(number, Kind.FULL, block)
+    return LayerGroup(number, LayerKind.FULL, block)
 
 
 def window(number: int, tokens: int, block: int = BLOCK) -> LayerGroup:
-    return LayerGroup(number, Kind.LOCAL, block, lambda end: max(0, end - tokens + 1))
+    return LayerGroup(number, LayerKind.LOCAL, block, lambda end: max(0, end - tokens + 1))
 
 
 def chunked(number: int, tokens: int, block: int = BLOCK) -> LayerGroup:
-    return LayerGroup(number, Kind.LOCAL, block, lambda end: end // tokens * tokens)
+    return LayerGroup(number, LayerKind.LOCAL, block, lambda end: end // tokens * tokens)
 
 
 def recurrent(number: int, block: int = BLOCK) -> LayerGroup:
-    return LayerGroup(number, Kind.RECURRENT, block, lambda end: end - 1)
+    return LayerGroup(number, LayerKind.RECURRENT, block, lambda end: end - 1)
 
 
 MODELS = [

@@ -341,7 +341,7 @@ def test_without_anything_the_etcd_on_this_machine_is_meant() -> None:
 
 def test_a_state_file_without_its_process_is_no_running_cluster() -> None:
     state.directory("c").mkdir(parents=True)
-    state.write(state.State("c", os.getpid(), ("http://a:1",), ready=True))
+    state.write(state.LocalState("c", os.getpid(), ("http://a:1",), ready=True))
     assert state.running("c") is None
     lock = state.Lock.take("c")
     assert lock is not None
@@ -355,8 +355,8 @@ def test_a_state_file_without_its_process_is_no_running_cluster() -> None:
 
 def test_a_process_id_that_was_given_again_is_not_the_old_process() -> None:
     started = start_time(os.getpid()) or 0
-    assert state.Process("n1", os.getpid(), started, "").alive
-    assert not state.Process("n1", os.getpid(), started - 1, "").alive
+    assert state.ProcessIdentity("n1", os.getpid(), started, "").alive
+    assert not state.ProcessIdentity("n1", os.getpid(), started - 1, "").alive
 
 
 def test_an_unreadable_state_file_is_as_none() -> None:
@@ -408,9 +408,9 @@ def test_status_names_the_links_that_are_broken() -> None:
 
 def test_shares_tell_what_arrives_and_leaves() -> None:
     shares = survey.shares(a_view())
-    assert shares[NodeId("a")] == survey.Share(owned=3, assigned=3, arriving=1, leaving=1)
-    assert shares[NodeId("b")] == survey.Share(owned=1, assigned=2, arriving=1)
-    assert shares[NodeId("gone")] == survey.Share(owned=1, leaving=1)
+    assert shares[NodeId("a")] == survey.RingShare(owned=3, assigned=3, arriving=1, leaving=1)
+    assert shares[NodeId("b")] == survey.RingShare(owned=1, assigned=2, arriving=1)
+    assert shares[NodeId("gone")] == survey.RingShare(owned=1, leaving=1)
 
 
 @pytest.mark.parametrize(
@@ -1094,5 +1094,7 @@ def test_bench_prints_rows(cluster: dict[str, Any]) -> None:
 
 
 def test_state_survives_a_round_trip(tmp_path: Path) -> None:
-    before = state.State("c", 1, ("http://a:1",), (state.Process("n1", 2, 3, "log"),), True)
-    assert msgspec.json.decode(msgspec.json.encode(before), type=state.State) == before
+    before = state.LocalState(
+        "c", 1, ("http://a:1",), (state.ProcessIdentity("n1", 2, 3, "log"),), True
+    )
+    assert msgspec.json.decode(msgspec.json.encode(before), type=state.LocalState) == before

@@ -9,7 +9,7 @@ import pytest
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.disk import upkeep
-from p2pkv.disk.blocks import Answer, Block
+from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.errors import InvalidArgument
 from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
 
@@ -49,7 +49,7 @@ def rig():
 @pytest.mark.parametrize("size", [0, 1, 64, 4096, (28 << 10) - 1088])
 def test_a_block_is_read_from_the_buffer_and_after_a_restart(rig, size):
     key = b"k" * 1024
-    assert rig.put(key, 1, 2**64 - 1, size, flags=0xFFFF) is Answer.BEGUN
+    assert rig.put(key, 1, 2**64 - 1, size, flags=0xFFFF) is WriteOutcome.BEGUN
     for _ in range(2):
         assert rig.keys() == [key]
         assert rig.disk.find(1, key, 0) == Block(key, 1, 2**64 - 1, size, 0xFFFF, 0, 1 << 16)
@@ -58,8 +58,8 @@ def test_a_block_is_read_from_the_buffer_and_after_a_restart(rig, size):
 
 def test_a_refused_write_voids_the_old_value(rig):
     rig.put(b"a")
-    assert rig.put(b"a") is Answer.PRESENT
-    assert rig.put(b"a", stamp=2, size=28 << 10) is Answer.TOO_LARGE
+    assert rig.put(b"a") is WriteOutcome.PRESENT
+    assert rig.put(b"a", stamp=2, size=28 << 10) is WriteOutcome.TOO_LARGE
     assert rig.keys() == []
 
 
@@ -166,9 +166,9 @@ def test_the_oldest_give_way_but_not_those_in_use(rig):
 
 def test_full_buffers_refuse(rig):
     answers = [rig.put(b"%d" % n, size=20_000) for n in range(17)]
-    assert answers == [Answer.BEGUN] * 16 + [Answer.BUSY]
+    assert answers == [WriteOutcome.BEGUN] * 16 + [WriteOutcome.BUSY]
     rig.disk.flush()
-    assert rig.put(b"more") is Answer.BEGUN
+    assert rig.put(b"more") is WriteOutcome.BEGUN
 
 
 def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
@@ -177,7 +177,7 @@ def test_a_range_mark_covers_what_was_there_up_to_its_key_and_stamp(rig):
     rig.put(b"p0", stamp=9)
     rig.disk.invalidate_range(0, b"p", b"p2", stamp=8)
     assert rig.disk.find(0, b"p2", 0) is None
-    assert rig.put(b"p1") is Answer.BEGUN
+    assert rig.put(b"p1") is WriteOutcome.BEGUN
     for i in range(300):  # more than a page, unless they are swept
         rig.disk.invalidate_range(0, b"z%d" % i)
         rig.disk.work(0)
@@ -248,7 +248,7 @@ def test_a_clock_that_went_back_voids_all_that_ends_for_good(rig):
 def test_writes_keep_their_budget(rig, budget, period_s):
     def written(now):
         puts = [rig.put(b"%d %d" % (now, n), size=10_000, now=now) for n in range(20)]
-        return puts.count(Answer.BEGUN)
+        return puts.count(WriteOutcome.BEGUN)
 
     rig.reopen(**{budget: 100_000})
     assert [written(0), written(period_s * SECOND // 2)] == [10, 5]
@@ -260,7 +260,7 @@ def test_moved_blocks_neither_need_nor_spend_the_daily_budget(rig):
     def written(name, moved):
         blocks = [Block(b"%b%d" % (name, n), 0, 1, 10_000) for n in range(8)]
         answers = [rig.disk.write(block, bytes(10_000), 0, moved=moved) for block in blocks]
-        return answers.count(Answer.BEGUN)
+        return answers.count(WriteOutcome.BEGUN)
 
     rig.reopen(bytes_per_day=30_000)
     assert [written(b"a", True), written(b"b", False), written(b"c", True)] == [8, 3, 8]
@@ -317,9 +317,9 @@ def test_a_failing_drive_turns_it_off_with_one_line_until_the_restart(rig, caplo
     rig.disk.flush()
     assert [rig.disk.metrics().error for _ in range(2)] == [errno.EIO] * 2
     assert sum("is off" in line for line in caplog.messages) == 1
-    assert (rig.put(b"c"), rig.keys()) == (Answer.OFF, [])
+    assert (rig.put(b"c"), rig.keys()) == (WriteOutcome.OFF, [])
     rig.reopen()
-    assert (rig.put(b"c"), rig.keys()) == (Answer.BEGUN, [b"c"])
+    assert (rig.put(b"c"), rig.keys()) == (WriteOutcome.BEGUN, [b"c"])
 
 
 def test_a_drive_that_is_full_for_a_moment_costs_no_block(rig, caplog):

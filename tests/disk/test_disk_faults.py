@@ -7,7 +7,7 @@ from typing import get_args
 
 import pytest
 
-from p2pkv.disk.blocks import Answer, Block
+from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 
 BUCKETS, SECOND, WALL = 3, 10**9, 18 * 10**17
@@ -117,7 +117,10 @@ def test_no_room_at_a_sync_costs_no_block(blocks):
     def put(count):
         for stamp in range(len(values) + 1, len(values) + 1 + count):
             value = values[b"%d" % stamp] = bytes([stamp]) * 1000
-            assert disk.write(Block(b"%d" % stamp, 0, stamp, len(value)), value, 0) is Answer.BEGUN
+            assert (
+                disk.write(Block(b"%d" % stamp, 0, stamp, len(value)), value, 0)
+                is WriteOutcome.BEGUN
+            )
 
     def content():
         found = list(disk.blocks(None, 0))

@@ -24,8 +24,8 @@ from p2pkv.cli import app
 from p2pkv.commands.local_cluster import LocalCluster
 from p2pkv.config import NodeConfig
 from p2pkv.disk import folders
-from p2pkv.disk.blocks import Answer, Block
-from p2pkv.disk.pages import Pages
+from p2pkv.disk.blocks import Block, WriteOutcome
+from p2pkv.disk.pages import ListingPages
 from p2pkv.errors import ConfigError
 from p2pkv.host.processes import python_command
 
@@ -47,7 +47,7 @@ def opened(paths, limit=4 << 20, **more):
 def fill(paths, values=VALUES, **more):
     with opened(paths, **more) as disk:
         for key, value in values.items():
-            assert disk.write(Block(key, 0, 1, len(value)), value, 0) is Answer.BEGUN
+            assert disk.write(Block(key, 0, 1, len(value)), value, 0) is WriteOutcome.BEGUN
 
 
 def content(disk):
@@ -186,7 +186,7 @@ def test_another_limit_or_more_folders_keep_the_newest_blocks(paths):
             assert not any(astuple(disk.losses())[:5])
             for n in itertools.islice(serial, more):
                 key, value = b"%d" % n, bytes([n]) * 100_000
-                assert disk.write(Block(key, 0, 1, len(value)), value, 0) is Answer.BEGUN
+                assert disk.write(Block(key, 0, 1, len(value)), value, 0) is WriteOutcome.BEGUN
                 disk.flush()
                 kept[key] = value
             kept = dict(list(kept.items())[-segments:])
@@ -375,7 +375,9 @@ def test_a_segment_holds_64_mib_of_values(paths, mib, count):
 def test_values_that_are_too_large_are_told_once(paths, caplog):
     with opened(paths) as disk:
         for _ in range(2):
-            assert disk.write(Block(b"k", 0, 1, 1 << 20), bytes(1 << 20), 0) is Answer.TOO_LARGE
+            assert (
+                disk.write(Block(b"k", 0, 1, 1 << 20), bytes(1 << 20), 0) is WriteOutcome.TOO_LARGE
+            )
             disk.metrics()
     assert caplog.text.count("do not fit into 128 KiB") == 1
 
@@ -383,7 +385,7 @@ def test_values_that_are_too_large_are_told_once(paths, caplog):
 def test_later_pages_read_no_key_again_and_know_of_changes(paths):
     fill(paths, dict.fromkeys([b"a", b"b", b"d", b"e", b"f"], b""))
     with opened(paths) as disk:
-        pages = Pages(disk)
+        pages = ListingPages(disk)
         assert [block.key for block in pages.first(1, [(0, b"")], b"", 0)] == [b"a"]
         reads = disk.metrics().read_bytes
         disk.invalidate(0, b"b")

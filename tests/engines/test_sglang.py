@@ -14,7 +14,7 @@ from sglang_pages import HEADS, PAGE, PAGES, backend, hashes, host_pool, with_st
 
 from p2pkv.adapters.settings import differences
 from p2pkv.adapters.sglang import configuration, internals
-from p2pkv.adapters.sglang.engine import State
+from p2pkv.adapters.sglang.engine import EngineState
 from p2pkv.adapters.sglang.identity import Content
 from p2pkv.adapters.sglang.requests import RequestKeys
 from p2pkv.etcd_server import EtcdCluster
@@ -365,7 +365,7 @@ def test_a_load_that_a_change_of_the_weights_overtakes_is_a_miss(ranks: Any) -> 
     addresses = rank.pool.get_page_buffer_meta
 
     def after_an_update(indices: Any) -> Any:
-        rank.storage._follow(State(Content("Llama", "new", ""), loads=True, saves=True))
+        rank.storage._follow(EngineState(Content("Llama", "new", ""), loads=True, saves=True))
         return addresses(indices)
 
     rank.pool.get_page_buffer_meta = after_an_update
@@ -503,7 +503,7 @@ def key_of(tokens: list[int], picture: Any = None, **arguments: Any) -> Any:
         if picture is not None:
             request.extend_image_inputs(picture)
             getattr(request, "bind_multimodal_cache_namespace", lambda: None)()
-    RequestKeys().complete(internals.Request(request, None))
+    RequestKeys().complete(internals.SGLangRequest(request, None))
     return request.extra_key, request.cache_salt
 
 

@@ -23,7 +23,7 @@ from vllm.v1.kv_offload.tiering import spec as tiering
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
 
-from p2pkv.adapters.vllm.core import Core
+from p2pkv.adapters.vllm.core import EngineCoreAccess
 
 # vLLM collects garbage seven times in an engine's life, which takes a third of its start.
 gc.collect = lambda generation=2: 0
@@ -83,7 +83,7 @@ class WorkerWithoutKernels(CPUWorker):
 
     def _next_token(self, name, new_tokens):
         # The scheduler lives in this process, and has counted the step's tokens as computed.
-        scheduler = Core.of_caller()._core.scheduler
+        scheduler = EngineCoreAccess.of_caller()._core.scheduler
         request = scheduler.requests[name]
         manager, end = scheduler.kv_cache_manager, request.num_computed_tokens
         embedding = next(p for n, p in self.get_model().named_parameters() if "embed" in n)

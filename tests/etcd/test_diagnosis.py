@@ -7,11 +7,11 @@ import logging
 import pytest
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.etcd.diagnosis import Against, Trouble, explain, refusal
+from p2pkv.etcd.diagnosis import Against, EtcdTrouble, explain, refusal
 from p2pkv.etcd.outage_log import Outage
 
 LEARNER = "etcdserver: rpc not supported for learner"
-DOWN = Trouble("refused")
+DOWN = EtcdTrouble("refused")
 NO_SPACE = explain("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
 
 

@@ -9,7 +9,7 @@ from p2pkv import ring
 from p2pkv.config import Limits
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import payloads, wire
-from p2pkv.protocol.buffers import Run
+from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.protocol.replica_messages import (
     ControlMessage,
     Grant,
@@ -19,7 +19,7 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
-from p2pkv.replicas.local_replicas import Objects, Pace, Replicas
+from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings
 from p2pkv.replication_log import Batch
@@ -97,7 +97,7 @@ def make_replicas(
 
     def replicas(objects: Objects) -> Replicas:
         return Replicas(
-            Settings(me=me, **settings), Pace(), lease_ns, objects, registered.get, may_grant
+            Settings(me=me, **settings), ReplicaPace(), lease_ns, objects, registered.get, may_grant
         )
 
     journal = Journal(store, sessions.pins, lambda: 1, replicas)
@@ -128,11 +128,11 @@ def owned(primary: Member, *backups: Member, epoch: int = 1, revision: int = 1) 
     return Versioned(record, Revision(revision))
 
 
-def flat(payload: Sequence[wire.Buffer | Run]) -> list[bytes]:
+def flat(payload: Sequence[wire.Buffer | ArenaRun]) -> list[bytes]:
     """Copies of an answer's frames; the tokens of those that are lent are given back."""
     frames = []
     for part in payload:
-        if isinstance(part, Run):
+        if isinstance(part, ArenaRun):
             frames.append(bytes(part.view))
             part.done()
         else:

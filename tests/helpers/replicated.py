@@ -11,7 +11,7 @@ from nodeside import batches
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import ControlMessage, Op, OpKind, PrepareAck, SyncSession
-from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replication import Copy, Replica, Settings, Timing
 from p2pkv.replication_log import Arrival, Batch, LogOptions, Results
 from p2pkv.testing.sim.objects import SimObjects
@@ -55,7 +55,7 @@ class Node:
         self.fenced = False
         timing = Timing(slow_ns=SLOW_NS)
         settings = Settings(me=self.me, min_in_sync=min_in_sync, timing=timing)
-        pace = Pace(beacon_ns=BEACON_NS, copies_max=4, log=LogOptions(traced=True))
+        pace = ReplicaPace(beacon_ns=BEACON_NS, copies_max=4, log=LogOptions(traced=True))
         self.replicas = Replicas(
             settings, pace, LEASE_NS, self.objects,
             cluster.registered.get, lambda now: not self.fenced,

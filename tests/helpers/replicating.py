@@ -18,9 +18,9 @@ from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.learning import Learning
-from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replicas.quorum_leases import QuorumLeases
-from p2pkv.replicas.snapshots import Cut, Failed, Outgoing
+from p2pkv.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Copy, Settings, Timing
@@ -64,7 +64,7 @@ class Node:
         replicas = partial(
             Replicas,
             Settings(me=me, min_in_sync=min_in_sync, timing=Timing(slow_ns=SLOW_NS)),
-            Pace(beacon_ns=BEACON_NS, copies_max=4, log=cluster.log),
+            ReplicaPace(beacon_ns=BEACON_NS, copies_max=4, log=cluster.log),
             LEASE_NS,
             member_of={m.node: m for m in cluster.members}.get,
             may_grant=lambda now: not self.fenced,
@@ -343,9 +343,9 @@ class Cluster:
                 except Failed:
                     node.replicas.copy_failed(copy.bucket, copy.session, self.now)
 
-    def outgoing(self, node: Node, copy: Copy, rate: int = 1 << 40) -> Outgoing:
+    def outgoing(self, node: Node, copy: Copy, rate: int = 1 << 40) -> OutgoingSnapshot:
         replica = node.replicas.by_bucket[copy.bucket]
-        return Outgoing(node.store, replica, copy, rate, PIECE_BYTES, PIECE_KEYS)
+        return OutgoingSnapshot(node.store, replica, copy, rate, PIECE_BYTES, PIECE_KEYS)
 
     def _drive(self, node: Node, copy: Copy) -> None:
         self.carry_out(node, copy, self.outgoing(node, copy))
@@ -354,7 +354,7 @@ class Cluster:
         self,
         node: Node,
         copy: Copy,
-        outgoing: Outgoing,
+        outgoing: OutgoingSnapshot,
         exchange: Callable[[wire.Snapshot, list[bytes]], Any] | None = None,
         between: Callable[[], None] = lambda: None,
         at_cut: Callable[[], None] = lambda: None,
@@ -378,7 +378,7 @@ class Cluster:
                         result = [answer if lost else Reply(Kind.SNAPSHOT_ACK, answer, ())]
                     case Pause():
                         self.now += effect.duration_ns
-                    case Cut():
+                    case CutOver():
                         result = node.replicas.copy_cut(copy.bucket, copy.session, self.now)
                         at_cut()
                 self.validate()

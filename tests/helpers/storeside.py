@@ -8,7 +8,7 @@ from array import array
 from xxhash import xxh3_64_intdigest
 
 from p2pkv._native.index import Map, Reader
-from p2pkv.protocol.arena_layout import HEADER, MAGIC, State
+from p2pkv.protocol.arena_layout import HEADER, MAGIC, ObjectState
 from p2pkv.protocol.wire import Status
 from p2pkv.ring import buckets_of
 from p2pkv.store.arena import Arena
@@ -31,7 +31,7 @@ def value_of(key, size):
 
 def write_header(memory, offset, key, size, version):
     """As a store does, in memory that is none's."""
-    fields = MAGIC, xxh3_64_intdigest(key), size, version, 0, State.COMMITTED, 0
+    fields = MAGIC, xxh3_64_intdigest(key), size, version, 0, ObjectState.COMMITTED, 0
     HEADER.pack_into(memory, offset - HEADER.size, *fields)
 
 

@@ -12,10 +12,10 @@ from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.usage import Reporter
 from p2pkv.adapters.vllm.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pins import Pins
+from p2pkv.adapters.vllm.pins import BlockPins
 from p2pkv.adapters.vllm.plans import Run
 from p2pkv.adapters.vllm.scheduling import Scheduling
 from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
@@ -24,7 +24,7 @@ from p2pkv.errors import Unreachable
 BLOCK = 4
 """Tokens."""
 FINGERPRINT = Fingerprint(model="m", dtype="f", block_tokens=BLOCK, layout="vllm")
-FULL = LayerGroup(0, Kind.FULL, BLOCK)
+FULL = LayerGroup(0, LayerKind.FULL, BLOCK)
 PLAIN = LayerGroups([FULL], BLOCK)
 
 
@@ -152,7 +152,7 @@ def scheduling_of(
         shards = [range(ranks)] * len(layers.groups)
         return SequenceKeys(fingerprint, layers, shards, options.blocks_per_group)
 
-    pins, names = Pins(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
+    pins, names = BlockPins(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
     return Scheduling(lookups, options, layers, keys, FINGERPRINT, pins, names, **roles)
 
 

@@ -13,7 +13,7 @@ from nodeside import MIB
 from p2pkv.config import Limits
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
-from p2pkv.transport.guard import Guard
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zmtp import ServerSocket
 
 LIMITS = Limits(
@@ -40,7 +40,7 @@ async def until(condition: Callable[[], Any], what: str, timeout_s: float = 10.0
 class Listener:
     """A ServerSocket and what it was told."""
 
-    def __init__(self, context: zmq.Context[Any], guard: Guard | None = None) -> None:
+    def __init__(self, context: zmq.Context[Any], guard: AccessGuard | None = None) -> None:
         self.messages: list[tuple[bytes, list[bytes]]] = []
         self.peers: list[zmq.Socket[bytes]] = []
         self.socket = ServerSocket(LIMITS, guard=guard)

@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.prefixes import Prefix, Share
+from p2pkv.operations.prefixes import Prefix, PrefixPart
 from p2pkv.testing.cluster import Cluster
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
@@ -67,7 +67,7 @@ def test_the_router_waits_for_a_prefix_only_if_the_store_has_lost_it(
         busy.watcher.look()
         assert [example.choose(chain, feeds, [0, wait]) for wait in (0.5, 5)] == [1, 0]
         for load, nodes, chosen in (0.0, "", 0), (0.9, "", 1), (0.9, "ab", 0):
-            stored = Prefix(10, {"a": Share(10, load)})
+            stored = Prefix(10, {"a": PrefixPart(10, load)})
             assert example.choose(chain, feeds, [0, 5], stored, nodes) == chosen
         kv.delete("r/2")
         busy.watcher.look()

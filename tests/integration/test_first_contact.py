@@ -148,7 +148,9 @@ def up(name: str, bucket_count: int) -> Iterator[None]:
     assert lock is not None
     try:
         with Cluster(1, name=name, bucket_count=bucket_count) as cluster:
-            local_state.write(local_state.State(name, os.getpid(), tuple(cluster.etcd.endpoints)))
+            local_state.write(
+                local_state.LocalState(name, os.getpid(), tuple(cluster.etcd.endpoints))
+            )
             yield
     finally:
         lock.release()

@@ -24,7 +24,7 @@ from p2pkv.errors import ClusterMismatch, ConfigError
 from p2pkv.protocol import wire
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.transport import challenge, stream
-from p2pkv.transport.zeromq import ClientSession, Link, new_client_id
+from p2pkv.transport.zeromq import ClientSession, ZmqLink, new_client_id
 
 PING = stream.message(wire.Kind.PING, 1, 0, wire.Empty(), 0)
 
@@ -42,7 +42,7 @@ def session(keyed):
     own, file = ClientSession(new_client_id(b"c")), KeyFile(keyed["n0"].config.key_file)
     with zmq.Context() as context:
         hello = wire.Hello(keyed.name)
-        link = Link(context, keyed.endpoint("n0"), own, hello, Limits(), key_file=file)
+        link = ZmqLink(context, keyed.endpoint("n0"), own, hello, Limits(), key_file=file)
         with closing(link):
             wait_for(link.receive, "a welcome")
             yield own.id, link.welcome

@@ -9,7 +9,7 @@ from vllmside import FINGERPRINT
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.tiering import Ended, Tiering
+from p2pkv.adapters.vllm.tiering import EndedJob, Tiering
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.cluster import Cluster, wait_for
@@ -47,9 +47,9 @@ def row(memory: bytearray, index: int) -> bytes:
     return bytes(memory[index * ROW_BYTES : (index + 1) * ROW_BYTES])
 
 
-def ended(tiering: Tiering) -> Ended:
+def ended(tiering: Tiering) -> EndedJob:
     (job,) = wait_for(tiering.take_ended, "the job has not ended")
-    return Ended(*job)
+    return EndedJob(*job)
 
 
 def lookup(tiering: Tiering, chunks: list[bytes], request: str = "r") -> list[bool | None]:

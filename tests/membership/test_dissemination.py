@@ -1,11 +1,11 @@
 from __future__ import annotations
 
 from p2pkv.membership.dissemination import Rumors
-from p2pkv.membership.messages import Rumor, Status
+from p2pkv.membership.messages import MemberStatus, Rumor
 from p2pkv.types import BootId, Member, NodeId
 
 
-def rumor(name: str, status: Status = Status.ALIVE, incarnation: int = 0) -> Rumor:
+def rumor(name: str, status: MemberStatus = MemberStatus.ALIVE, incarnation: int = 0) -> Rumor:
     return Rumor(Member(NodeId(name), BootId(1)), status, incarnation)
 
 
@@ -31,9 +31,9 @@ def test_a_newer_rumor_of_a_node_takes_the_place_of_the_older() -> None:
     rumors = Rumors()
     rumors.put(rumor("a"))
     rumors.take(1, 2)
-    rumors.put(rumor("a", Status.SUSPECT))
-    assert rumors.take(5, 2) == [rumor("a", Status.SUSPECT)]
-    assert rumors.take(5, 2) == [rumor("a", Status.SUSPECT)]
+    rumors.put(rumor("a", MemberStatus.SUSPECT))
+    assert rumors.take(5, 2) == [rumor("a", MemberStatus.SUSPECT)]
+    assert rumors.take(5, 2) == [rumor("a", MemberStatus.SUSPECT)]
     assert rumors.take(5, 2) == []
 
 

@@ -18,9 +18,9 @@ from p2pkv.config import Limits, SwimConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.members import Alive, Dead, Event, Suspect
-from p2pkv.membership.messages import Digest, Status
+from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.swim import Swim
-from p2pkv.transport.datagrams import Gossip
+from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member
 
 LOCAL = SwimConfig(preset="local")
@@ -35,7 +35,7 @@ class Party:
         self.member = member
         self.events: list[Event] = []
         self.digest = Digest(serial=1, revision=member.boot)
-        self.gossip = Gossip(
+        self.gossip = GossipSocket(
             context,
             Limits(),
             b"cluster",
@@ -94,7 +94,7 @@ async def test_those_that_are_registered_are_alive_and_tell_of_themselves(
 ) -> None:
     await hear_each_other(parties)
     assert parties[0].events[:2] == [Alive(B), Alive(C)]
-    assert parties[0].liveness.status(B) == Status.ALIVE
+    assert parties[0].liveness.status(B) == MemberStatus.ALIVE
 
 
 async def test_one_that_is_gone_is_suspected_by_its_connection_and_not_by_a_timeout() -> None:
@@ -113,7 +113,9 @@ async def test_one_that_is_gone_is_suspected_and_then_dead(parties: list[Party])
     await hear_each_other(parties)
     a, b, c = parties
     await c.stop()
-    await until(lambda: a.liveness.status(C) == b.liveness.status(C) == Status.DEAD, "its death")
+    await until(
+        lambda: a.liveness.status(C) == b.liveness.status(C) == MemberStatus.DEAD, "its death"
+    )
     for party in (a, b):
         of_c = [event for event in party.events if event.member == C]
         assert of_c[0] == Alive(C)
@@ -125,7 +127,9 @@ async def test_one_that_says_good_bye_has_left(parties: list[Party]) -> None:
     a, b, c = parties
     c.liveness.leave()
     await c.stop()
-    await until(lambda: a.liveness.status(C) == b.liveness.status(C) == Status.LEFT, "its leaving")
+    await until(
+        lambda: a.liveness.status(C) == b.liveness.status(C) == MemberStatus.LEFT, "its leaving"
+    )
     assert Dead(C) not in a.events + b.events
 
 
@@ -135,7 +139,7 @@ async def test_a_member_that_is_only_heard_of_is_connected_too(parties: list[Par
     context: zmq.Context[Any] = zmq.Context()
     newcomer = Party(context, Member(C.node, type(C.boot)(2)))
     newcomer.meet(a)
-    await until(lambda: b.liveness.status(newcomer.member) == Status.ALIVE, "word of it")
+    await until(lambda: b.liveness.status(newcomer.member) == MemberStatus.ALIVE, "word of it")
     assert Dead(C) in b.events
     await until(
         lambda: any(
@@ -154,7 +158,9 @@ async def test_a_subscription_ends_when_it_is_ended(parties: list[Party]) -> Non
     a.unsubscribe()
     before = list(a.events)
     await c.stop()
-    await until(lambda: a.liveness.status(C) == b.liveness.status(C) == Status.DEAD, "its death")
+    await until(
+        lambda: a.liveness.status(C) == b.liveness.status(C) == MemberStatus.DEAD, "its death"
+    )
     assert a.events == before
 
 

@@ -12,7 +12,7 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.config import local
 from p2pkv.errors import ConfigError, InvalidArgument, ProtocolError
 from p2pkv.membership import fencing
-from p2pkv.membership.fencing import Fencing, Heartbeat, Report
+from p2pkv.membership.fencing import Fencing, Heartbeat, MemberReport
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 NEVER = -(1 << 62)
@@ -36,7 +36,7 @@ def contacts(me: Member, *others: Member, **config: Any) -> Fencing:
     return result
 
 
-ASK = Heartbeat(B, 1, 1, (Report(B),), asks=True)
+ASK = Heartbeat(B, 1, 1, (MemberReport(B),), asks=True)
 
 
 def say(who: Fencing, now: int, contact: int) -> Heartbeat:
@@ -138,7 +138,7 @@ def test_a_heartbeat_survives_the_wire() -> None:
 
 
 def test_a_heartbeat_of_more_reports_than_members_is_refused_by_the_decoder() -> None:
-    report = Report(A)
+    report = MemberReport(A)
     beat = Heartbeat(A, 1, 1, (report,) * (fencing.MEMBERS_MAX + 2))
     with pytest.raises(ProtocolError, match=r"heartbeat: .*length"):
         fencing.decode(fencing.encode(beat))
@@ -163,13 +163,13 @@ def test_a_heartbeat_tells_own_and_others_contacts_as_ages() -> None:
     a.heard(say(b, s(7), s(5)), s(100))
     beat = say(a, s(103.0006), s(102))
     assert beat.reports == (
-        Report(A, contact_name=s(102), contact_age_ms=1000),
-        Report(B, contact_name=s(5), contact_age_ms=5000, heard_sent_ns=s(7)),
+        MemberReport(A, contact_name=s(102), contact_age_ms=1000),
+        MemberReport(B, contact_name=s(5), contact_age_ms=5000, heard_sent_ns=s(7)),
     )
 
 
 def test_a_node_without_contact_says_so() -> None:
-    assert say(contacts(A), s(1), NEVER).reports == (Report(A),)
+    assert say(contacts(A), s(1), NEVER).reports == (MemberReport(A),)
 
 
 def test_heartbeats_sent_in_the_same_instant_have_rising_times() -> None:
@@ -182,8 +182,8 @@ def test_heartbeats_sent_in_the_same_instant_have_rising_times() -> None:
 )
 def test_a_heartbeat_is_ignored_of(sender: Member) -> None:
     a = contacts(A, B)
-    assert not a.heard(Heartbeat(sender, s(1), 1, (Report(sender, 5, 5),)), s(1))
-    assert say(a, s(1), s(1)).reports[1:] == (Report(B),)
+    assert not a.heard(Heartbeat(sender, s(1), 1, (MemberReport(sender, 5, 5),)), s(1))
+    assert say(a, s(1), s(1)).reports[1:] == (MemberReport(B),)
 
 
 def test_an_overtaken_or_repeated_heartbeat_is_ignored() -> None:
@@ -192,7 +192,7 @@ def test_an_overtaken_or_repeated_heartbeat_is_ignored() -> None:
     assert a.heard(second, s(2))
     assert not a.heard(first, s(9))
     assert not a.heard(second, s(9))
-    assert say(a, s(9), s(9)).reports[1] == Report(B, s(2), 7000, s(2))
+    assert say(a, s(9), s(9)).reports[1] == MemberReport(B, s(2), 7000, s(2))
 
 
 def test_a_new_life_is_heard_before_its_registration_is_known() -> None:
@@ -280,26 +280,26 @@ def test_who_serves_on_the_word_of_a_majority_tells_of_the_set_which_that_was_on
 
 def test_of_two_ages_of_one_contact_the_greater_counts() -> None:
     a = contacts(A, B, C)
-    a.heard(Heartbeat(B, 1, 1, (Report(B), Report(C, s(50), 4000))), s(1))
-    a.heard(Heartbeat(B, 2, 1, (Report(B), Report(C, s(50), 3000))), s(1))
+    a.heard(Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(C, s(50), 4000))), s(1))
+    a.heard(Heartbeat(B, 2, 1, (MemberReport(B), MemberReport(C, s(50), 3000))), s(1))
     assert say(a, s(1), s(1)).reports[2].contact_age_ms == 4000
-    a.heard(Heartbeat(B, 3, 1, (Report(B), Report(C, s(50), 5000))), s(1))
+    a.heard(Heartbeat(B, 3, 1, (MemberReport(B), MemberReport(C, s(50), 5000))), s(1))
     assert say(a, s(1), s(1)).reports[2].contact_age_ms == 5000
 
 
 def test_a_newer_contact_replaces_an_older_one_and_not_the_other_way_round() -> None:
     a = contacts(A, B, C)
-    a.heard(Heartbeat(B, 1, 1, (Report(B), Report(C, s(50), 4000))), s(1))
-    a.heard(Heartbeat(B, 2, 1, (Report(B), Report(C, s(51), 100))), s(1))
-    a.heard(Heartbeat(B, 3, 1, (Report(B), Report(C, s(49), 9000))), s(1))
-    assert say(a, s(1), s(1)).reports[2] == Report(C, s(51), 100)
+    a.heard(Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(C, s(50), 4000))), s(1))
+    a.heard(Heartbeat(B, 2, 1, (MemberReport(B), MemberReport(C, s(51), 100))), s(1))
+    a.heard(Heartbeat(B, 3, 1, (MemberReport(B), MemberReport(C, s(49), 9000))), s(1))
+    assert say(a, s(1), s(1)).reports[2] == MemberReport(C, s(51), 100)
 
 
 def test_reports_on_strangers_and_on_other_lives_are_not_relayed() -> None:
     a = contacts(A, B, C)
-    reports = (Report(B), Report(D, 5, 5), Report(member("c", 2), 5, 5))
+    reports = (MemberReport(B), MemberReport(D, 5, 5), MemberReport(member("c", 2), 5, 5))
     a.heard(Heartbeat(B, 1, 1, reports), s(1))
-    assert say(a, s(1), s(1)).reports[1:] == (Report(B, heard_sent_ns=1), Report(C))
+    assert say(a, s(1), s(1)).reports[1:] == (MemberReport(B, heard_sent_ns=1), MemberReport(C))
 
 
 @given(
@@ -375,7 +375,7 @@ def test_a_majority_that_answers_too_late_does_not_vouch() -> None:
 def test_who_has_contact_does_not_vouch_directly_or_relayed() -> None:
     a, b = contacts(A, B, C), contacts(B, A, C)
     for now in range(100, 131):
-        b.heard(Heartbeat(C, s(now), 1, (Report(C, s(now), 0),)), s(now))
+        b.heard(Heartbeat(C, s(now), 1, (MemberReport(C, s(now), 0),)), s(now))
         exchange(now, a=(a, 100), b=(b, 100))
     assert not a.may_serve(s(111), s(100))
 
@@ -383,7 +383,7 @@ def test_who_has_contact_does_not_vouch_directly_or_relayed() -> None:
 def test_one_that_is_seen_and_knows_of_a_contact_outweighs_a_majority() -> None:
     a, b = contacts(A, B, C), contacts(B, A, C)
     for now in range(100, 131):
-        a.heard(Heartbeat(C, s(now), 1, (Report(C, s(now), 0),)), s(now))
+        a.heard(Heartbeat(C, s(now), 1, (MemberReport(C, s(now), 0),)), s(now))
         exchange(now, a=(a, 100), b=(b, 100))
     assert not a.may_serve(s(111), s(100))
 
@@ -393,7 +393,9 @@ def test_a_heartbeat_vouches_for_the_time_that_it_answers() -> None:
     sent = say(a, s(100), s(100)).sent_ns
     for now in (106, 108):
         say(a, s(now), s(100))
-    a.heard(Heartbeat(B, 1, 1, (Report(B), Report(A, heard_sent_ns=sent + s(6)))), s(109))
+    a.heard(
+        Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(A, heard_sent_ns=sent + s(6)))), s(109)
+    )
     assert a.may_serve(s(116), s(100))
     assert not a.may_serve(s(116.1), s(100))
 
@@ -401,7 +403,7 @@ def test_a_heartbeat_vouches_for_the_time_that_it_answers() -> None:
 def test_an_answer_to_a_heartbeat_that_was_never_sent_does_not_count() -> None:
     a = contacts(A, B)
     say(a, s(106), s(100))
-    a.heard(Heartbeat(B, 1, 1, (Report(B), Report(A, heard_sent_ns=s(107)))), s(109))
+    a.heard(Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(A, heard_sent_ns=s(107)))), s(109))
     assert not a.may_serve(s(111), s(100))
 
 
@@ -537,7 +539,7 @@ def test_members_that_joined_since_do_not_count_for_the_majority() -> None:
 def test_what_one_hears_can_be_told_whatever_it_was() -> None:
     """Ages grow on their way, and the oldest must still be a number that others take."""
     me = contacts(A, B, C)
-    oldest = Report(C, 1, (1 << 63) - 1)
+    oldest = MemberReport(C, 1, (1 << 63) - 1)
     me.heard(Heartbeat(B, 1, (1 << 63) - 1, (oldest,), asks=True), s(1))
     answer = me.answer(Heartbeat(B, 2, 0, (), asks=True), s(100), s(99))
     assert answer is not None

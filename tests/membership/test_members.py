@@ -8,10 +8,10 @@ from p2pkv.clock import seconds
 from p2pkv.config import SwimConfig
 from p2pkv.membership import members as roster_module
 from p2pkv.membership.members import Alive, Dead, Left, Roster, Suspect, refuted
-from p2pkv.membership.messages import INCARNATION_MAX, Digest, Rumor, Status
+from p2pkv.membership.messages import INCARNATION_MAX, Digest, MemberStatus, Rumor
 from p2pkv.types import BootId, Member, NodeId
 
-ALIVE, SUSPECT, DEAD, LEFT = Status
+ALIVE, SUSPECT, DEAD, LEFT = MemberStatus
 CONFIG = SwimConfig().resolved()
 
 
@@ -22,7 +22,7 @@ def member(name: str, boot: int = 1) -> Member:
 ME, B, C, D = (member(name) for name in ("me", "b", "c", "d"))
 
 
-def rumor(who: Member, status: Status, incarnation: int = 0, by: str = "") -> Rumor:
+def rumor(who: Member, status: MemberStatus, incarnation: int = 0, by: str = "") -> Rumor:
     return Rumor(who, status, incarnation, f"tcp://{who.node}:1", NodeId(by))
 
 
@@ -34,7 +34,7 @@ def roster() -> Roster:
     return roster
 
 
-def believe(roster: Roster, who: Member, status: Status, incarnation: int) -> None:
+def believe(roster: Roster, who: Member, status: MemberStatus, incarnation: int) -> None:
     if status != ALIVE:
         roster.hear(rumor(who, status, incarnation, "d"), 0)
     else:
@@ -43,10 +43,10 @@ def believe(roster: Roster, who: Member, status: Status, incarnation: int) -> No
 
 
 @pytest.mark.parametrize("incarnation", [4, 5, 6])
-@pytest.mark.parametrize("told", Status)
-@pytest.mark.parametrize("held", Status)
+@pytest.mark.parametrize("told", MemberStatus)
+@pytest.mark.parametrize("held", MemberStatus)
 def test_of_two_rumors_the_later_counts_and_of_one_incarnation_the_worse(
-    roster: Roster, held: Status, told: Status, incarnation: int
+    roster: Roster, held: MemberStatus, told: MemberStatus, incarnation: int
 ) -> None:
     """The whole table: held at incarnation 5, told at 4, 5 and 6."""
     believe(roster, B, held, 5)
@@ -167,14 +167,14 @@ def test_the_dead_are_forgotten_when_they_are_not_registered_any_more(roster: Ro
     believe(roster, B, DEAD, 0)
     believe(roster, C, LEFT, 0)
     roster.forget(seconds(99))
-    assert {e.member for e in roster.those(Status)} == {B, C, D}
+    assert {e.member for e in roster.those(MemberStatus)} == {B, C, D}
     roster.register({C: "tcp://c:1"}, seconds(99))
     assert roster.is_registered(C)
     assert not roster.is_registered(member("c", 2))
     roster.forget(seconds(30) - 1)
     assert B.node in roster.entries
     roster.forget(seconds(30))
-    assert {e.member for e in roster.those(Status)} == {C, D}
+    assert {e.member for e in roster.those(MemberStatus)} == {C, D}
 
 
 def test_a_digest_is_taken_over_if_it_is_newer_and_of_this_life(roster: Roster) -> None:

@@ -7,8 +7,8 @@ import pytest
 from p2pkv.config import SwimConfig
 from p2pkv.membership import probing
 from p2pkv.membership.members import Roster
-from p2pkv.membership.messages import Rumor, Status
-from p2pkv.membership.probing import Probe, Probing, Relay
+from p2pkv.membership.messages import MemberStatus, Rumor
+from p2pkv.membership.probing import PendingPing, Probing, Relay
 from p2pkv.types import BootId, Member, NodeId
 
 ME, *OTHERS = (Member(NodeId(name), BootId(1)) for name in ("me", "a", "b", "c", "d"))
@@ -22,7 +22,7 @@ def roster() -> Roster:
 
 
 def declare_dead(roster: Roster, member: Member) -> None:
-    roster.hear(Rumor(member, Status.DEAD, 0), 0)
+    roster.hear(Rumor(member, MemberStatus.DEAD, 0), 0)
 
 
 def test_each_member_comes_once_in_a_round_in_another_order_each_time(roster: Roster) -> None:
@@ -58,7 +58,7 @@ def test_probes_and_relays_are_due_at_their_times() -> None:
     under_way = Probing(Roster(SwimConfig().resolved(), ME), random.Random(1))
     assert under_way.next_due_ns() is None
     a, b = OTHERS[:2]
-    probe = Probe(a, indirect_ns=50, ends_ns=100)
+    probe = PendingPing(a, indirect_ns=50, ends_ns=100)
     seq = under_way.begin(probe)
     relay_seq = under_way.relay(Relay(b, 9, 70))
     assert under_way.is_probed(a)

@@ -16,12 +16,12 @@ from p2pkv.membership.messages import (
     AnyPacket,
     Digest,
     Gossip,
+    MemberState,
+    MemberStatus,
     Nack,
     Ping,
     PingRequest,
     Rumor,
-    State,
-    Status,
     Sync,
 )
 from p2pkv.membership.swim import RECONNECT_PROBES, Action, Send, Swim
@@ -88,7 +88,7 @@ class Driven:
     def packets(self, kind: type[P], to: Member | None = None) -> list[P]:
         return [p for who, p in self.sent if isinstance(p, kind) and to in (None, who)]
 
-    def status(self, who: Member) -> Status | None:
+    def status(self, who: Member) -> MemberStatus | None:
         return self.swim.status(who)
 
 
@@ -119,7 +119,7 @@ def test_who_does_not_answer_is_probed_by_others_then_suspected_then_dead() -> N
     node.run(0.5, {C, D, E})
     asked = {to for to, p in node.sent if isinstance(p, PingRequest) and p.target == B}
     assert asked == {C, D, E}
-    assert node.status(B) == Status.ALIVE
+    assert node.status(B) == MemberStatus.ALIVE
     node.run(0.5, {C, D, E})
     assert node.events == [Suspect(B)]
     node.run(24, {C, D, E})
@@ -134,7 +134,7 @@ def test_an_answer_by_way_of_others_is_one() -> None:
     (request,) = node.packets(PingRequest, C)
     node.receive(Ack(*header(C), request.seq))
     node.run(0.5, {C})
-    assert node.status(B) == Status.ALIVE
+    assert node.status(B) == MemberStatus.ALIVE
 
 
 def test_helpers_that_keep_silent_too_make_a_node_doubt_itself() -> None:
@@ -188,7 +188,7 @@ def test_a_ping_for_a_former_life_is_answered_by_word_of_this_one() -> None:
     node.receive(Ping(*header(B), 7, member("me", 0)))
     assert node.packets(Ack) == []
     (gossip,) = node.packets(Gossip, B)
-    assert gossip.rumors[0] == Rumor(ME, Status.ALIVE, 0, "tcp://me:1")
+    assert gossip.rumors[0] == Rumor(ME, MemberStatus.ALIVE, 0, "tcp://me:1")
 
 
 def test_a_ping_that_was_meant_for_another_node_is_not_answered() -> None:
@@ -236,7 +236,7 @@ def test_an_asker_that_is_gone_meanwhile_gets_no_answer(answers: bool) -> None:
     node = Driven(B, C, D)
     node.receive(PingRequest(*header(B), 7, C))
     (ping,) = node.packets(Ping, C)
-    node.receive(Gossip(*header(D, Rumor(member("b", 2), Status.ALIVE, 0, "tcp://b:2"))))
+    node.receive(Gossip(*header(D, Rumor(member("b", 2), MemberStatus.ALIVE, 0, "tcp://b:2"))))
     node.sent.clear()
     if answers:
         node.receive(Ack(*header(C), ping.seq))
@@ -247,24 +247,24 @@ def test_an_asker_that_is_gone_meanwhile_gets_no_answer(answers: bool) -> None:
 
 def test_the_answer_of_a_suspect_carries_its_refutation_along() -> None:
     node = Driven(B, C)
-    suspicion = Rumor(C, Status.SUSPECT, 0, "tcp://c:1", NodeId("b"))
+    suspicion = Rumor(C, MemberStatus.SUSPECT, 0, "tcp://c:1", NodeId("b"))
     node.receive(PingRequest(*header(B, suspicion), 7, C))
     (ping,) = node.packets(Ping, C)
     assert ping.rumors[0] == suspicion, "the target is told that it is suspected"
     node.receive(Ack(*header(C, incarnation=1), ping.seq))
     (ack,) = node.packets(Ack, B)
-    assert ack.rumors[0] == Rumor(C, Status.ALIVE, 1, "tcp://c:1")
+    assert ack.rumors[0] == Rumor(C, MemberStatus.ALIVE, 1, "tcp://c:1")
     assert node.events == [Suspect(C), Alive(C)]
 
 
 def test_an_answer_that_refutes_nothing_is_passed_on_all_the_same() -> None:
     node = Driven(B, C)
-    suspicion = Rumor(C, Status.SUSPECT, 0, "tcp://c:1", NodeId("b"))
+    suspicion = Rumor(C, MemberStatus.SUSPECT, 0, "tcp://c:1", NodeId("b"))
     node.receive(PingRequest(*header(B, suspicion), 7, C))
     (ping,) = node.packets(Ping, C)
     node.receive(Ack(*header(C), ping.seq))
     assert [p.seq for p in node.packets(Ack, B)] == [7]
-    assert node.status(C) == Status.SUSPECT
+    assert node.status(C) == MemberStatus.SUSPECT
 
 
 # -- connections that break
@@ -276,13 +276,13 @@ def test_a_broken_connection_is_a_suspicion_at_once_and_others_are_asked_at_once
     assert node.events == [Suspect(B)]
     assert {to for to, p in node.sent if isinstance(p, PingRequest)} == {C, D}
     (ping,) = node.packets(Ping, B)
-    assert ping.rumors[0].status == Status.SUSPECT
+    assert ping.rumors[0].status == MemberStatus.SUSPECT
 
 
 def test_a_broken_connection_confirms_what_others_suspect() -> None:
     node = Driven(B, C, D)
     for accuser in (C, D):
-        suspicion = Rumor(B, Status.SUSPECT, 0, "", accuser.node)
+        suspicion = Rumor(B, MemberStatus.SUSPECT, 0, "", accuser.node)
         node.receive(Gossip(*header(accuser, suspicion)))
     node.broke(B)
     node.run(4.01, {C, D})
@@ -292,13 +292,13 @@ def test_a_broken_connection_confirms_what_others_suspect() -> None:
 def test_whose_connection_broke_and_who_answers_is_alive_again() -> None:
     node = Driven(B, C, D)
     node.broke(B)
-    node.receive(Ack(*header(C, Rumor(B, Status.ALIVE, 1, "tcp://b:1")), 1))
+    node.receive(Ack(*header(C, Rumor(B, MemberStatus.ALIVE, 1, "tcp://b:1")), 1))
     assert node.events == [Suspect(B), Alive(B)]
 
 
 def test_a_broken_connection_of_the_dead_or_of_strangers_is_no_news() -> None:
     node = Driven(B, C)
-    node.receive(Gossip(*header(C, Rumor(B, Status.DEAD, 0))))
+    node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.broke(B)
     node.broke(E)
     assert node.events == [Dead(B)]
@@ -307,7 +307,7 @@ def test_a_broken_connection_of_the_dead_or_of_strangers_is_no_news() -> None:
 def test_a_probe_of_one_that_died_meanwhile_is_over() -> None:
     node = Driven(B, C)
     node.broke(B)
-    node.receive(Gossip(*header(C, Rumor(B, Status.DEAD, 0))))
+    node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.run(1.5, {C})
     assert node.events == [Suspect(B), Dead(B)]
     assert node.swim.awareness == 0
@@ -320,7 +320,7 @@ def test_news_ride_on_packets_and_are_gossiped_a_few_times() -> None:
     node = Driven(B, C, D)
     node.run(5, {B, C, D})
     node.sent.clear()
-    news = Rumor(member("x"), Status.ALIVE, 0, "tcp://x:1")
+    news = Rumor(member("x"), MemberStatus.ALIVE, 0, "tcp://x:1")
     node.receive(Gossip(*header(B, news)))
     node.run(10, {B, C, D})
     assert 4 <= sum(news in p.rumors for _, p in node.sent) <= 8
@@ -334,22 +334,22 @@ def test_a_suspect_and_a_dead_one_are_told_so() -> None:
     node.broke(B)
     node.receive(Ping(*header(B), 7, ME))
     (ack,) = node.packets(Ack, B)
-    assert ack.rumors[0] == Rumor(B, Status.SUSPECT, 0, "tcp://b:1", NodeId("me"))
-    node.receive(Gossip(*header(C, Rumor(B, Status.DEAD, 0))))
+    assert ack.rumors[0] == Rumor(B, MemberStatus.SUSPECT, 0, "tcp://b:1", NodeId("me"))
+    node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.receive(Ping(*header(B), 8, ME))
-    assert node.packets(Ack, B)[1].rumors[0].status == Status.DEAD
+    assert node.packets(Ack, B)[1].rumors[0].status == MemberStatus.DEAD
 
 
 def test_what_is_said_of_oneself_is_refuted_and_doubted() -> None:
     node = Driven(B)
-    node.receive(Ping(*header(B, Rumor(ME, Status.SUSPECT, 0, "", B.node)), 7, ME))
+    node.receive(Ping(*header(B, Rumor(ME, MemberStatus.SUSPECT, 0, "", B.node)), 7, ME))
     (ack,) = node.packets(Ack, B)
     assert ack.incarnation == 1
-    assert Rumor(ME, Status.ALIVE, 1, "tcp://me:1") in ack.rumors
+    assert Rumor(ME, MemberStatus.ALIVE, 1, "tcp://me:1") in ack.rumors
     assert node.swim.refuted_total == 1
     assert node.swim.awareness == 1
-    node.receive(Gossip(*header(B, Rumor(ME, Status.SUSPECT, 0, "", B.node))))
-    node.receive(Gossip(*header(B, Rumor(member("me", 0), Status.DEAD, 9))))
+    node.receive(Gossip(*header(B, Rumor(ME, MemberStatus.SUSPECT, 0, "", B.node))))
+    node.receive(Gossip(*header(B, Rumor(member("me", 0), MemberStatus.DEAD, 9))))
     assert node.swim.refuted_total == 1, "that is old"
 
 
@@ -364,7 +364,7 @@ def test_a_higher_incarnation_of_the_sender_is_as_good_as_its_rumor() -> None:
 def test_a_suspect_is_pinged_by_each_that_suspects_it_before_it_counts_as_dead() -> None:
     node = Driven(B, C)
     for accuser in ("c", "x"):
-        rumor = Rumor(B, Status.SUSPECT, 0, "", NodeId(accuser))
+        rumor = Rumor(B, MemberStatus.SUSPECT, 0, "", NodeId(accuser))
         node.receive(Gossip(*header(C, rumor)))
     node.run(1.9, {C})
     before = len([p for p in node.packets(Ping, B) if not p.seq])
@@ -377,7 +377,7 @@ def test_packets_of_strangers_do_no_more_than_introduce_them() -> None:
     node = Driven(B)
     node.receive(Ping(*header(C), 7, ME))
     assert node.sent == []
-    node.receive(Ping(*header(C, Rumor(C, Status.ALIVE, 0, "tcp://c:1")), 8, ME))
+    node.receive(Ping(*header(C, Rumor(C, MemberStatus.ALIVE, 0, "tcp://c:1")), 8, ME))
     assert node.events == [Alive(C)]
     assert [p.seq for p in node.packets(Ack, C)] == [8]
 
@@ -385,7 +385,7 @@ def test_packets_of_strangers_do_no_more_than_introduce_them() -> None:
 def test_its_own_packets_and_those_of_who_left_are_not_heard() -> None:
     node = Driven(B, C)
     node.receive(Ping(*header(ME), 7, ME))
-    node.receive(Gossip(*header(C, Rumor(B, Status.LEFT, 0))))
+    node.receive(Gossip(*header(C, Rumor(B, MemberStatus.LEFT, 0))))
     node.receive(Ping(*header(B), 8, ME))
     assert node.packets(Ack) == []
     assert node.events == [Left(B)]
@@ -420,7 +420,9 @@ def test_all_states_are_exchanged_less_often_in_a_large_cluster() -> None:
 
 def test_an_exchange_is_answered_and_brings_news() -> None:
     node = Driven(B)
-    states = (State(Rumor(C, Status.ALIVE, 0, "tcp://c:1"), Digest(serial=5, revision=8)),)
+    states = (
+        MemberState(Rumor(C, MemberStatus.ALIVE, 0, "tcp://c:1"), Digest(serial=5, revision=8)),
+    )
     node.receive(Sync(*header(B), states, answer=False))
     assert node.events == [Alive(C)]
     (answer,) = node.packets(Sync, B)
@@ -432,13 +434,17 @@ def test_an_exchange_is_answered_and_brings_news() -> None:
 
 def test_who_is_dead_for_another_is_a_suspect_here() -> None:
     node = Driven(B, C)
-    node.receive(Sync(*header(B), (State(Rumor(C, Status.DEAD, 0), Digest()),), answer=True))
+    node.receive(
+        Sync(*header(B), (MemberState(Rumor(C, MemberStatus.DEAD, 0), Digest()),), answer=True)
+    )
     assert node.events == [Suspect(C)]
 
 
 def test_an_exchange_does_not_bring_back_who_is_dead_and_forgotten() -> None:
     node = Driven(B)
-    node.receive(Sync(*header(B), (State(Rumor(C, Status.DEAD, 0), Digest()),), answer=True))
+    node.receive(
+        Sync(*header(B), (MemberState(Rumor(C, MemberStatus.DEAD, 0), Digest()),), answer=True)
+    )
     assert not node.events
 
 
@@ -488,18 +494,18 @@ def test_what_came_before_the_first_tick_was_not_missed() -> None:
 
 def test_those_taken_for_dead_are_pinged_now_and_then_while_they_are_registered() -> None:
     node = Driven(B, C)
-    node.receive(Gossip(*header(C, Rumor(B, Status.DEAD, 0))))
+    node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.run(2 * RECONNECT_PROBES + 0.5, {C})
     pings = node.packets(Ping, B)
     assert len(pings) == 2
-    assert all(p.rumors[0].status == Status.DEAD for p in pings)
+    assert all(p.rumors[0].status == MemberStatus.DEAD for p in pings)
     node.receive(Ack(*header(B, incarnation=1), 0))
     assert node.events == [Dead(B), Alive(B)]
 
 
 def test_those_that_died_and_are_registered_no_more_are_forgotten() -> None:
     node = Driven(B, C)
-    node.receive(Gossip(*header(C, Rumor(B, Status.DEAD, 0))))
+    node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.take(node.swim.register({C: "tcp://c:1"}, node.now))
     node.run(32, {C})
     assert node.status(B) is None
@@ -510,9 +516,9 @@ def test_who_leaves_tells_everybody_at_once_and_is_silent_then() -> None:
     node = Driven(B, C, D)
     node.take(node.swim.leave(node.now))
     assert sorted(to for to, _ in node.sent) == [B, C, D]
-    left = Rumor(ME, Status.LEFT, 0, "tcp://me:1")
+    left = Rumor(ME, MemberStatus.LEFT, 0, "tcp://me:1")
     assert all(packet.rumors[0] == left for _, packet in node.sent)
-    assert node.status(ME) == Status.LEFT
+    assert node.status(ME) == MemberStatus.LEFT
     node.sent.clear()
     node.receive(Ping(*header(B), 7, ME))
     node.broke(B)
@@ -523,13 +529,13 @@ def test_who_leaves_tells_everybody_at_once_and_is_silent_then() -> None:
 
 def test_it_is_alive_for_itself() -> None:
     node = Driven(B)
-    assert node.status(ME) == Status.ALIVE
+    assert node.status(ME) == MemberStatus.ALIVE
     assert node.status(member("me", 2)) is None
 
 
 def test_nobody_is_called_dead_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever is said of B, with whichever incarnation: B refutes it, and is believed."""
-    for status in (Status.SUSPECT, Status.DEAD, Status.LEFT):
+    for status in (MemberStatus.SUSPECT, MemberStatus.DEAD, MemberStatus.LEFT):
         for incarnation in (0, 1, 1 << 20, 1 << 30, INCARNATION_MAX - 1, INCARNATION_MAX):
             node, b = Driven(B, C), Swim(LAN, B, "tcp://b:1", random.Random(1), seconds(100))
             b.register({ME: "tcp://me:1", C: "tcp://c:1"}, seconds(100))
@@ -541,10 +547,10 @@ def test_nobody_is_called_dead_for_good(monkeypatch: pytest.MonkeyPatch) -> None
                 for packet in (p for to, p in node.sent if to == B):
                     b.receive(packet, seconds(100))
                 node.sent.clear()
-            assert node.swim.status(B) == Status.ALIVE, (status, incarnation)
-            node.receive(Gossip(*header(C, Rumor(B, Status.SUSPECT, b._incarnation))))
+            assert node.swim.status(B) == MemberStatus.ALIVE, (status, incarnation)
+            node.receive(Gossip(*header(C, Rumor(B, MemberStatus.SUSPECT, b._incarnation))))
             node.receive(Ping(*header(B, incarnation=b._incarnation + 1), 1, ME))
-            assert node.swim.status(B) == Status.ALIVE, (status, incarnation)
+            assert node.swim.status(B) == MemberStatus.ALIVE, (status, incarnation)
 
 
 def test_who_cannot_be_a_member_is_neither_heard_nor_believed_in() -> None:
@@ -552,15 +558,18 @@ def test_who_cannot_be_a_member_is_neither_heard_nor_believed_in() -> None:
     swim.register({B: "tcp://b:1"}, seconds(100))
     later = member("b", 1 << 61)
     for sender in (member("x"), later):
-        swim.receive(Gossip(*header(sender, Rumor(B, Status.DEAD, 0))), seconds(100))
-    rumors = [Rumor(m, Status.ALIVE, 0, "tcp://x:1") for m in (member("x"), later, C)]
+        swim.receive(Gossip(*header(sender, Rumor(B, MemberStatus.DEAD, 0))), seconds(100))
+    rumors = [Rumor(m, MemberStatus.ALIVE, 0, "tcp://x:1") for m in (member("x"), later, C)]
     swim.receive(Gossip(*header(B, *rumors)), seconds(100))
-    assert {e.member: e.status for e in swim.entries()} == {B: Status.ALIVE, C: Status.ALIVE}
+    assert {e.member: e.status for e in swim.entries()} == {
+        B: MemberStatus.ALIVE,
+        C: MemberStatus.ALIVE,
+    }
 
 
 def test_a_digest_with_the_highest_number_does_not_stay() -> None:
     node = Driven(B, C)
-    lie = State(Rumor(B, Status.ALIVE, 0), Digest(serial=(1 << 62) - 1, revision=7))
+    lie = MemberState(Rumor(B, MemberStatus.ALIVE, 0), Digest(serial=(1 << 62) - 1, revision=7))
     node.receive(Sync(*header(C), (lie,), answer=True))
     node.receive(Ping(B, 0, Digest(serial=3, revision=2), (), 1, ME))
     assert {e.digest.revision for e in node.swim.entries()} == {0, 2}

@@ -16,12 +16,12 @@ from p2pkv.membership.messages import (
     AnyPacket,
     Digest,
     Gossip,
+    MemberState,
+    MemberStatus,
     Nack,
     Ping,
     PingRequest,
     Rumor,
-    State,
-    Status,
     Sync,
     decode,
     encode,
@@ -30,7 +30,7 @@ from p2pkv.types import BootId, Member, NodeId
 
 A, B = (Member(NodeId(name), BootId(1)) for name in "ab")
 DIGEST = Digest(7, 1 << 30, 5000, 3, 999, 42, 1)
-RUMOR = Rumor(B, Status.SUSPECT, 3, "tcp://[::1]:4711", NodeId("a"))
+RUMOR = Rumor(B, MemberStatus.SUSPECT, 3, "tcp://[::1]:4711", NodeId("a"))
 HEADER = (A, 5, DIGEST, (RUMOR,))
 
 PACKETS: list[AnyPacket] = [
@@ -39,7 +39,7 @@ PACKETS: list[AnyPacket] = [
     Ack(*HEADER, 3),
     Nack(*HEADER, 4),
     Gossip(*HEADER),
-    Sync(*HEADER, (State(RUMOR, DIGEST),), answer=True),
+    Sync(*HEADER, (MemberState(RUMOR, DIGEST),), answer=True),
 ]
 
 
@@ -118,10 +118,10 @@ def test_any_bytes_are_a_packet_or_a_protocol_error(frame: bytes) -> None:
 
 def test_all_states_of_the_largest_cluster_fit_into_a_packet() -> None:
     states = tuple(
-        State(
+        MemberState(
             Rumor(
                 Member(NodeId(f"node-{i:06}.rack-17.example"), BootId(1 << 20)),
-                Status.ALIVE,
+                MemberStatus.ALIVE,
                 1 << 20,
                 "tcp://[2001:db8:1234:5678:9abc:def0:1234:5678]:65535",
             ),

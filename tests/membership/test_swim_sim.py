@@ -14,8 +14,8 @@ import pytest
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import SwimConfig
 from p2pkv.membership.members import Alive, Dead, Left, Suspect
-from p2pkv.membership.messages import Status
-from p2pkv.testing.swim_sim import Simulation, detection, figures, healthy_run
+from p2pkv.membership.messages import MemberStatus
+from p2pkv.testing.swim_sim import GossipSimulation, detection, figures, healthy_run
 from p2pkv.types import Member, NodeId
 
 LAN, LOCAL = SwimConfig(), SwimConfig(preset="local")
@@ -27,11 +27,11 @@ def names(*numbers: int) -> list[str]:
     return [f"n{i}" for i in numbers]
 
 
-def member(sim: Simulation, name: str) -> Member:
+def member(sim: GossipSimulation, name: str) -> Member:
     return sim.nodes[NodeId(name)].member
 
 
-def dead(sim: Simulation) -> set[str]:
+def dead(sim: GossipSimulation) -> set[str]:
     return {event.member.node for _, _, event in sim.events(Dead)}
 
 
@@ -52,7 +52,7 @@ def test_where_nothing_is_lost_nobody_is_suspected() -> None:
 def test_packets_per_node_do_not_grow_with_the_cluster() -> None:
     rates = []
     for nodes in (16, 64, 128):
-        sim = Simulation(nodes, seed=4)
+        sim = GossipSimulation(nodes, seed=4)
         sim.run(10)
         sim.packets.clear()
         sim.run(30)
@@ -81,7 +81,7 @@ def test_on_one_host_a_killed_process_is_dead_everywhere_in_a_fifth_of_a_second(
 
 
 def test_a_connection_that_breaks_between_living_nodes_kills_neither() -> None:
-    sim = Simulation(16, seed=6)
+    sim = GossipSimulation(16, seed=6)
     sim.run(5)
     sim.break_connection("n0", "n1")
     sim.break_connection("n1", "n0")
@@ -95,14 +95,14 @@ def test_a_connection_that_breaks_between_living_nodes_kills_neither() -> None:
 
 
 def test_the_two_sides_of_a_partition_find_each_other_again() -> None:
-    sim = Simulation(24, seed=7)
+    sim = GossipSimulation(24, seed=7)
     sim.run(5)
     cut = names(*range(8))
     sim.partition(cut)
     sim.run(90)
     for node in sim.nodes.values():
         inside = node.member.node in cut
-        seen = {e.member.node for e in node.swim.entries() if e.status == Status.ALIVE}
+        seen = {e.member.node for e in node.swim.entries() if e.status == MemberStatus.ALIVE}
         assert seen == {n for n in sim.nodes if (n in cut) == inside} - {node.member.node}
     sim.heal()
     sim.run(30)
@@ -110,7 +110,7 @@ def test_the_two_sides_of_a_partition_find_each_other_again() -> None:
 
 
 def test_who_is_paused_for_long_is_back_at_once_and_blames_no_one() -> None:
-    sim = Simulation(16, seed=8)
+    sim = GossipSimulation(16, seed=8)
     sim.run(5)
     paused = member(sim, "n3")
     sim.pause("n3")
@@ -125,7 +125,7 @@ def test_who_is_paused_for_long_is_back_at_once_and_blames_no_one() -> None:
 
 
 def test_who_is_paused_for_a_moment_refutes() -> None:
-    sim = Simulation(16, seed=9)
+    sim = GossipSimulation(16, seed=9)
     sim.run(5)
     sim.pause("n3")
     sim.run(4)
@@ -137,7 +137,7 @@ def test_who_is_paused_for_a_moment_refutes() -> None:
 
 
 def test_a_node_that_starts_anew_is_another_member() -> None:
-    sim = Simulation(16, seed=10)
+    sim = GossipSimulation(16, seed=10)
     sim.run(5)
     former = sim.kill("n5")
     sim.run(0.5)
@@ -151,7 +151,7 @@ def test_a_node_that_starts_anew_is_another_member() -> None:
 
 
 def test_who_leaves_has_left_and_is_not_taken_for_dead() -> None:
-    sim = Simulation(16, seed=11)
+    sim = GossipSimulation(16, seed=11)
     sim.run(5)
     gone = sim.leave("n5")
     sim.run(30)
@@ -162,7 +162,7 @@ def test_who_leaves_has_left_and_is_not_taken_for_dead() -> None:
 
 def test_one_that_hears_only_a_few_is_kept_alive_by_them() -> None:
     """n0 and n1 cannot reach each other, in one direction or both; others can reach both."""
-    sim = Simulation(16, seed=12)
+    sim = GossipSimulation(16, seed=12)
     sim.cut_one_way("n0", "n1")
     sim.cut_one_way("n2", "n3")
     sim.cut_one_way("n3", "n2")
@@ -171,7 +171,7 @@ def test_one_that_hears_only_a_few_is_kept_alive_by_them() -> None:
 
 
 def test_one_that_hears_nobody_does_not_convince_the_others() -> None:
-    sim = Simulation(16, seed=13)
+    sim = GossipSimulation(16, seed=13)
     for i in range(1, 16):
         sim.cut_one_way(f"n{i}", "n0")
     sim.run(60)
@@ -184,7 +184,7 @@ def test_one_that_hears_nobody_does_not_convince_the_others() -> None:
 
 def test_many_that_join_at_once_are_known_everywhere_soon() -> None:
     """One old node hears of them from etcd; the others only by gossip."""
-    sim = Simulation(8, seed=14)
+    sim = GossipSimulation(8, seed=14)
     sim.run(5)
     for i in range(8, 64):
         sim.start(f"n{i}", introduce=False)
@@ -196,7 +196,7 @@ def test_many_that_join_at_once_are_known_everywhere_soon() -> None:
 
 
 def test_it_stays_quiet_when_all_is_said() -> None:
-    sim = Simulation(16, seed=15)
+    sim = GossipSimulation(16, seed=15)
     sim.run(5)
     sim.kill("n1")
     sim.run(60)
@@ -216,7 +216,7 @@ def test_the_figures_can_be_had_from_a_shell() -> None:
 
 
 def test_time_stands_still_between_runs() -> None:
-    sim = Simulation(4, seed=16)
+    sim = GossipSimulation(4, seed=16)
     assert sim.now == SECOND_NS
     sim.run(2)
     assert sim.now == 3 * SECOND_NS

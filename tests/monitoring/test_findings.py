@@ -10,9 +10,9 @@ from p2pkv.monitoring.event_log import EventLog
 from p2pkv.monitoring.findings import findings, slow_etcd
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import disk_in_words, overview
-from p2pkv.monitoring.reports import Report, Said
+from p2pkv.monitoring.reports import NodeReport, Said
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
-from p2pkv.placement.records import BucketRecord, History, Meta, NodeRecord, Versioned, View
+from p2pkv.placement.records import BucketRecord, EtcdHistory, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol.wire import NodeStats, Usage
 from p2pkv.types import Member
 
@@ -40,7 +40,7 @@ def seen(view=None, **nodes):
     def said(node, given):
         if isinstance(given, Said):
             return given
-        report = Report(**{k: v for k, v in given.items() if k in Report.__struct_fields__})
+        report = NodeReport(**{k: v for k, v in given.items() if k in NodeReport.__struct_fields__})
         labels = {"serving": "true", "version": "1", "host": "h", **given}
         return Said(NodeStats(Member(node, 1), labels, given), report=report)
 
@@ -56,7 +56,7 @@ OFFERED = {"rates": {"refused_peers": 1, "wrong_keys": 1}}
 OTHER_KEY = Said(None, "no key in common", refuses=True, wants_key=True)
 LACKING = {"copies_missing": 5, "copies_found_missing": 2}
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
-RESTORED = History(mark="m", base=1000, provisional=True)
+RESTORED = EtcdHistory(mark="m", base=1000, provisional=True)
 EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2 copies"]
 
 

@@ -8,13 +8,13 @@ from onduty import get
 
 from p2pkv.config import NodeConfig, build
 from p2pkv.errors import ConfigError
-from p2pkv.monitoring.http_server import CONNECTIONS_MAX, Answer, HttpServer
+from p2pkv.monitoring.http_server import CONNECTIONS_MAX, HttpResponse, HttpServer
 
 LARGE = 32 << 20
 
 
 def respond(path, authorization, peer):
-    return Answer(200, bytes(LARGE) if path == "/large" else {"/": b"hello"}[path])
+    return HttpResponse(200, bytes(LARGE) if path == "/large" else {"/": b"hello"}[path])
 
 
 @pytest.fixture

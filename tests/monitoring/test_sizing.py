@@ -3,19 +3,19 @@
 import pytest
 
 from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.reports import Report, Said
+from p2pkv.monitoring.reports import NodeReport, Said
 from p2pkv.monitoring.sizing import sizing
 from p2pkv.protocol.wire import NodeStats
-from p2pkv.store.curve import PRESENT, STEPS, Curve
+from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 from p2pkv.types import Member
 
 
 def node(rate, asked=5000, name="a", loaded=0, **figures):
     """``rate`` gives the hit rate for a factor of the memory; None: an older version."""
     found = rate and [asked * rate(step / PRESENT) for step in range(STEPS + 1)]
-    curve = rate and Curve(asked, found, asked, asked, loaded)
+    curve = rate and MissRatioCurve(asked, found, asked, asked, loaded)
     usual = {"memory_limit_bytes": 16 << 30, "objects_evicted_total": 1, "metadata_limit_bytes": 9}
-    return Said(NodeStats(Member(name, 1), {}, usual | figures), report=Report(curve=curve))
+    return Said(NodeStats(Member(name, 1), {}, usual | figures), report=NodeReport(curve=curve))
 
 
 def told(*nodes):

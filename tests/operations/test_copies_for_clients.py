@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from p2pkv import Indeterminate, ProtocolError, Unreachable
 from p2pkv.clock import SECOND_NS
 from p2pkv.operations.retries import ROUNDS_WITHOUT
-from p2pkv.operations.routing import Table
+from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.wire import Kind, Status
@@ -440,4 +440,4 @@ def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seld
 def test_a_ring_whose_backups_make_no_sense_is_refused(backups: list[list[int]]) -> None:
     body = wire.Table("f", 1, BUCKETS, [A, B, C], [()] * 3, [0] * BUCKETS, [1] * BUCKETS, backups)
     with pytest.raises(ProtocolError, match="backup"):
-        Table(body)
+        RoutingTable(body)

@@ -10,7 +10,7 @@ from clientside import BUCKETS, A, B, C, Desk, Script, key_in, reply, table, val
 from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS as MS
-from p2pkv.operations.hedging import Flow, Hedging, which_copies
+from p2pkv.operations.hedging import Hedging, ResponseProgress, which_copies
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import OVERDUE
 from p2pkv.protocol.wire import Kind, Status
@@ -89,7 +89,11 @@ def test_a_node_that_is_always_late_gets_little_to_do_and_does_not_become_usual(
     [(1000, 30, False), (1000, 40, True), (10, 30, False), (10, 40, True), (9000, 200, False)],
 )
 def test_who_lags_behind_a_batch(size: int, ms: int, lags: bool) -> None:
-    flows = {A: Flow(size, ms * MS), B: Flow(1000, 10 * MS), C: Flow(1000, MS)}
+    flows = {
+        A: ResponseProgress(size, ms * MS),
+        B: ResponseProgress(1000, 10 * MS),
+        C: ResponseProgress(1000, MS),
+    }
     assert Hedging().lagging(flows) == ({A} if lags else set())
 
 
@@ -99,7 +103,11 @@ def test_a_node_gets_little_to_do_while_it_sends_slowly_and_few_batches_are_watc
     def minute(number: int, ms: int) -> tuple[int, int]:
         asked = watched = 0
         for now in range(number * 60_000 * MS, (number + 1) * 60_000 * MS, 100 * MS):
-            flows = {A: Flow(1, ms * MS), B: Flow(1, 10 * MS), C: Flow(1, 10 * MS)}
+            flows = {
+                A: ResponseProgress(1, ms * MS),
+                B: ResponseProgress(1, 10 * MS),
+                C: ResponseProgress(1, 10 * MS),
+            }
             flows = {to: flow for to, flow in flows.items() if to not in hedging.late(now)}
             asked += A in flows
             if hedging.watches(now):

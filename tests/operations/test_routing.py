@@ -44,7 +44,7 @@ from p2pkv.errors import (
 from p2pkv.operations.backoff import BACKOFF_LAST_NS
 from p2pkv.operations.outcomes import error_of
 from p2pkv.operations.retries import Keyed
-from p2pkv.operations.routing import Location, Router, Table
+from p2pkv.operations.routing import Location, Router, RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere, Pause, Rediscover, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
@@ -219,7 +219,7 @@ def test_an_older_table_is_not_taken_and_one_of_another_cluster_is() -> None:
 def test_a_table_that_makes_no_sense_is_refused(change: Any, complaint: str) -> None:
     good = {f: getattr(table(), f) for f in wire.Table.__struct_fields__}
     with pytest.raises(ProtocolError, match=complaint):
-        Table(wire.Table(**{**good, **change}))
+        RoutingTable(wire.Table(**{**good, **change}))
 
 
 def test_a_client_tells_where_keys_lie_and_asks_nobody() -> None:

@@ -31,7 +31,7 @@ from p2pkv.errors import (
 from p2pkv.operations.calls import Operations, ScanCursor
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.testing.simcluster import LIMITS, SimCluster, Trouble
+from p2pkv.testing.simcluster import LIMITS, Mishaps, SimCluster
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ def seeds() -> Iterator[int]:
 class Caller:
     """A client of a simulated cluster, which checks each call against what really happened."""
 
-    def __init__(self, seed: int, trouble: Trouble, timeout_s: float = 3.0) -> None:
+    def __init__(self, seed: int, trouble: Mishaps, timeout_s: float = 3.0) -> None:
         self.timeout_s = timeout_s
         self.random = Random(seed)
         self.cluster = SimCluster(self.random, trouble=trouble)
@@ -242,7 +242,7 @@ class Caller:
         assert set(always) <= set(found) <= set(wanted)
 
 
-def run_schedule(seed: int, trouble: Trouble, calls: int, timeout_s: float = 3.0) -> Caller:
+def run_schedule(seed: int, trouble: Mishaps, calls: int, timeout_s: float = 3.0) -> Caller:
     print(f"seed {seed}")
     caller = Caller(seed, trouble, timeout_s)
     kinds: list[Callable[[], None]] = [
@@ -258,26 +258,26 @@ def run_schedule(seed: int, trouble: Trouble, calls: int, timeout_s: float = 3.0
 def test_what_was_promised_holds_whatever_goes_wrong() -> None:
     endings: set[type] = set()
     for seed in seeds():
-        endings |= run_schedule(seed, Trouble(**EVERYTHING), calls=20).endings
+        endings |= run_schedule(seed, Mishaps(**EVERYTHING), calls=20).endings
     if not os.environ.get("P2PKV_SEED"):
         assert endings == set(ENDS), "the schedules are too tame"
 
 
 def test_nothing_is_indeterminate_where_no_message_gets_lost() -> None:
     for seed in seeds():
-        caller = run_schedule(seed, Trouble(**RING, refused=0.1, twice=0.1), calls=10)
+        caller = run_schedule(seed, Mishaps(**RING, refused=0.1, twice=0.1), calls=10)
         assert Indeterminate not in caller.endings
 
 
 def test_all_calls_succeed_while_buckets_move_and_members_leave_in_good_order() -> None:
     for seed in seeds():
-        caller = run_schedule(seed, Trouble(ring=0.3), calls=10)
+        caller = run_schedule(seed, Mishaps(ring=0.3), calls=10)
         assert not caller.endings
 
 
 def test_losses_alone_are_invisible() -> None:
     for seed in seeds():
-        trouble = Trouble(refused=0.02, lost=0.02, answer_lost=0.02, late=0.02, twice=0.1)
+        trouble = Mishaps(refused=0.02, lost=0.02, answer_lost=0.02, late=0.02, twice=0.1)
         caller = run_schedule(seed, trouble, calls=10, timeout_s=60)
         assert not caller.endings
 
@@ -288,7 +288,7 @@ def test_a_write_that_was_given_up_undoes_no_later_one() -> None:
     given_up = 0
     for seed in seeds():
         print(f"seed {seed}")
-        caller = Caller(seed, Trouble(**EVERYTHING), timeout_s=0.3)
+        caller = Caller(seed, Mishaps(**EVERYTHING), timeout_s=0.3)
         cluster, random = caller.cluster, caller.random
         cluster.later = True
         first: list[int] = []
@@ -315,7 +315,7 @@ def test_a_write_that_was_given_up_undoes_no_later_one() -> None:
 def test_an_acknowledged_put_is_seen_by_the_next_get(if_absent: bool) -> None:
     for seed in seeds():
         print(f"seed {seed}")
-        caller = Caller(seed, Trouble(**NETWORK, ring=0.2))
+        caller = Caller(seed, Mishaps(**NETWORK, ring=0.2))
         model: dict[bytes, bytes] = {}
         for _ in range(5):
             items = {k: caller.value(k) for k in caller.some_keys() if k not in model}

@@ -16,12 +16,12 @@ from p2pkv.placement.records import LinkReport
 from p2pkv.store.objects import Carried
 from p2pkv.testing.load_sim import scenarios
 from p2pkv.testing.load_sim.scenarios import Start, busiest_over_mean, least_bytes
-from p2pkv.testing.load_sim.world import SPEED, World
+from p2pkv.testing.load_sim.world import SPEED, LoadWorld
 from p2pkv.types import Member
 
 
 def even(load=0.6, nodes=6, **layout):
-    world = World(nodes, 256, seed=1, **layout)
+    world = LoadWorld(nodes, 256, seed=1, **layout)
     world.reads = [load * SPEED * nodes / 256] * 256
     return world
 

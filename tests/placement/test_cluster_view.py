@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from nodeside import MIB, A, B, C
 
-from p2pkv.operations.routing import Table
+from p2pkv.operations.routing import RoutingTable
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol import wire
@@ -186,7 +186,7 @@ def test_the_registered_life_of_a_node_is_its_newest_one(owner: Host) -> None:
 
 def test_the_table_names_owners_with_their_addresses() -> None:
     host = Host({BucketId(0): at(9, record(A)), BucketId(3): at(9, record(B, generation=4))})
-    table = Table(host.cluster_view.table())
+    table = RoutingTable(host.cluster_view.table())
     assert [table.owner(b) for b in range(4)] == [A, None, None, B]
     assert table.generations == [0, 0, 0, 4]
     assert table.endpoints == {A: ("tcp://a@1:1",), B: ("tcp://b@1:1",)}
@@ -197,24 +197,24 @@ def test_the_table_names_owners_with_their_addresses() -> None:
 def test_the_table_names_the_backups_in_sync_and_not_the_eligible() -> None:
     lost = msgspec.structs.replace(record(B, A), eligible=(C,))
     host = Host({BucketId(0): at(9, lost), BucketId(1): at(9, record(A))})
-    table = Table(host.cluster_view.table())
+    table = RoutingTable(host.cluster_view.table())
     assert [[table.members[i] for i in some] for some in table.backups] == [[A], [], [], []]
 
 
 def test_an_owner_that_left_keeps_its_last_address_while_it_owns(owner: Host) -> None:
     owner.delta(11, {K: at(11, record(A, epoch=2))})
     owner.delta(12, nodes={A.node: None})
-    table = Table(owner.cluster_view.table())
+    table = RoutingTable(owner.cluster_view.table())
     assert (table.owner(K), table.endpoints[A]) == (A, ("tcp://a@1:1",))
     assert owner.cluster_view.address_of(A) == node(A)
     owner.delta(13, {K: at(13, record(B, epoch=3))})
-    assert A not in Table(owner.cluster_view.table()).endpoints
+    assert A not in RoutingTable(owner.cluster_view.table()).endpoints
     assert owner.cluster_view.address_of(A) is None
 
 
 def test_an_owner_whose_address_was_never_known_has_none() -> None:
     host = Host({K: at(9, record(C)), BucketId(9): at(9, record(A))})
-    table = Table(host.cluster_view.table())
+    table = RoutingTable(host.cluster_view.table())
     assert (table.owner(K), table.endpoints[C]) == (C, ())
     assert wire.decode(wire.encode(wire.Kind.TABLE, 1, 1, host.cluster_view.table()), MIB).body
 

@@ -26,7 +26,7 @@ from p2pkv.placement.records import (
     BucketChange,
     BucketRecord,
     Delta,
-    History,
+    EtcdHistory,
     Meta,
     Versioned,
     View,
@@ -57,7 +57,7 @@ def view(revision: int, **fields: object) -> View:
     return View(revision=Revision(revision), meta=META, **fields)  # type: ignore[arg-type]
 
 
-def declared(known: View, raw: int, mark: str = "m") -> History:
+def declared(known: View, raw: int, mark: str = "m") -> EtcdHistory:
     """The history that one who has seen ``known`` declares at a revision of etcd's."""
     history = following(known, mark)
     return msgspec.structs.replace(history, since=Revision(history.base + raw))
@@ -78,7 +78,7 @@ KNOWN = view(50, buckets={K: at(40, record(A, epoch=3))}, boots={A.node: BootId(
         view(60, buckets=KNOWN.buckets, boots={A.node: BootId(1)}),
         view(60, buckets=KNOWN.buckets),
         View(revision=Revision(60), buckets=KNOWN.buckets, boots=KNOWN.boots),
-        view(60, buckets=KNOWN.buckets, boots=KNOWN.boots, history=History(mark="x")),
+        view(60, buckets=KNOWN.buckets, boots=KNOWN.boots, history=EtcdHistory(mark="x")),
     ],
     ids=["revision", "record", "no record", "boot", "no boot", "no meta", "declared"],
 )
@@ -144,7 +144,7 @@ def test_a_bucket_starts_anew_above_every_memory_of_it() -> None:
     stale = at(history.since + 5, record(C, epoch=950))  # written back from an older memory
     anew = at(history.since + 9, record(A, epoch=next_epoch(stale, history), generation=2))
     assert replaces(anew, at(999, record(B, epoch=77)), history)
-    assert next_epoch(at(7, record(C, epoch=3)), History()) == 4
+    assert next_epoch(at(7, record(C, epoch=3)), EtcdHistory()) == 4
 
 
 def test_of_a_backup_only_what_is_newer_than_our_knowledge_is_taken() -> None:
@@ -153,7 +153,7 @@ def test_of_a_backup_only_what_is_newer_than_our_knowledge_is_taken() -> None:
     found = view(61, buckets={K: at(30, record(A, epoch=2)), L: truth})
     assert brought_back(known, found, 48) == {L: truth}
     assert brought_back(known, view(61, buckets={L: later}), 48) == {}
-    found.history = History(mark="another")
+    found.history = EtcdHistory(mark="another")
     assert brought_back(known, found, 48) == {}
 
 

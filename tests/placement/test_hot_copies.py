@@ -6,16 +6,16 @@ from random import Random
 import pytest
 
 from p2pkv.operations.hot_keys import choose
-from p2pkv.placement.hot_copies import COOLING, Block, HeavyHitters, HotCopies, Peers
-from p2pkv.testing.load_sim.world import SPEED, World
+from p2pkv.placement.hot_copies import COOLING, HeavyHitters, HotBlock, HotCopies, KnownPeers
+from p2pkv.testing.load_sim.world import SPEED, LoadWorld
 
 
 def test_the_sketch_is_bounded_and_finds_what_is_frequent():
     sketch, chance = HeavyHitters(32), Random(0)
-    for hot in (Block(b"first", 1), Block(b"then", 1)):
+    for hot in (HotBlock(b"first", 1), HotBlock(b"then", 1)):
         for _ in range(20):
             sketch.add(
-                [hot] * 100 + [None] * 100 + [Block(chance.randbytes(8), 1) for _ in range(300)]
+                [hot] * 100 + [None] * 100 + [HotBlock(chance.randbytes(8), 1) for _ in range(300)]
             )
             assert len(sketch) <= 32
         assert list(sketch.parts()) == [hot]
@@ -30,7 +30,7 @@ def test_readers_take_their_own_host_or_go_by_the_shares():
 
 @pytest.mark.parametrize("blocks", [1, 16, 200])
 def test_a_prompt_for_four_links_is_spread_and_its_copies_go_when_it_cools(blocks):
-    world = World(8, 64, seed=0)
+    world = LoadWorld(8, 64, seed=0)
     world.keys = {0: {b"%d" % i: 4 * SPEED / blocks for i in range(blocks)}}
     world.reads[0] = 4 * SPEED
     world.run(20)
@@ -45,10 +45,10 @@ def test_a_prompt_for_four_links_is_spread_and_its_copies_go_when_it_cools(block
 
 
 def after_a_while(loads, reads=100):
-    hot, peers = HotCopies("me", Random(0)), Peers(loads, sum(loads.values()) / 2, ["other"])
+    hot, peers = HotCopies("me", Random(0)), KnownPeers(loads, sum(loads.values()) / 2, ["other"])
     for _ in range(10):
         hot.adjust({b"k": reads}, 1000, peers)
-        hot.discover(loads["me"], reads, [Block(b"k", 10)] * 50, peers)
+        hot.discover(loads["me"], reads, [HotBlock(b"k", 10)] * 50, peers)
     return hot
 
 
@@ -60,5 +60,5 @@ def test_no_copy_is_made_that_would_not_help(me, other, reads):
 def test_a_holder_that_is_gone_is_forgotten():
     hot = after_a_while({"me": 1, "other": 0})
     assert hot.keys[b"k"].shares["other"] > 0.9
-    hot.adjust({b"k": 100}, 1000, Peers({"me": 1}, 1, []))
+    hot.adjust({b"k": 100}, 1000, KnownPeers({"me": 1}, 1, []))
     assert not hot.keys

@@ -12,7 +12,7 @@ from replicated import Cluster, member
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.placement.detours import Detours
 from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
-from p2pkv.placement.links import Links, Verdict, goes_on_without
+from p2pkv.placement.links import Links, LinkVerdict, goes_on_without
 from p2pkv.placement.records import BucketRecord, LinkReport, NodeRecord, View
 from p2pkv.types import BootId, BucketId, Epoch, NodeId
 
@@ -154,7 +154,7 @@ def test_who_is_cut_off_leaves_the_first_move_to_nodes_that_write_no_reports() -
     ears = Ears()
     ears.together, ears.with_etcd = "bc", "a"
     ears.run(2.6)
-    assert ears.of["a"].verdicts[member("b")] is Verdict.OPEN
+    assert ears.of["a"].verdicts[member("b")] is LinkVerdict.OPEN
     ears.run(0.6)
     assert ears.proposers == "a"
 

@@ -17,7 +17,7 @@ from p2pkv.placement.planner import Planner, PlannerLimits
 from p2pkv.placement.records import (
     BucketChange,
     BucketRecord,
-    History,
+    EtcdHistory,
     Meta,
     NodeRecord,
     Versioned,
@@ -304,7 +304,7 @@ def test_after_etcd_lost_its_data_the_nodes_have_time_to_write_it_back() -> None
     c, plan = Cluster(bucket_count=4), Planner(AT_ONCE)
     c.start("a")
     c.settle(plan)
-    c.view.history = History(mark="m", base=1000, since=Revision(1000))
+    c.view.history = EtcdHistory(mark="m", base=1000, since=Revision(1000))
     c.view.revision = Revision(1000)
     c.kill("a")
     c.start("a")  # its buckets could start again at once
@@ -327,7 +327,7 @@ def test_a_provisional_record_is_reset_only_when_its_unknown_successors_are_fenc
     c, plan = Cluster(bucket_count=1), Planner(AT_ONCE)
     c.start("a")
     c.settle(plan)
-    c.view.history = History(mark="m", base=1000, since=Revision(1000), provisional=True)
+    c.view.history = EtcdHistory(mark="m", base=1000, since=Revision(1000), provisional=True)
     c.view.revision = Revision(1000)
     c.put(0, epoch=Epoch(7))
     c.start("a")

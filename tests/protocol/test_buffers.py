@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from p2pkv.errors import InvalidArgument
-from p2pkv.protocol.buffers import OFF_GIL_MIN, Lending, Run, bytes_of, copy
+from p2pkv.protocol.buffers import OFF_GIL_MIN, ArenaRun, Lending, bytes_of, copy
 
 
 class Plain(ctypes.Structure):
@@ -106,7 +106,7 @@ def test_nothing_is_copied_into_memory_that_is_read_only(size: int) -> None:
 
 def test_a_lent_view_is_returned_when_its_last_user_lets_go() -> None:
     lending, returned = Lending(), []
-    run = Run(memoryview(bytearray(b"abc")), lambda: returned.append("run"))
+    run = ArenaRun(memoryview(bytearray(b"abc")), lambda: returned.append("run"))
     view = lending.lend(run)
     other = view
     assert (bytes(view), bytes(run.view), len(lending)) == (b"abc", b"", 1)

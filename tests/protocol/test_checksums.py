@@ -20,11 +20,11 @@ from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
-from p2pkv.replicas.snapshots import Cut, Failed, Incoming, Outgoing
+from p2pkv.replicas.snapshots import CutOver, Failed, Incoming, OutgoingSnapshot
 from p2pkv.replication import Copy, Copying
 from p2pkv.server.sessions import Shared
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Reason
+from p2pkv.store.objects import RemovalReason
 from p2pkv.store.store import Store
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.types import BucketId, Epoch
@@ -433,7 +433,7 @@ def test_a_check_drops_what_rotted_and_tells_where_it_lay(host: Host) -> None:
     body: wire.Checked = answered(host.ask(Kind.CHECK, wire.Check(keys)), Kind.CHECKED)
     assert list(body.statuses) == [Status.OK, Status.CORRUPT, Status.MISS, Status.CORRUPT]
     assert body.offsets == [host.find(b"small").offset, place, 0, place]
-    assert host.store.stats().counters.lost[Reason.CORRUPT] == 1
+    assert host.store.stats().counters.lost[RemovalReason.CORRUPT] == 1
     assert get(host, b"large").statuses == bytes([Status.MISS])
     host.store.validate()
 
@@ -463,7 +463,7 @@ def test_an_object_that_has_left_is_given_no_checksum(host: Host) -> None:
     host.statuses(Kind.DELETE, wire.Delete([b"k"]))
     host.store.seal_batch([msgspec.structs.replace(item, checksum=77)])
     assert not any(host.store.arena.view[item.offset - 64 : item.offset])
-    assert host.store.remove_batch([item], Reason.CORRUPT) == 0
+    assert host.store.remove_batch([item], RemovalReason.CORRUPT) == 0
 
 
 # --- a bucket that is copied
@@ -517,11 +517,11 @@ def test_an_owner_whose_value_arrives_damaged_looks_at_its_own_and_begins_again(
     stored(store, b"stays", b"def", xxh3_64_intdigest(b"def"))
     stored(store, b"rots", b"abd", xxh3_64_intdigest(b"abc"))
     copy = Copy(MOVED, B, SyncSession(Epoch(1), 1))
-    outgoing = Outgoing(store, SimpleNamespace(copying=Copying(B, copy.session)), copy, MIB)
+    outgoing = OutgoingSnapshot(store, SimpleNamespace(copying=Copying(B, copy.session)), copy, MIB)
     copying = outgoing.run(lambda: 1)
-    assert isinstance(copying.send(None), Cut)
+    assert isinstance(copying.send(None), CutOver)
     copying.send(0)
     with pytest.raises(Failed, match="1 were corrupt here"):
         copying.send([reply(wire.SnapshotAck(MOVED, 1, 0, Status.CORRUPT))])
     assert {item.key for item in store.objects(MOVED, 1)} == {b"stays"}
-    assert store.stats().counters.lost[Reason.CORRUPT] == 1
+    assert store.stats().counters.lost[RemovalReason.CORRUPT] == 1

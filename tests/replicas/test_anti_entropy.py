@@ -20,7 +20,7 @@ from p2pkv.replicas import state_machine
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.server import replica_requests
 from p2pkv.store.digests import key_hash
-from p2pkv.store.objects import Object, Reason
+from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.types import BucketId, Member
 
 KEYS = keys_in(0, 40)
@@ -133,7 +133,7 @@ def give_checksum(node: Node, key: bytes) -> None:
 
 
 def find_corrupt(node: Node, *keys: bytes) -> None:
-    node.store.remove_batch([item_of(node, key) for key in keys], Reason.CORRUPT)
+    node.store.remove_batch([item_of(node, key) for key in keys], RemovalReason.CORRUPT)
     node.replicas.settle(node.cluster.now)
 
 
@@ -479,7 +479,7 @@ def test_nobody_else_than_a_node_may_compare(cluster: Compared) -> None:
     for kind, body in [
         (Kind.COMPARE, wire.Compare(0, 1)),
         (Kind.FETCH, wire.Fetch(0, [1])),
-        (Kind.DROPPED, wire.Dropped({0: 1})),
+        (Kind.DROPPED, wire.DroppedCopies({0: 1})),
     ]:
         response = cluster[A].ask(kind, body)
         assert isinstance(response, tuple)

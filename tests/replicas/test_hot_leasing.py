@@ -22,11 +22,11 @@ from p2pkv.protocol.replica_messages import WRITE_ONCE, OpKind
 from p2pkv.protocol.wire import Status
 from p2pkv.replicas.hot_leasing import Holder, HotLeaseGranter
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.state_machine import Journal, Outcome
+from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.replication_log import Logs
-from p2pkv.store.objects import Object, Reason
+from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.testing.sim import node, plan, simulation
-from p2pkv.testing.sim.audit import Auditor, Violation
+from p2pkv.testing.sim.audit import Auditor, InvariantViolation
 from p2pkv.testing.sim.objects import VALUE_BYTES, SimObjects
 from p2pkv.testing.sim.running import make_replayable
 from p2pkv.testing.sim.world import REQUESTS
@@ -172,7 +172,9 @@ class Lending(simulation.Simulation):
                     for primary in self.primaries(key):
                         value = primary.value(KEYS[key], key)
                         if value != copy and (value or copy not in self.evicted[key]):
-                            raise Violation(f"stale: {holder.me} has {copy}, {primary.me} {value}")
+                            raise InvariantViolation(
+                                f"stale: {holder.me} has {copy}, {primary.me} {value}"
+                            )
 
     def change(self, kind=None, key=None):
         rng = self.world.rng
@@ -184,10 +186,10 @@ class Lending(simulation.Simulation):
 
     def write(self, life, kind, key):
         bucket, journal, store, now = KEYS[key], life.journal, life.store, life.now
-        outcome, evicted = Outcome(1, lambda done: done.statuses[0]), set(self.evicted[key])
+        outcome, evicted = RequestOutcome(1, lambda done: done.statuses[0]), set(self.evicted[key])
         if kind == "evict" and (item := store.find(bucket, key, now)):
             self.evicted[key].add(life.value(bucket, key))
-            store.remove_batch([item], Reason.EVICTED)
+            store.remove_batch([item], RemovalReason.EVICTED)
             kind = self.world.rng.choice(["put", "delete"])
         if kind == "delete":
             journal.delete([bucket], [key], [0], outcome, now)

@@ -10,7 +10,7 @@ from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, memb
 
 from p2pkv.protocol.replica_messages import (
     Beacon,
-    Commit,
+    CommitNotice,
     ControlMessage,
     Grant,
     NewEpoch,
@@ -248,7 +248,7 @@ def test_a_claim_that_etcd_does_not_allow_changes_nothing(pair: Cluster, epoch: 
         for sender in senders:
             claims = Beacon(1, {BUCKET: epoch, BUCKET + 1: epoch})
             offer = NewEpoch(BUCKET, epoch, 0, [])
-            commit = Commit(BUCKET, epoch, 1 << 61)
+            commit = CommitNotice(BUCKET, epoch, 1 << 61)
             gone = SteppedDown(BUCKET, epoch)
             node.replicas.take_control_message(
                 ControlMessage(sender, node.me, claims, None, [commit], [offer], [], [gone]),

@@ -14,7 +14,7 @@ from p2pkv.testing.sim.bad_links import BadLinks
 from p2pkv.testing.sim.mutants import MUTANTS, SWITCHES
 from p2pkv.testing.sim.plan import SLOW_NS
 from p2pkv.testing.sim.running import Order, new_pool, run
-from p2pkv.testing.sim.simulation import Verdict
+from p2pkv.testing.sim.simulation import ScheduleVerdict
 
 SCHEDULES = 1000
 CHUNK = 50
@@ -66,7 +66,7 @@ def switched() -> Iterator[Pool]:
         yield pool
 
 
-def passed(pool: Pool, kind: str, first: int, count: int) -> list[Verdict]:
+def passed(pool: Pool, kind: str, first: int, count: int) -> list[ScheduleVerdict]:
     verdicts = pool.map(run, [Order(seed, kind=kind) for seed in range(first, first + count)], 2)
     assert not [v for v in verdicts if v.violation]
     return verdicts

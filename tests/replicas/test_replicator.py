@@ -30,7 +30,7 @@ from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.replicator import Replicator
 from p2pkv.replication_log import LogOptions
 from p2pkv.server.data_connections import DataServer
-from p2pkv.transport.datagrams import Gossip
+from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import BootId
 
 
@@ -91,7 +91,7 @@ def test_what_is_no_message_between_replicas_is_refused(frame: bytes) -> None:
 @contextmanager
 def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     context: zmq.Context[Any] = zmq.Context()
-    sockets = Gossip(context, Limits(), b"token", {}, lambda member: None)
+    sockets = GossipSocket(context, Limits(), b"token", {}, lambda member: None)
     driver = AsyncDriver(ClientConfig(seeds=("tcp://127.0.0.1:1",)), Router(), member=A)
     copier: Any = None
     silent: Any = Silent()

@@ -23,7 +23,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import PrepareAck, SyncSession
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.senders import BATCH_TIMEOUT_NS, BATCHES_MAX, Sender
+from p2pkv.replicas.senders import BATCH_TIMEOUT_NS, BATCHES_MAX, BatchSender
 from p2pkv.store.arena import Arena
 from p2pkv.transport.stream import PREFACE, SIZES, message
 
@@ -88,7 +88,9 @@ class Primary:
         group: asyncio.TaskGroup,
     ) -> None:
         self.node, self.client, self.backup = node, client, backup
-        self.sender = Sender(B, node.host.replicas, driver, node.server, group, lambda: None, MIB)
+        self.sender = BatchSender(
+            B, node.host.replicas, driver, node.server, group, lambda: None, MIB
+        )
         self._numbers = count(1)
 
     async def put(self, key: bytes, size: int = 1) -> None:

@@ -17,7 +17,7 @@ from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replicas import snapshots
-from p2pkv.replicas.snapshots import Cut, Failed, Incoming, NotYet
+from p2pkv.replicas.snapshots import CutOver, Failed, Incoming, NotYet
 from p2pkv.replication import Copy
 from p2pkv.store.arena import Arena
 from p2pkv.store.store import Store
@@ -60,7 +60,7 @@ class Peers:
         between: Callable[[], None] = lambda: None,
         rate: int = 1 << 40,
         copy: Copy | None = None,
-    ) -> snapshots.Outgoing:
+    ) -> snapshots.OutgoingSnapshot:
         """One attempt. Raises Failed."""
         copy = copy or self.wanted()
         cluster, replicas = self.cluster, self.source.replicas
@@ -421,7 +421,7 @@ def test_a_learner_that_does_not_know_of_it_yet_may_be_asked_again_soon(
 
 def test_a_refusal_of_the_whole_request_ends_the_attempt(peers: Peers) -> None:
     copying = peers.cluster.outgoing(peers.source, peers.wanted()).run(lambda: 1)
-    assert next(copying) == Cut()
+    assert next(copying) == CutOver()
     assert isinstance(copying.send(0), Exchange)
     error = Reply(Kind.ERROR, wire.Error(wire.Fault.NOT_READY, "not yet"), ())
     with pytest.raises(Failed, match="refused: not yet"):

@@ -14,7 +14,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import SOFT_PIN
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Copy, Role
-from p2pkv.store.objects import Reason
+from p2pkv.store.objects import RemovalReason
 
 K, L, M = keys_in(0, 3)
 [ALONE] = keys_in(1, 1)
@@ -319,7 +319,7 @@ def test_the_turns_of_a_range_count_each_key_once_and_end_with_what_only_a_copy_
         a.put(key)
         cluster.replicate()
     cluster.tick()
-    a.store.remove_batch([a.store.find(0, evicted, 0)], Reason.DROPPED)
+    a.store.remove_batch([a.store.find(0, evicted, 0)], RemovalReason.DROPPED)
     if scanned:
         a.ask(Kind.SCAN, wire.Scan([0], b"", b"", 1))
     at_once = [delete_range(a, b"range", limit=4) for _ in range(3)]

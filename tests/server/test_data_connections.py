@@ -869,7 +869,7 @@ async def test_a_batch_larger_than_the_arena_evicts_its_own_beginning() -> None:
 async def test_the_last_descriptors_are_for_nodes(
     node: DataNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(descriptors, "place", lambda fd: descriptors.Place.NODES)
+    monkeypatch.setattr(descriptors, "place", lambda fd: descriptors.DescriptorUse.NODES)
     async with Greeted(node) as client, Greeted(node, node.host.open_session(b"n", b"1")) as peer:
         assert await client.closed()
         assert (await peer.ask(Kind.PING, 1, wire.Empty())).kind == Kind.PONG

@@ -20,7 +20,7 @@ from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Reason, extent_bytes
+from p2pkv.store.objects import RemovalReason, extent_bytes
 from p2pkv.transport.stream import message
 
 ROOM = ROOM_BYTES = MIB
@@ -332,7 +332,7 @@ def test_a_full_store_has_room_for_batches_like_those_before(client: Client, hos
         assert client.size >= needed, f"batch {batch}"
         keys = [b"%d-%d" % (batch, i) for i in range(values)]
         assert client.put(dict.fromkeys(keys, bytes(64 * KIB)), next=needed) == []
-    assert host.store.stats().counters.lost[Reason.EVICTED] > 50 * values
+    assert host.store.stats().counters.lost[RemovalReason.EVICTED] > 50 * values
 
 
 @pytest.mark.parametrize("size", [4 * KIB, 64 * KIB])

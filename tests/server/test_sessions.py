@@ -12,7 +12,7 @@ from p2pkv.protocol.wire import CANCELS_MAX, Kind, Status, Statuses
 from p2pkv.server.sessions import CANCELLED, FORGOTTEN, Allocation, Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import CLIENT_PIN, Object
-from p2pkv.store.pins import Pins
+from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import Store
 
 
@@ -204,7 +204,7 @@ def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed
     """Against a table of (client, key) -> time; objects come and go meanwhile."""
     random_ = random.Random(seed)
     print("seed", seed)
-    pins = Pins(store)
+    pins = KeyPins(store)
     expected: dict[tuple[bytes, bytes], tuple[Object, int]] = {}
     now = 1
     keys = [b"%d" % i for i in range(4)]

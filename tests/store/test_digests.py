@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from nodeside import MIB, A, B, C, make_store
 from replicating import Cluster, Node, keys_in, plant
 
-from p2pkv.replicas.state_machine import Outcome
+from p2pkv.replicas.state_machine import RequestOutcome
 from p2pkv.store.arena import Arena
 from p2pkv.store.digests import (
     NOTES_MAX,
     SLICE_OBJECTS,
     Difference,
+    DigestNote,
     MissingCopies,
-    Note,
     Notes,
     Slice,
     Turns,
@@ -29,7 +29,7 @@ from p2pkv.store.digests import (
     slices,
     unpack,
 )
-from p2pkv.store.objects import Reason
+from p2pkv.store.objects import RemovalReason
 from p2pkv.store.store import Store
 
 KEYS = [b"k%d" % i for i in range(6)]
@@ -88,7 +88,7 @@ def test_a_digest_is_that_of_what_is_there_after_any_sequence(
                 case "restamp" if item is not None:
                     store.restamp(item, number)
                 case "corrupt" if item is not None:
-                    store.remove_batch([item], Reason.CORRUPT)
+                    store.remove_batch([item], RemovalReason.CORRUPT)
                 case "reap":
                     store.reap(now + number)
             marks = [mark(o.key, o.stamp) for o in store.objects(1, 0) if not o.expires_at]
@@ -130,10 +130,10 @@ def primary() -> Iterator[Node]:
 
 
 def compare(node: Node, part: Slice) -> None:
-    node.journal.compare(0, part, Outcome(1, lambda done: None))
+    node.journal.compare(0, part, RequestOutcome(1, lambda done: None))
 
 
-def noted(node: Node) -> Note:
+def noted(node: Node) -> DigestNote:
     node.cluster.replicate()
     note = node.journal.notes.last(0)
     assert note is not None
@@ -181,10 +181,10 @@ def test_what_is_no_pairs_is_refused(data: bytes) -> None:
 def test_a_node_keeps_the_last_note_of_each_bucket_and_not_too_many() -> None:
     notes = Notes()
     for bucket in range(NOTES_MAX + 3):
-        notes.add(bucket, Note(bucket, 0, 0, None))
+        notes.add(bucket, DigestNote(bucket, 0, 0, None))
     assert len(notes) == NOTES_MAX
     assert notes.at(2, 2) is None
-    notes.add(5, Note(99, 0, 0, None))
+    notes.add(5, DigestNote(99, 0, 0, None))
     assert notes.at(5, 5) is None
     assert notes.at(5, 99) is notes.last(5) is not None
 
@@ -197,7 +197,7 @@ def test_a_difference_is_what_it_takes_to_make_the_copy_the_same(
     ours: dict[int, int], theirs: dict[int, int], more: set[int]
 ) -> None:
     theirs |= {h: ours[h] for h in more & ours.keys()}
-    found = difference(Note(1, len(ours), 0, ours), theirs)
+    found = difference(DigestNote(1, len(ours), 0, ours), theirs)
     mended = {h: s for h, s in theirs.items() if h not in found.extra}
     mended |= {h: ours[h] for h in (*found.missing, *found.stale)}
     assert mended == ours

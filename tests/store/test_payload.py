@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from nodeside import KIB, MIB, flat, holds_of, leaked_bytes, make_store, stored
 
-from p2pkv.protocol.buffers import Run
+from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.protocol.payloads import packed
 from p2pkv.store import payload
 from p2pkv.store.arena import Arena
@@ -32,7 +32,7 @@ def put(store: Store, values: list[bytes]) -> list[Object]:
     return [stored(store, b"%d" % i, value) for i, value in enumerate(values)]
 
 
-def whole(store: Store, items: list[Object], join_max: int = KIB) -> list[bytes | Run]:
+def whole(store: Store, items: list[Object], join_max: int = KIB) -> list[bytes | ArenaRun]:
     return payload_of(store, [Span(item, 0, item.size) for item in items], join_max)
 
 
@@ -40,7 +40,7 @@ def test_small_values_are_joined_and_large_ones_lent_in_their_order(store: Store
     values = [b"a" * 10, b"", b"b" * 1023, b"c" * 1024, b"d" * 300_000, b"e"]
     items = put(store, values)
     frames = whole(store, items)
-    assert [type(frame) for frame in frames] == [bytes, Run, Run, bytes]
+    assert [type(frame) for frame in frames] == [bytes, ArenaRun, ArenaRun, bytes]
     assert [holds_of(store, item) for item in items] == [0, 0, 0, 1, 1, 0]
     assert flat(frames) == [values[0] + values[2], *values[3:]]
 
@@ -102,7 +102,7 @@ def test_values_arrive_as_they_left(steps: list[Step], order: list[int], join_ma
     with Arena.create(1 * MIB, "layout") as arena:
         store = make_store(arena, [0])
         model: dict[bytes, bytes] = {}
-        on_the_way: list[tuple[list[bytes | Run], list[bytes]]] = []
+        on_the_way: list[tuple[list[bytes | ArenaRun], list[bytes]]] = []
         for number, (what, which, size) in enumerate(steps):
             key = b"%d" % which
             if what == "put":
@@ -124,7 +124,7 @@ def test_values_arrive_as_they_left(steps: list[Step], order: list[int], join_ma
         assert store.stats().retiring == 0
 
 
-def arrive(store: Store, frames: list[bytes | Run], expected: list[bytes]) -> None:
+def arrive(store: Store, frames: list[bytes | ArenaRun], expected: list[bytes]) -> None:
     """What was sent some steps ago is received only now: it must be what it was then."""
     store.validate()
     assert packed(flat(frames), list(map(len, expected))) == expected

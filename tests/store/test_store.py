@@ -7,12 +7,12 @@ from storeside import KIB, MIB, PAGE, S, named, value_of
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.errors import ConfigError
-from p2pkv.protocol.arena_layout import State, read_header
+from p2pkv.protocol.arena_layout import ObjectState, read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, WRITE_ONCE
 from p2pkv.protocol.wire import Status
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import DECIDED, IF_ABSENT, METADATA_BYTES, History, Reason
-from p2pkv.store.pins import PINS_SLACK, Pins
+from p2pkv.store.objects import DECIDED, IF_ABSENT, METADATA_BYTES, KeyAges, RemovalReason
+from p2pkv.store.pins import PINS_SLACK, KeyPins
 from p2pkv.store.store import TIDY_STEPS, Store
 
 OK, MISS, EXISTS, CONFLICT = Status.OK, Status.MISS, Status.EXISTS, Status.CONFLICT
@@ -144,13 +144,16 @@ class TestHolds:
         kv.put(b"k", ttl_ms=5000, flags=HARD_PIN)
         [item] = kv.find(b"k", hold=True)
         LEAVING[how](kv)
-        assert (kv.store.state_of(item), kv.stats.hard_pinned_bytes) == (State.RETIRING, 0)
+        assert (kv.store.state_of(item), kv.stats.hard_pinned_bytes) == (ObjectState.RETIRING, 0)
         again = kv.store.acquire_batch([item])
         kv.store.release_batch([item])
         kv.fill(named(range(40), "other"))
         assert kv.store.value(item) == value_of(b"k", PAGE)
         kv.store.release_batch(again)
-        assert (kv.store.state_of(item), kv.store.acquire_batch([item])) == (State.GONE, [None])
+        assert (kv.store.state_of(item), kv.store.acquire_batch([item])) == (
+            ObjectState.GONE,
+            [None],
+        )
 
     def test_an_abort_while_the_bytes_still_come_in_keeps_the_extent(self, kv):
         made = kv.allocate(b"k", hold=True)
@@ -172,13 +175,13 @@ class TestPins:
     def test_hard_pins_are_accepted_as_far_as_their_quota_goes(self, kv):
         assert kv.put(*named(range(5)), flags=HARD_PIN) == [OK] * 4 + [Status.QUOTA]
         kv.put(b"plain")
-        assert Pins(kv.store).pin(b"me", *kv.find(b"plain"), S) == Status.QUOTA
+        assert KeyPins(kv.store).pin(b"me", *kv.find(b"plain"), S) == Status.QUOTA
         assert kv.store.repin(*kv.find(b"k0"), remove=HARD_PIN) == OK
         assert kv.store.repin(*kv.find(b"plain"), add=HARD_PIN) == OK
 
     def test_an_object_is_pinned_until_the_last_pin_has_ended(self, kv):
         kv.put(b"k")
-        pins = Pins(kv.store)
+        pins = KeyPins(kv.store)
         for owner, until in [(b"a", 2 * S), (b"b", 4 * S), (b"b", 3 * S), (b"c", 9 * S)]:
             pins.pin(owner, *kv.find(b"k"), until)
         pins.unpin(b"c", b"k")
@@ -188,7 +191,7 @@ class TestPins:
         assert (len(pins), kv.stats.hard_pinned) == (0, 0)
 
     def test_pins_leave_with_their_objects(self, kv):
-        pins = Pins(kv.store)
+        pins = KeyPins(kv.store)
         for key in named(range(3 * PINS_SLACK)):
             kv.put(key, size=1)
             assert pins.pin(b"me", *kv.find(key), 9 * S) == OK
@@ -208,7 +211,7 @@ class TestExpiry:
         assert kv.delete(b"k") == kv.store.expire_batch([0], [b"k"], S, kv.now) == [MISS]
         assert kv.store.objects(0, kv.now) == []
         assert kv.put(b"k", flags=IF_ABSENT) == [OK]
-        assert kv.stats.counters.lost[Reason.EXPIRED] == 1
+        assert kv.stats.counters.lost[RemovalReason.EXPIRED] == 1
 
     def test_what_is_due_goes_in_bounded_steps(self, make):
         kv = make(MIB)
@@ -254,12 +257,12 @@ class TestBuckets:
 
     def test_losses_are_told_unless_it_is_alone(self, kv):
         kv.fill(named(range(17)))
-        kv.store.remove_batch(kv.find(b"k5"), Reason.CORRUPT)
-        kv.store.remove_batch(kv.find(b"k6"), Reason.EVICTED)
+        kv.store.remove_batch(kv.find(b"k5"), RemovalReason.CORRUPT)
+        kv.store.remove_batch(kv.find(b"k6"), RemovalReason.EVICTED)
         kv.store.set_alone(0, True)
         kv.fill(named(range(20, 40)))
         told = [(loss.key, loss.reason) for loss in kv.store.take_losses()]
-        assert told == [(b"k0", Reason.EVICTED), (b"k5", Reason.CORRUPT)]
+        assert told == [(b"k0", RemovalReason.EVICTED), (b"k5", RemovalReason.CORRUPT)]
 
     def test_the_digest_is_that_of_released_nodes_for_keys_of_all_lengths(self, make):
         kv = make(MIB)
@@ -281,17 +284,17 @@ class TestLife:
         assert (stats.holes, stats.largest_free_bytes) == (2, 64 * KIB - 576)
         assert stats.metadata_bytes == 2 * (METADATA_BYTES + 1)
         assert (counters.hits, counters.misses, counters.puts, counters.put_bytes) == (1, 2, 3, 300)
-        assert counters.lost_bytes[Reason.DELETED] == 100
+        assert counters.lost_bytes[RemovalReason.DELETED] == 100
 
     def test_it_tells_when_a_key_was_written_read_and_why_it_left(self, kv):
         assert kv.store.history(0, b"k", S) is None
         kv.put(b"k", ttl_ms=9000)
-        assert kv.store.history(0, b"k", 3 * S) == History(written_s=2)
+        assert kv.store.history(0, b"k", 3 * S) == KeyAges(written_s=2)
         kv.store.find_batch([0], [b"k"], 4 * S, use=True)
-        assert kv.store.history(0, b"k", 5 * S) == History(written_s=4, read_s=1)
+        assert kv.store.history(0, b"k", 5 * S) == KeyAges(written_s=4, read_s=1)
         kv.store.reap(10 * S)
-        assert kv.store.history(0, b"k", 12 * S) == History(11, None, 2, Reason.EXPIRED)
-        assert kv.stats.counters.ages[Reason.EXPIRED][:6] == [0, 0, 0, 0, 1, 0]
+        assert kv.store.history(0, b"k", 12 * S) == KeyAges(11, None, 2, RemovalReason.EXPIRED)
+        assert kv.stats.counters.ages[RemovalReason.EXPIRED][:6] == [0, 0, 0, 0, 1, 0]
 
     def test_a_limit_that_holds_no_object_is_refused(self):
         with Arena.create(MIB) as arena, pytest.raises(ConfigError, match="at least 1152"):

@@ -8,7 +8,7 @@ import pytest
 from storeside import MIB, PAGE, Keyed, S, named
 
 from p2pkv.protocol.replica_messages import HARD_PIN, WRITE_ONCE
-from p2pkv.store.curve import HALF_LIFE_S, PRESENT
+from p2pkv.store.miss_ratio_curve import HALF_LIFE_S, PRESENT
 from p2pkv.store.objects import DECIDED
 
 FIT = 256

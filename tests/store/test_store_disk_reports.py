@@ -10,7 +10,7 @@ from p2pkv.clock import monotonic
 from p2pkv.disk.blocks import Block
 from p2pkv.disk.folders import open_disk
 from p2pkv.operations.removals import key_hash
-from p2pkv.store.curve import PRESENT
+from p2pkv.store.miss_ratio_curve import PRESENT
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import ALL
 from p2pkv.store.tier import TierOptions

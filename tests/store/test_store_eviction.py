@@ -7,7 +7,7 @@ from storeside import KIB, MIB, PAGE, S, named
 
 from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.wire import Status
-from p2pkv.store.objects import METADATA_BYTES, Obstacle, Reason
+from p2pkv.store.objects import METADATA_BYTES, Obstacle, RemovalReason
 from p2pkv.store.store import TIDY_STEPS
 
 OK, FULL = Status.OK, Status.OUT_OF_MEMORY
@@ -16,7 +16,7 @@ TWO_PAGES = PAGE + 4 * KIB
 
 
 def evicted(kv):
-    return kv.stats.counters.lost[Reason.EVICTED]
+    return kv.stats.counters.lost[RemovalReason.EVICTED]
 
 
 class TestOrder:

@@ -283,7 +283,7 @@ def test_all_streams_are_waited_for_though_one_fails(gpu: FakeCuda) -> None:
         return mark(device, stream)
 
     gpu.mark = failing  # type: ignore[method-assign]
-    copies = cuda.Copies()
+    copies = cuda.DeviceCopies()
     for stream in (3, 9, 4):
         copies.on((0, stream))
         copies.mark()

@@ -12,8 +12,8 @@ from zmtpside import LIMITS, Listener, received, until
 
 from p2pkv.cluster_key import KeyFile
 from p2pkv.transport import guard, zmtp
-from p2pkv.transport.datagrams import Gossip
-from p2pkv.transport.guard import Guard
+from p2pkv.transport.datagrams import GossipSocket
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import use_key
 from p2pkv.types import Member
 
@@ -27,7 +27,7 @@ def context():
 
 @pytest.fixture
 async def server(context, tmp_path):
-    listener = Listener(context, Guard(KeyFile(key_file(tmp_path / "key", NEW, OLD))))
+    listener = Listener(context, AccessGuard(KeyFile(key_file(tmp_path / "key", NEW, OLD))))
     yield listener
     listener.socket.close()
     assert (listener.socket.arriving, listener.socket.guard.strangers) == (0, {})
@@ -157,7 +157,7 @@ async def test_silent_strangers_keep_nobody_out_and_do_not_stay(server, dial, mo
 async def test_tokens_are_those_of_the_accepted_keys(server):
     tokens = NEW.token, OLD.token, OTHER.token, NEW.secret.hex(), "\udc80", ""
     assert list(map(server.socket.guard.admits_token, tokens)) == [True] * 2 + [False] * 4
-    assert Guard(KeyFile()).admits_token("")
+    assert AccessGuard(KeyFile()).admits_token("")
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
@@ -165,7 +165,9 @@ async def test_gossip_sees_no_breach_while_the_key_changes(context, tmp_path, or
     files = [KeyFile(key_file(tmp_path / str(i), OLD)) for i in range(2)]
     heard, broken = [], []
     sender, receiver = both = [
-        Gossip(context, LIMITS, b"c", {b"k": heard.append}, broken.append, guard=Guard(file))
+        GossipSocket(
+            context, LIMITS, b"c", {b"k": heard.append}, broken.append, guard=AccessGuard(file)
+        )
         for file in files
     ]
     sender.add(Member("b", 1), f"tcp://127.0.0.1:{receiver.bind('127.0.0.1')}")

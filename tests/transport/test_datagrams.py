@@ -12,7 +12,7 @@ from nodeside import B, C
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, ProtocolError
 from p2pkv.transport import datagrams
-from p2pkv.transport.datagrams import Gossip
+from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member
 
 KIND = b"k"
@@ -24,7 +24,7 @@ class Party:
     def __init__(self, context: zmq.Context[Any], token: bytes = b"cluster") -> None:
         self.heard: list[bytes] = []
         self.broken: list[Member] = []
-        self.gossip = Gossip(context, Limits(), token, {KIND: self._take}, self.broken.append)
+        self.gossip = GossipSocket(context, Limits(), token, {KIND: self._take}, self.broken.append)
         self.endpoint = f"tcp://127.0.0.1:{self.gossip.bind('127.0.0.1')}"
         self.gossip.start()
 
@@ -218,7 +218,7 @@ async def test_what_was_said_before_closing_still_leaves(parties: list[Party]) -
 async def test_listening_where_it_cannot_be_is_a_configuration_error(
     context: zmq.Context[Any],
 ) -> None:
-    party = Gossip(context, Limits(), b"x", {}, lambda _: None)
+    party = GossipSocket(context, Limits(), b"x", {}, lambda _: None)
     with pytest.raises(ConfigError, match=r"cannot listen on 203\.0\.113\.1"):
         party.bind("203.0.113.1")
     party.close()

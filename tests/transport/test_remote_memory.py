@@ -23,7 +23,7 @@ from p2pkv.transport.remote_memory import (
     RemotePlace,
     RemotePut,
     RemoteValues,
-    Staging,
+    StagingSlots,
     next_room,
     rounds,
     runs,
@@ -104,7 +104,7 @@ class Arena:
         )  # fmt: skip
         return Reply(Kind.VALUES, body, ())
 
-    def read(self, values: RemoteValues, staging: Staging) -> None:
+    def read(self, values: RemoteValues, staging: StagingSlots) -> None:
         """What an adapter, or a node that was asked to, does."""
         slot = staging.slots[-1]
         for moves in values.rounds:
@@ -115,7 +115,7 @@ class Arena:
 
 @pytest.mark.parametrize("room", [1000, 64 * KiB, MiB])
 def test_values_come_back_as_objects_or_in_the_callers_buffers(room: int) -> None:
-    arena, staging = Arena(VALUES), Staging(2, room)
+    arena, staging = Arena(VALUES), StagingSlots(2, room)
     request = Request("", Kind.GET, wire.Get(list(VALUES)))
     values = RemoteValues(PLACE, request, arena.answer(), room)
     arena.read(values, staging)
@@ -132,7 +132,7 @@ def test_values_come_back_as_objects_or_in_the_callers_buffers(room: int) -> Non
 
 @pytest.mark.parametrize("damage", ["version", "key", "size", "cleared"])
 def test_a_value_whose_header_does_not_fit_is_to_be_asked_for_again(damage: str) -> None:
-    arena, staging = Arena(VALUES), Staging(1, MiB)
+    arena, staging = Arena(VALUES), StagingSlots(1, MiB)
     reply = arena.answer()
     at = arena.offsets[2] - HEADER_BYTES
     place = {"key": 8, "size": 16, "version": 24, "cleared": 0}[damage]
@@ -146,7 +146,7 @@ def test_a_value_whose_header_does_not_fit_is_to_be_asked_for_again(damage: str)
 @pytest.mark.parametrize("damaged", [False, True])
 def test_checksums_are_of_what_has_arrived(into: str, damaged: bool) -> None:
     """The header is whole: only the bytes of the value changed on their way."""
-    arena, staging = Arena(VALUES), Staging(1, 64 * KiB)
+    arena, staging = Arena(VALUES), StagingSlots(1, 64 * KiB)
     reply = arena.answer([xxh3_64_intdigest(value) for value in VALUES.values()])
     if damaged:
         arena.memory[arena.offsets[2] + 5] ^= 1
@@ -162,7 +162,7 @@ def test_checksums_are_of_what_has_arrived(into: str, damaged: bool) -> None:
 
 
 def test_a_push_names_objects_by_their_place_among_those_that_the_token_holds() -> None:
-    arena, staging = Arena(VALUES), Staging(2, MiB)
+    arena, staging = Arena(VALUES), StagingSlots(2, MiB)
     values = RemoteValues(PLACE, Request("", Kind.GET, wire.Get(list(VALUES))), arena.answer(), MiB)
     push = values.pushes(values.rounds[0], staging.slots[1])
     assert push.token == 7
@@ -183,7 +183,7 @@ def test_places_outside_of_the_arena_are_refused(offset: int) -> None:
 
 @pytest.mark.parametrize("room", [777, MiB])
 def test_a_put_is_written_where_the_node_made_room(room: int) -> None:
-    chance, staging, memory = random.Random(1), Staging(1, room), bytearray(MiB)
+    chance, staging, memory = random.Random(1), StagingSlots(1, room), bytearray(MiB)
     values = [chance.randbytes(n) for n in (5000, 0, 123_456)]
     body = wire.Put([b"a", b"b", b"c"], [len(v) for v in values], PutOptions())
     request: Any = Request("", Kind.PUT, body, [b"".join(values)[:6000], b"".join(values)[6000:]])
@@ -218,7 +218,7 @@ def test_a_put_from_a_device_goes_through_host_memory() -> None:
     request.source = OnDevice(value)
     place = RemotePlace(4 * MiB, 10**9, True)
     put = RemotePut(place, request, wire.Allocated(b"", [1], [4096]), MiB)
-    slot = Staging(1, MiB).slots[0]
+    slot = StagingSlots(1, MiB).slots[0]
     put.load(put.rounds[0], slot)
     assert slot.view(0, len(value)) == value
 

@@ -18,7 +18,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import OFF_GIL_MIN, copy
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.transport.zeromq import ClientSession, Link, Waiter, new_client_id, send_frames
+from p2pkv.transport.zeromq import ClientSession, Waiter, ZmqLink, new_client_id, send_frames
 
 
 @pytest.fixture
@@ -66,16 +66,16 @@ async def test_a_poke_that_is_pending_when_a_waiter_closes_does_nothing(
 # -- the connecting side
 
 
-def link_to(context: zmq.Context[Any], endpoint: str) -> Link:
+def link_to(context: zmq.Context[Any], endpoint: str) -> ZmqLink:
     session = ClientSession(new_client_id(b"c"))
-    return Link(context, endpoint, session, wire.Hello("x"), LIMITS)
+    return ZmqLink(context, endpoint, session, wire.Hello("x"), LIMITS)
 
 
 def ping() -> Request:
     return Request("", Kind.PING, wire.Empty())
 
 
-def replies(link: Link) -> list[Any]:
+def replies(link: ZmqLink) -> list[Any]:
     got = link.receive()
     end = time.monotonic() + 10
     while not got and time.monotonic() < end:
@@ -84,7 +84,7 @@ def replies(link: Link) -> list[Any]:
     return got
 
 
-def loss(link: Link) -> str:
+def loss(link: ZmqLink) -> str:
     end = time.monotonic() + 10
     while (reason := link.lost()) is None:
         assert time.monotonic() < end, "the loss was not noticed"
@@ -118,7 +118,9 @@ def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
 def test_links_of_one_session_never_use_a_number_twice(context: zmq.Context[Any]) -> None:
     with RawPeer() as peer:
         session = ClientSession(new_client_id(b"c"))
-        links = [Link(context, peer.endpoint, session, wire.Hello("x"), LIMITS) for _ in range(2)]
+        links = [
+            ZmqLink(context, peer.endpoint, session, wire.Hello("x"), LIMITS) for _ in range(2)
+        ]
         requests = [ping() for _ in range(4)]
         for i, request in enumerate(requests):
             links[i % 2].send(request)

@@ -25,7 +25,7 @@ from zmtpside import HEAD, LIMITS, Listener, received, until
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError
 from p2pkv.host import descriptors
-from p2pkv.protocol.buffers import Run
+from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.transport import accepting, zeromq, zmtp
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.transport.zmtp import (
@@ -33,8 +33,8 @@ from p2pkv.transport.zmtp import (
     GREETING,
     LONG,
     MORE,
-    Role,
     ServerSocket,
+    SocketRole,
     command,
     frame,
     ready,
@@ -119,7 +119,7 @@ async def test_an_answer_to_a_peer_that_is_gone_is_dropped_with_its_tokens(
 ) -> None:
     done: list[int] = []
     view = memoryview(bytearray(MIB))
-    assert not listener.socket.send(b"nobody", HEAD, [Run(view, lambda: done.append(1))])
+    assert not listener.socket.send(b"nobody", HEAD, [ArenaRun(view, lambda: done.append(1))])
     del view
     await until(lambda: gc.collect() is not None and done, "the token")
     assert (done, listener.socket.dropped) == ([1], 1)
@@ -132,8 +132,8 @@ async def test_large_frames_are_not_copied_and_are_given_back_when_they_have_lef
     source = bytearray(b"a" * MIB + b"b" * MIB)
     done: list[str] = []
     runs = [
-        Run(memoryview(source)[:MIB], lambda: done.append("a")),
-        Run(memoryview(source)[MIB:], lambda: done.append("b")),
+        ArenaRun(memoryview(source)[:MIB], lambda: done.append("a")),
+        ArenaRun(memoryview(source)[MIB:], lambda: done.append("b")),
     ]
     assert listener.socket.send(b"peer", HEAD, [runs[0], b"between", runs[1]])
     assert await received(dealer) == [HEAD, b"a" * MIB, b"between", b"b" * MIB]
@@ -151,7 +151,9 @@ async def test_a_frame_that_cannot_leave_holds_its_memory_until_the_peer_is_gone
     source = bytearray(MIB)
     done: list[int] = []
     sent = 0
-    while listener.socket.send(b"slow", HEAD, [Run(memoryview(source), lambda: done.append(1))]):
+    while listener.socket.send(
+        b"slow", HEAD, [ArenaRun(memoryview(source), lambda: done.append(1))]
+    ):
         sent += 1
         assert sent < 1000
     # The refused one came back at once; what is queued is held.
@@ -449,7 +451,10 @@ async def test_what_waits_for_a_peer_that_comes_again_is_given_back_once(
     done: list[int] = []
     large = memoryview(bytes(16 * MIB))
     for i in range(4):
-        runs = [Run(large, partial(done.append, i)), Run(large[:10], partial(done.append, i + 10))]
+        runs = [
+            ArenaRun(large, partial(done.append, i)),
+            ArenaRun(large[:10], partial(done.append, i + 10)),
+        ]
         assert listener.socket.send(b"raw", HEAD, runs)
     await until(lambda: raw.look(), "the first bytes")
     again = Raw(listener.port)
@@ -472,7 +477,7 @@ async def test_an_error_of_the_receiver_is_logged_and_ends_no_connection(
         if heard == [b"0"]:
             raise OSError("broken")
 
-    server = ServerSocket(LIMITS, Role.PULL)
+    server = ServerSocket(LIMITS, SocketRole.PULL)
     port = server.bind("127.0.0.1")
     server.start(take)
     push: zmq.Socket[bytes] = context.socket(zmq.PUSH)
@@ -623,7 +628,7 @@ def test_a_reset_right_behind_a_message_is_noticed_on_uvloop(monkeypatch: Any) -
 
     async def run() -> None:
         heard: list[object] = []
-        with closing(ServerSocket(LIMITS, Role.PULL)) as server:
+        with closing(ServerSocket(LIMITS, SocketRole.PULL)) as server:
             port = server.bind("127.0.0.1")
             server.start(lambda _, frames: heard.append(frames))
             with create_connection(("127.0.0.1", port)) as sock:  # closed unread: a reset

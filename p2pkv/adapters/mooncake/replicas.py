@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pkv.adapters.mooncake.codes import ErrorCode
-from p2pkv.adapters.mooncake.tensors import TensorCalls
+from p2pkv.adapters.mooncake.tensors import MooncakeTensorCalls
 from p2pkv.adapters.mooncake.types import (
     BufferDescriptor,
     MemoryDescriptor,
@@ -17,7 +17,7 @@ Uuid = tuple[int, int]
 NO_TASK: Uuid = (0, 0)
 
 
-class ReplicaCalls(TensorCalls):
+class ReplicaCalls(MooncakeTensorCalls):
     """The cluster decides where copies are: tasks to copy or to move one are refused."""
 
     def get_replica_desc(self, key: str) -> list[ReplicaDescriptor]:

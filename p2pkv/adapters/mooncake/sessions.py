@@ -17,7 +17,7 @@ STAGED_BYTES_MAX = 1 << 30
 """Values that are being written, of all sessions of a store."""
 
 
-class Staged(NamedTuple):
+class PendingValue(NamedTuple):
     """A value that is being written."""
 
     value: memoryview
@@ -33,7 +33,7 @@ class SessionCalls(PointerCalls):
 
     def __init__(self) -> None:
         super().__init__()
-        self._staged: dict[str, Staged] = {}
+        self._staged: dict[str, PendingValue] = {}
         self._staged_bytes = 0
         self._reading: set[str] = set()
         self._sessions_lock = threading.Lock()
@@ -64,7 +64,7 @@ class SessionCalls(PointerCalls):
                 return Conflict(f"key {key!r}: is being written already")
             if self._staged_bytes + size > STAGED_BYTES_MAX:
                 return OutOfMemory(f"{size} bytes more than may be written at one time")
-            self._staged[key] = Staged(memoryview(bytearray(size)), options)
+            self._staged[key] = PendingValue(memoryview(bytearray(size)), options)
             self._staged_bytes += size
         return True
 
@@ -132,7 +132,7 @@ class SessionCalls(PointerCalls):
             0 if self._unstage(key) is not None else int(ErrorCode.OBJECT_NOT_FOUND) for key in keys
         ]
 
-    def _unstage(self, key: str) -> Staged | None:
+    def _unstage(self, key: str) -> PendingValue | None:
         with self._sessions_lock:
             staged = self._staged.pop(key, None)
             self._staged_bytes -= len(staged.value) if staged is not None else 0
@@ -213,7 +213,7 @@ def _fill(pieces: list[tuple[memoryview, memoryview]]) -> int:
     return sum(len(target) for target, _ in pieces)
 
 
-def _alike(values: Sequence[Staged | None]) -> Iterator[list[int]]:
+def _alike(values: Sequence[PendingValue | None]) -> Iterator[list[int]]:
     """Indices of the values that are stored with the same options."""
     groups: dict[tuple[Any, ...], list[int]] = {}
     for i, staged in enumerate(values):

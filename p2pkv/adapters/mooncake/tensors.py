@@ -15,7 +15,7 @@ from p2pkv.tensors import arrays
 from p2pkv.tensors.header import decode
 
 
-class TensorCalls(SessionCalls):
+class MooncakeTensorCalls(SessionCalls):
     """Tensors are of torch where it is installed, else of numpy. ``None`` is a miss or a failure.
 
     They are stored with dtype, shape and strides, in the format of p2pkv (``Client.put_tensor``).

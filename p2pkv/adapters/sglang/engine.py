@@ -24,14 +24,14 @@ from p2pkv.adapters.weights import Weights, unique
 log = logs.logger("p2pkv.adapters.sglang")
 
 
-class State(NamedTuple):
+class EngineState(NamedTuple):
     content: Content | None
     """None if pages are named by the model's name."""
     loads: bool
     saves: bool
 
 
-OUTSIDE_AN_ENGINE = State(None, loads=True, saves=True)
+OUTSIDE_AN_ENGINE = EngineState(None, loads=True, saves=True)
 
 
 class Engine:
@@ -46,7 +46,7 @@ class Engine:
         self.settings: Mapping[str, str] = {}
         self._content = self._first_content = Content("unknown", unique(), "")
         self._weights: list[Weights] = []
-        self._listeners: dict[Callable[[State], None], bool] = {}
+        self._listeners: dict[Callable[[EngineState], None], bool] = {}
         """Each backend's callback, and whether it has asked for the legacy naming."""
         self._request_keys = RequestKeys()
         self._completes_keys = False
@@ -129,14 +129,14 @@ class Engine:
 
     # -- for the backends
 
-    def attach(self, listener: Callable[[State], None], *, legacy: bool) -> None:
+    def attach(self, listener: Callable[[EngineState], None], *, legacy: bool) -> None:
         """Tells the listener the state, now and whenever it changes."""
         self._listeners[listener] = legacy
         if self._holds_unseen_pages and not legacy:
             self._note_old_pages()
         self._publish()
 
-    def detach(self, listener: Callable[[State], None]) -> None:
+    def detach(self, listener: Callable[[EngineState], None]) -> None:
         self._listeners.pop(listener, None)
 
     def note_load(self) -> None:
@@ -153,7 +153,7 @@ class Engine:
             by_name = legacy and self._content == self._first_content
             self._completes_keys |= not by_name
             content = None if by_name else self._content
-            listener(State(content, loads, saves=loads and not self._holds_old_pages))
+            listener(EngineState(content, loads, saves=loads and not self._holds_old_pages))
 
     # -- for the scheduler
 
@@ -196,7 +196,7 @@ class Engine:
                 self._note_old_pages()
             self._publish()
 
-    def admits(self, request: internals.Request) -> None:
+    def admits(self, request: internals.SGLangRequest) -> None:
         if self._completes_keys:  # Also when it is off, since all ranks must have the same keys.
             with self._guarded():
                 self._request_keys.complete(request)

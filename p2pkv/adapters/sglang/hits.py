@@ -10,7 +10,7 @@ TRAILING_PAGES = "trailing_pages"
 BLOCK_GROUPS = "block_groups"
 
 
-class Wanted(NamedTuple):
+class WantedPool(NamedTuple):
     """A pool beside the one of keys and values, and which of its pages a prefix needs.
 
     ``all_pages``: every one. ``trailing_pages``: the last ``trailing`` ones. ``block_groups``: the
@@ -39,7 +39,9 @@ class Hits(NamedTuple):
 NOTHING = Hits(0, 0, {}, ())
 
 
-def fold(kv: Sequence[bool], there: Mapping[str, Sequence[bool]], wanted: Sequence[Wanted]) -> Hits:
+def fold(
+    kv: Sequence[bool], there: Mapping[str, Sequence[bool]], wanted: Sequence[WantedPool]
+) -> Hits:
     """From whether each page is there, by pool; a pool that is not known has none."""
     pages = leading(kv)
     lengths = set(range(1, pages + 1))
@@ -54,7 +56,7 @@ def fold(kv: Sequence[bool], there: Mapping[str, Sequence[bool]], wanted: Sequen
     return Hits(max(lengths, default=0), pages, pools, sorted(lengths))
 
 
-def served(there: Sequence[bool], pool: Wanted) -> set[int] | None:
+def served(there: Sequence[bool], pool: WantedPool) -> set[int] | None:
     """The lengths of prefixes that a pool can serve; None: it does not matter."""
     if pool.policy == ALL_PAGES:
         return set(range(1, leading(there) + 1))
@@ -81,4 +83,4 @@ def leading(there: Sequence[bool]) -> int:
     return next((i for i, is_there in enumerate(there) if not is_there), len(there))
 
 
-__all__ = ["NOTHING", "Hits", "Wanted", "fold", "leading", "served", "whole"]
+__all__ = ["NOTHING", "Hits", "WantedPool", "fold", "leading", "served", "whole"]

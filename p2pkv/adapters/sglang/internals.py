@@ -65,10 +65,10 @@ def unsupported_option(config: Any) -> str:
     return ""
 
 
-def wanted(transfer: Any) -> hits.Wanted:
+def wanted(transfer: Any) -> hits.WantedPool:
     """Returns which pages of its pool a PoolTransfer needs. Blocks have come with 1.0."""
     policy, block = str(transfer.hit_policy.value), getattr(transfer, "block_pages", 1)
-    return hits.Wanted(str(transfer.name), policy, len(transfer.keys or ()), block)
+    return hits.WantedPool(str(transfer.name), policy, len(transfer.keys or ()), block)
 
 
 def every_rank_saves_drafts(storage_base: type) -> bool:
@@ -132,13 +132,13 @@ class Model(NamedTuple):
         return checkpoints.read(self.folder(), formats=formats, unchanged_since_ns=began_ns)
 
 
-class Observer(Protocol):
+class SchedulerObserver(Protocol):
     """What is told of the scheduler's work, on its thread. No method may raise."""
 
     def update_begins(self, writes: bool) -> None: ...
     def update_ends(self) -> None: ...
     def flushed(self) -> None: ...
-    def admits(self, request: Request) -> None: ...
+    def admits(self, request: SGLangRequest) -> None: ...
 
 
 class Scheduler:
@@ -182,7 +182,7 @@ class Scheduler:
         if encoded is not None:
             encoded.clear()
 
-    def observe(self, observer: Observer, failed: Callable[[Exception], None]) -> None:
+    def observe(self, observer: SchedulerObserver, failed: Callable[[Exception], None]) -> None:
         """Tells the observer of all that follows, or calls ``failed``."""
 
         def wrap_all() -> None:
@@ -196,7 +196,7 @@ class Scheduler:
         else:  # The radix cache and the dispatcher are made after the backend.
             _follow(self._scheduler, "init_request_dispatcher", wrap_all)
 
-    def _wrap_all(self, observer: Observer) -> None:
+    def _wrap_all(self, observer: SchedulerObserver) -> None:
         scheduler = self._scheduler
         dispatch = scheduler._request_dispatcher
 
@@ -213,7 +213,7 @@ class Scheduler:
         def admit(request: Any) -> None:
             if not hasattr(request, "p2pkv_admitted"):  # A retracted request is queued again.
                 request.p2pkv_admitted = True
-                observer.admits(Request(request, scheduler))
+                observer.admits(SGLangRequest(request, scheduler))
 
         scheduler._request_dispatcher = dispatch_and_tell
         _follow(scheduler.tree_cache, "reset", observer.flushed)
@@ -264,7 +264,7 @@ def _precede(owner: Any, name: str, before: Callable[[Any], None]) -> None:
 # -- requests
 
 
-class Request:
+class SGLangRequest:
     """A request that has not met the radix cache yet.
 
     Its page hashes begin with its ``extra_key`` and its ``cache_salt``, and go on with its tokens.

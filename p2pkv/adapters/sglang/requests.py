@@ -25,7 +25,7 @@ class RequestKeys:
         self._loras: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         """The digest of each loaded LoRA. One that is loaded anew is another object."""
 
-    def complete(self, request: internals.Request) -> None:
+    def complete(self, request: internals.SGLangRequest) -> None:
         key = request.key.replace(MARK, f"{MARK}escaped:")
         if request.lora_id:
             key = f"{MARK}lora:{self._digest(request.lora())}".join(key.rsplit(request.lora_id, 1))

@@ -19,7 +19,7 @@ from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.sglang import hits, internals
 from p2pkv.adapters.sglang.counters import SGLangCounters
-from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, State
+from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, EngineState
 from p2pkv.adapters.sglang.identity import KV, Naming, model_name, names, never_loaded, page_keys
 from p2pkv.adapters.sglang.options import read
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, pages_of
@@ -38,7 +38,7 @@ DECLINED = True
 for a saved page to be gone."""
 
 
-class Pool(NamedTuple):
+class HostPool(NamedTuple):
     """A host pool: its pages, and the keys under which they are stored."""
 
     pages: Pages
@@ -48,12 +48,12 @@ class Pool(NamedTuple):
         return names(self.keys, pages, before)
 
 
-class View(NamedTuple):
+class PoolView(NamedTuple):
     """The pools with the keys of one state of the engine. A call keeps to the view that it began
     with, since the scheduler may change the weights at any time."""
 
-    pools: Mapping[str, Pool]
-    state: State
+    pools: Mapping[str, HostPool]
+    state: EngineState
 
 
 class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
@@ -75,7 +75,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if option := internals.unsupported_option(storage_config):
             raise ConfigError(f"SGLang's {option} cannot be used with p2pkv")
         name = model_name(storage_config, self._naming)  # before there is anything to be closed
-        self._view = View({}, OUTSIDE_AN_ENGINE)
+        self._view = PoolView({}, OUTSIDE_AN_ENGINE)
         self._memory: set[tuple[int, int]] = set()
         self._counts_only = False
         """Whether SGLang's own pool has no memory: the others have all that is stored."""
@@ -115,7 +115,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         pages = pages_of(name, pool, self._direct or name != KV, pieces)
         pools, state = self._view
         keys = self._keys(pages, state)
-        self._view = View({**pools, name: Pool(pages, keys)}, state)
+        self._view = PoolView({**pools, name: HostPool(pages, keys)}, state)
         log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
         why = never_loaded(self._config, pages.facts)
         if why and not internals.every_rank_saves_drafts(HiCacheStorage):
@@ -124,7 +124,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             settings = self._engine.settings if self._engine and state.content else None
             self._announce(partial(self._cache.announce, settings=settings))
 
-    def _keys(self, pages: Pages, state: State) -> Sequence[BlockKeys]:
+    def _keys(self, pages: Pages, state: EngineState) -> Sequence[BlockKeys]:
         return page_keys(self._config, pages.facts, self._naming, pages.pieces, state.content)
 
     def _announce(self, announce: Callable[[Fingerprint], None]) -> None:
@@ -133,12 +133,14 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             announce(keys.fingerprint)
         self._cache.usage.count_as(keys.fingerprint, tokens=self._config.tp_rank == 0)
 
-    def _follow(self, state: State) -> None:
+    def _follow(self, state: EngineState) -> None:
         pools, before = self._view
         if state.content != before.content:
-            pools = {n: Pool(pages, self._keys(pages, state)) for n, (pages, _) in pools.items()}
+            pools = {
+                n: HostPool(pages, self._keys(pages, state)) for n, (pages, _) in pools.items()
+            }
         if state != before:
-            self._view = View(pools, state)
+            self._view = PoolView(pools, state)
         if state.content != before.content and KV in pools:
             self._announce(self._cache.announce_update)
 
@@ -276,7 +278,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             count(sum(map(sum, results)), sum(map(size_of, compress(targets, whole))))
         return results
 
-    def _get(self, view: View, keys: Sequence[bytes], targets: Sequence[Any]) -> list[bool]:
+    def _get(self, view: PoolView, keys: Sequence[bytes], targets: Sequence[Any]) -> list[bool]:
         """Returns for each value whether it has come whole, and is of the present weights."""
         if not keys or not view.state.loads:
             return [False] * len(keys)
@@ -315,7 +317,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return [not isinstance(outcome, P2PKVError) for outcome in outcomes]
 
     def _by_page(
-        self, pools: Sequence[Pool | None], jobs: Sequence[Any], values: Sequence[bool]
+        self, pools: Sequence[HostPool | None], jobs: Sequence[Any], values: Sequence[bool]
     ) -> list[list[bool]]:
         """For each job whether each page has all its values."""
         results, begin = [], 0

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from p2pkv.adapters.vllm import versions
-from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.errors import ConfigError
 
 KINDS = {
-    "FullAttention": Kind.FULL,
-    "SlidingWindow": Kind.LOCAL,
-    "SlidingWindowMLA": Kind.LOCAL,
-    "ChunkedLocalAttention": Kind.LOCAL,
-    "Mamba": Kind.RECURRENT,
+    "FullAttention": LayerKind.FULL,
+    "SlidingWindow": LayerKind.LOCAL,
+    "SlidingWindowMLA": LayerKind.LOCAL,
+    "ChunkedLocalAttention": LayerKind.LOCAL,
+    "Mamba": LayerKind.RECURRENT,
 }
 """The kinds of layers whose blocks the connector understands, by vLLM's names."""
 WITHOUT = "start vLLM without the connector (docs/engines.md lists the models that it serves)"

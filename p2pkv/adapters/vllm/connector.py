@@ -29,13 +29,13 @@ from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import fingerprints, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, is_plain, layer_groups
-from p2pkv.adapters.vllm.core import Core
+from p2pkv.adapters.vllm.core import EngineCoreAccess
 from p2pkv.adapters.vllm.events import Events
-from p2pkv.adapters.vllm.identity import Identity
+from p2pkv.adapters.vllm.identity import EngineIdentity
 from p2pkv.adapters.vllm.lookups import Lookups
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
-from p2pkv.adapters.vllm.pins import Pins
+from p2pkv.adapters.vllm.pins import BlockPins
 from p2pkv.adapters.vllm.plans import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.scheduling import Scheduling
 from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
@@ -52,7 +52,7 @@ SETTLE_TIMEOUT_S = 30.0
 """Every transfer has a shorter deadline of its own."""
 
 
-class Plan(KVConnectorMetadata):
+class PlanMetadata(KVConnectorMetadata):
     """A step's plan on its way to the workers."""
 
     def __init__(self, step: StepPlan) -> None:
@@ -81,8 +81,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._failed_blocks: set[int] = set()
         self._scheduling: Scheduling | None = None
         self._facts: WorkerFacts | None = None
-        self._core = Core.of_caller() if role == KVConnectorRole.SCHEDULER else None
-        self._identity: Identity | None = None
+        self._core = EngineCoreAccess.of_caller() if role == KVConnectorRole.SCHEDULER else None
+        self._identity: EngineIdentity | None = None
         self._just_updated = False
         """The weights have changed, and no request has been computed with the new ones yet."""
         self._pausing = False
@@ -108,7 +108,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         facts = core.ask_workers(_facts_of)
         by_name = fingerprints.of_connector(config, layers, facts, DEFAULT_NONE_HASH_SEED, options)
         shape = fingerprints.across_ranks(by_name, facts)
-        identity = Identity(core, self._cache, options, by_name, hash_tokens, shape=shape)
+        identity = EngineIdentity(core, self._cache, options, by_name, hash_tokens, shape=shape)
         self._identity = identity
         shards = [set[int]().union(*of) for of in zip(*(f.shards for f in facts), strict=True)]
         pool, transfer = kv_cache_manager.block_pool, config.kv_transfer_config
@@ -125,7 +125,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             layers,
             lambda fingerprint: SequenceKeys(fingerprint, layers, shards, options.blocks_per_group),
             identity.fingerprint,
-            Pins(pool, len(facts), options.saving_share_max),
+            BlockPins(pool, len(facts), options.saving_share_max),
             identity.names,
             writes=transfer.is_kv_producer,
             hands_over=transfer.is_kv_producer and not transfer.is_kv_consumer,
@@ -165,9 +165,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduling is not None:
             self._scheduling.allocated(request, blocks.get_block_ids(), num_external_tokens)
 
-    def build_connector_meta(self, scheduler_output: Any) -> Plan:
+    def build_connector_meta(self, scheduler_output: Any) -> PlanMetadata:
         if self._scheduling is None:
-            return Plan(StepPlan(None, [], []))
+            return PlanMetadata(StepPlan(None, [], []))
         scheduled = scheduler_output.num_scheduled_tokens
         if scheduled:
             self._follow_weights()
@@ -177,7 +177,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduling.time_prefills(scheduled, clock.monotonic())
         state = scheduler_output.kv_connector_block_state
         states = state.boundary_state_offloads
-        return Plan(self._scheduling.plan(scheduled, state.get_block_ids, states))
+        return PlanMetadata(self._scheduling.plan(scheduled, state.get_block_ids, states))
 
     def update_connector_output(self, connector_output: Any) -> None:
         if self._scheduling is None:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Core:
+class EngineCoreAccess:
     """All calls come from the thread that runs the scheduler."""
 
     def __init__(self, core: Any) -> None:
@@ -25,7 +25,7 @@ class Core:
         self.config = core.vllm_config
 
     @classmethod
-    def of_caller(cls) -> Core | None:
+    def of_caller(cls) -> EngineCoreAccess | None:
         """Returns the core that is constructing the caller, or None if there is none."""
         frame: FrameType | None = sys._getframe()
         while frame is not None:

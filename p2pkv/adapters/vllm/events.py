@@ -13,7 +13,7 @@ from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStor
 from vllm.v1.core import kv_cache_utils as hashing
 
 from p2pkv.adapters.vllm import versions
-from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroups
+from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.scheduling import Stored
 from p2pkv.adapters.watching import Watcher
 from p2pkv.errors import ConfigError
@@ -28,7 +28,7 @@ class Events:
 
     def __init__(self, watcher: Watcher, pool: Any, layers: LayerGroups, medium: str) -> None:
         first = layers.groups[0]
-        if first.kind is not Kind.FULL or layers.block_tokens != layers.hash_tokens:
+        if first.kind is not LayerKind.FULL or layers.block_tokens != layers.hash_tokens:
             raise ConfigError(
                 f"events_medium = {medium!r}: events need layers of full attention and one size "
                 f"for all blocks and hashes, but the model has {layers.describe()}; leave it out",

@@ -18,7 +18,7 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.settings import digest_of, flatten
 from p2pkv.adapters.vllm import fingerprints, inspection
 from p2pkv.adapters.vllm.block_names import BlockNames, ByContent
-from p2pkv.adapters.vllm.core import Core
+from p2pkv.adapters.vllm.core import EngineCoreAccess
 from p2pkv.adapters.vllm.harmless import HARMLESS
 from p2pkv.adapters.vllm.loras import Loras
 from p2pkv.adapters.vllm.options import Options
@@ -47,7 +47,7 @@ class Doubt(enum.IntEnum):
     """A user has had the workers run something. All parameters are read."""
 
 
-class Identity:
+class EngineIdentity:
     """All calls come from the core's thread. Raises ConfigError if the options demand another
     fingerprint.
 
@@ -58,7 +58,7 @@ class Identity:
 
     def __init__(
         self,
-        core: Core,
+        core: EngineCoreAccess,
         cache: Cache,
         options: Options,
         by_name: Fingerprint,

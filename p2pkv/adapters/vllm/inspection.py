@@ -30,7 +30,7 @@ WEIGHTS_ATTRIBUTE = "_p2pkv_weights"
 """The model holds its ``Weights`` under this name, so both end together."""
 
 
-class Report(NamedTuple):
+class WorkerReport(NamedTuple):
     """What one worker has loaded."""
 
     weights: str
@@ -39,15 +39,15 @@ class Report(NamedTuple):
     """Why no block of this model may serve another request; empty if blocks may."""
 
 
-def report(worker: Any, started_ns: int | None) -> Report:
+def report(worker: Any, started_ns: int | None) -> WorkerReport:
     """``started_ns``: the time of day at which the engine began to start, if it is known."""
     try:
         config = worker.vllm_config
         digest = _weights(worker, lambda: _checkpoint_or_none(worker, started_ns)).digest()
-        return Report(digest, _settings(config), _not_reusable(config))
+        return WorkerReport(digest, _settings(config), _not_reusable(config))
     except Exception as error:
         log.exception("the model cannot be inspected")
-        return Report(unique(), {}, f"the model cannot be inspected ({error!r})")
+        return WorkerReport(unique(), {}, f"the model cannot be inspected ({error!r})")
 
 
 def weights_digest(worker: Any, thorough: bool) -> str:

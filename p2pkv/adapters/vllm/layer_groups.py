@@ -17,7 +17,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 
-class Kind(enum.Enum):
+class LayerKind(enum.Enum):
     FULL = "full attention"
     LOCAL = "a sliding window, or chunked attention"
     RECURRENT = "a recurrent state"
@@ -28,7 +28,7 @@ class LayerGroup(NamedTuple):
 
     number: int
     """Its place among the block tables of a request."""
-    kind: Kind
+    kind: LayerKind
     block_tokens: int
     skipped: Callable[[int], int] = lambda tokens: 0
     """Gives how many of so many computed tokens, from the first on, the next one does not read."""
@@ -54,14 +54,14 @@ class LayerGroups:
     def __init__(
         self, groups: Sequence[LayerGroup], hash_tokens: int, hit_tokens: int | None = None
     ) -> None:
-        self.groups = sorted(groups, key=lambda group: group.kind is not Kind.FULL)
+        self.groups = sorted(groups, key=lambda group: group.kind is not LayerKind.FULL)
         """Those of full attention come first."""
         self.hash_tokens = hash_tokens
         self.block_tokens = math.lcm(*(group.block_tokens for group in groups))
         """A *block of the sequence* has so many tokens: whole blocks of every group."""
         self.hit_tokens = hit_tokens or self.block_tokens
-        self.recurrent = any(group.kind is Kind.RECURRENT for group in groups)
-        self.plain = len(groups) == 1 and groups[0].kind is Kind.FULL
+        self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)
+        self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL
         """True if a prefix of a hit is a hit too, and vLLM can keep the start of a failed load."""
 
     def describe(self) -> str:
@@ -87,7 +87,7 @@ class LayerGroups:
 
     def useful(self, group: LayerGroup, start: int, end: int) -> Iterator[Needed]:
         """Yields the blocks between two ends of blocks of the sequence that some hit can need."""
-        step = end - start if group.kind is Kind.FULL else self.block_tokens
+        step = end - start if group.kind is LayerKind.FULL else self.block_tokens
         for low in range(start, end, step or 1):
             yield from self.needed(group, low, low + step)
 
@@ -97,13 +97,13 @@ class LayerGroups:
         ends = [
             _leading(self._of_whole_blocks(group, names)) * group.block_tokens
             for group, names in zip(self.groups, there, strict=True)
-            if group.kind is Kind.FULL
+            if group.kind is LayerKind.FULL
         ]
         return min(ends, default=0) // self.block_tokens * self.block_tokens
 
     def longest_hit(self, there: Presence, limit: int) -> int:
         """Returns the most tokens, up to ``limit``, from which all groups can continue."""
-        if self.groups[0].kind is Kind.FULL:
+        if self.groups[0].kind is LayerKind.FULL:
             limit = min(limit, self.full_prefix(there) + self.block_tokens - 1)
         rows = [
             (group, names, [0, *accumulate(self._of_whole_blocks(group, names))])

@@ -20,7 +20,7 @@ from p2pkv.errors import ConfigError
 DEVICES = ("cpu", "cuda")
 
 
-class Staging(Protocol):
+class StagingBuffer(Protocol):
     """Host memory with room for some blocks, of whichever group of layers."""
 
     view: memoryview
@@ -37,7 +37,7 @@ class Pages(Protocol):
     def now(self) -> Any:
         """A point in time of the device: what was started before is done by then."""
 
-    def staging(self, rows: int) -> Staging: ...
+    def staging(self, rows: int) -> StagingBuffer: ...
 
     def gather(self, blocks: Sequence[int], into: Any, after: Any) -> None:
         """Copy blocks into the first rows of a buffer; ``after``: a point in time."""

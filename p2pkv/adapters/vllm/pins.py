@@ -17,7 +17,7 @@ class BlockPool(Protocol):
     def free_blocks(self, ordered_blocks: Any) -> None: ...
 
 
-class Pins:
+class BlockPins:
     """By job, until all ``workers`` are done with it. At most ``share_max`` of the pool is held:
     a store that is slow must not take the engine's memory."""
 

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from p2pkv.adapters.pace import Pace
 from p2pkv.adapters.vllm.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import Kind, LayerGroup, LayerGroups, Needed
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.plans import Run, Transfer
 from p2pkv.adapters.vllm.saving import Saving
 from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.tracking import Request, State, Tables, Tracked, held
+from p2pkv.adapters.vllm.tracking import State, Tables, Tracked, VllmRequest, held
 
 TablesOf = Callable[[str], Tables | None]
 """Gives the tables of a request. vLLM copies them for that, so they are asked for only at need."""
@@ -26,7 +26,7 @@ class SavePlanner:
         layers: LayerGroups,
         keys: SequenceKeys,
         names: BlockNames,
-        saving: Saving[tuple[Request, int, int]],
+        saving: Saving[tuple[VllmRequest, int, int]],
         pace: Pace,
     ) -> None:
         self.keys = keys
@@ -76,7 +76,7 @@ class SavePlanner:
         tracked.saved = full
         wanted = {}
         for group in self._layers.groups:
-            if group.kind is not Kind.RECURRENT:
+            if group.kind is not LayerKind.RECURRENT:
                 useful = self._layers.useful(group, start * self._block, full * self._block)
                 blocks = self._unsaved(
                     tracked, group, held(useful, tables[group.number], self._pins.null_block)
@@ -124,7 +124,7 @@ class SavePlanner:
                 continue
             runs: list[Run] = []
             for group in layers.groups:
-                if group.kind is not Kind.RECURRENT:
+                if group.kind is not LayerKind.RECURRENT:
                     begun = layers.needed(group, end - end % self._block, end)
                     blocks = held(begun, tables[group.number], self._pins.null_block)
                 elif group.number in offered:
@@ -141,7 +141,7 @@ class SavePlanner:
             tracked.last_state = max(tracked.last_state, end)
 
 
-def _is_certain(request: Request, step_tokens: int, end: int, block_tokens: int) -> bool:
+def _is_certain(request: VllmRequest, step_tokens: int, end: int, block_tokens: int) -> bool:
     """Returns True if the state that vLLM names by ``end`` tokens is in its block after the step.
 
     With draft tokens and pipeline stages, a state behind the prompt gets there some steps later. A

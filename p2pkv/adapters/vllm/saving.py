@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import count
 from typing import Generic, TypeVar
 
-from p2pkv.adapters.vllm.pins import Pins
+from p2pkv.adapters.vllm.pins import BlockPins
 from p2pkv.adapters.vllm.plans import Transfer
 
 Note = TypeVar("Note")
@@ -18,7 +18,7 @@ Note = TypeVar("Note")
 class Saving(Generic[Note]):
     """A save's ``Note`` is given back once all workers have stored all of it."""
 
-    def __init__(self, pins: Pins) -> None:
+    def __init__(self, pins: BlockPins) -> None:
         self.pins = pins
         self._jobs: Iterator[int] = count(1)
         self._notes: dict[int, Note] = {}

@@ -21,12 +21,12 @@ from p2pkv.adapters.vllm.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.lookups import Found, Lookups, Question
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pins import Pins
+from p2pkv.adapters.vllm.pins import BlockPins
 from p2pkv.adapters.vllm.plans import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.save_planning import SavePlanner, TablesOf
 from p2pkv.adapters.vllm.saving import Saving
 from p2pkv.adapters.vllm.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.tracking import Request, State, Tables, Tracked, held
+from p2pkv.adapters.vllm.tracking import State, Tables, Tracked, VllmRequest, held
 from p2pkv.clock import SECOND_NS
 
 HANDOVER_FIRST_NS = 5_000_000
@@ -45,7 +45,7 @@ FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 class Stored(NamedTuple):
     """Blocks of a request, from ``start`` on, that were found or saved."""
 
-    request: Request
+    request: VllmRequest
     start: int
     keys: list[tuple[bytes, ...]]
     """For each block those of all shards, in the first group of layers."""
@@ -76,7 +76,7 @@ class Scheduling:
         layers: LayerGroups,
         keys: Callable[[Fingerprint], SequenceKeys],
         fingerprint: Fingerprint,
-        pins: Pins,
+        pins: BlockPins,
         names: BlockNames,
         *,
         writes: bool = True,
@@ -94,7 +94,7 @@ class Scheduling:
         """
         self.pace = pace or Pace()
         self._recomputes = recomputes
-        self._prefills: dict[str, tuple[Request, int, float, int]] = {}
+        self._prefills: dict[str, tuple[VllmRequest, int, float, int]] = {}
         """Requests that have yet to give a token: their tokens, blocks to compute, since when."""
         self._declined: dict[str, int] = {}
         self._declined_blocks = 0
@@ -109,7 +109,7 @@ class Scheduling:
         self._keys = keys(fingerprint)
         self._names = names
         self._pins = pins
-        self._saving: Saving[tuple[Request, int, int]] = Saving(pins)
+        self._saving: Saving[tuple[VllmRequest, int, int]] = Saving(pins)
         """Each save has its request, and from which block to which."""
         self._tracked: dict[str, Tracked] = {}
         self._own: dict[str, int] = {}
@@ -119,7 +119,7 @@ class Scheduling:
         had of each, and the tokens that it has together with our load."""
         self._handovers: dict[str, Handover] = {}
         self._loads: list[Transfer] = []
-        self._in_store: list[tuple[Request, int, int]] = []
+        self._in_store: list[tuple[VllmRequest, int, int]] = []
         self._planner = SavePlanner(options, layers, self._keys, names, self._saving, self.pace)
         self._refused = refused
 
@@ -155,7 +155,7 @@ class Scheduling:
 
     # -- what can be loaded
 
-    def queued(self, request: Request, fetches: Collection[int] = ()) -> None:
+    def queued(self, request: VllmRequest, fetches: Collection[int] = ()) -> None:
         """Its blocks come up from disk while it waits, and those that the engine has are marked.
         The ``fetches`` of its hints tell where a hit ends, and so which window it needs."""
         chain = self._names.of(request)
@@ -167,7 +167,7 @@ class Scheduling:
         if keys := hinted.keys_of_hits(self._keys, self._layers, chain, ends):
             self._lookups.prefetch(keys)
 
-    def matched(self, request: Request, computed_tokens: int, now: int) -> int | None:
+    def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Tokens that can be loaded beyond those that the engine has; None: ask again later."""
         name, chain = request.request_id, self._names.of(request)
         usable = self._usable(request, chain)
@@ -187,7 +187,7 @@ class Scheduling:
         self._declined[name] = 0 if pays else self._blocks(more)
         return more if pays else 0
 
-    def _usable(self, request: Request, chain: Sequence[bytes]) -> int:
+    def _usable(self, request: VllmRequest, chain: Sequence[bytes]) -> int:
         """Returns the longest hit that the request could have. Its last token must be computed."""
         tokens = min(request.num_tokens - 1, len(chain) * self._layers.hash_tokens)
         return tokens - tokens % self._layers.hit_tokens
@@ -195,18 +195,20 @@ class Scheduling:
     def _blocks(self, tokens: int) -> int:
         return -(-tokens // self._block)
 
-    def _ask_for_shared_state(self, request: Request, found: Found, own: int, usable: int) -> None:
+    def _ask_for_shared_state(
+        self, request: VllmRequest, found: Found, own: int, usable: int
+    ) -> None:
         """Another prompt began like this one, and no recurrent state was saved where they part.
         vLLM keeps one there, as it does for prompts that part within its own cache."""
         shared = min(found.full_prefix, usable)
         if self._layers.recurrent and self._writes and shared > max(found.tokens, own):
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
 
-    def _budget_s(self, request: Request, blocks: int) -> float | None:
+    def _budget_s(self, request: VllmRequest, blocks: int) -> float | None:
         """What a producer hands over is loaded at any speed: its consumer is not to prefill."""
         return None if self._promised(request) else self.pace.budget_s(blocks)
 
-    def _may_load(self, request: Request) -> bool:
+    def _may_load(self, request: VllmRequest) -> bool:
         if getattr(request, "skip_reading_prefix_cache", False):
             return False  # prompt_logprobs and pooling need each token's output, which no block has
         tracked = self._tracked.get(request.request_id)
@@ -219,12 +221,12 @@ class Scheduling:
         return True
 
     @staticmethod
-    def _promised(request: Request) -> int:
+    def _promised(request: VllmRequest) -> int:
         """Blocks that a producer said it was saving."""
         blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
         return blocks if isinstance(blocks, int) else 0
 
-    def _waits(self, request: Request, found: Found, promised: int, now: int) -> bool:
+    def _waits(self, request: VllmRequest, found: Found, promised: int, now: int) -> bool:
         """Whether to look up again, and later: the producer is not done."""
         name = request.request_id
         if found.tokens // self._block >= promised or not found.complete:
@@ -240,7 +242,7 @@ class Scheduling:
 
     # -- blocks were allocated
 
-    def allocated(self, request: Request, tables: Tables, external_tokens: int) -> None:
+    def allocated(self, request: VllmRequest, tables: Tables, external_tokens: int) -> None:
         """The request got these blocks; so many tokens are to be loaded."""
         name = request.request_id
         tracked = self._tracked.get(name)
@@ -371,7 +373,7 @@ class Scheduling:
                 tracked.saved, tracked.there = min(tracked.saved, tracked.load_start + i), ()
                 return
 
-    def _note_stored(self, request: Request, start: int, stop: int) -> None:
+    def _note_stored(self, request: VllmRequest, start: int, stop: int) -> None:
         if self._options.events_medium:
             self._in_store.append((request, start, stop))
 
@@ -388,7 +390,7 @@ class Scheduling:
                 stored.append(Stored(request, start, list(zip(*keys, strict=True))))
         return stored
 
-    def keys_to_retain(self, request: Request) -> list[bytes]:
+    def keys_to_retain(self, request: VllmRequest) -> list[bytes]:
         """Returns the keys that its session's next request can load. ``finished`` comes later."""
         tracked = self._tracked.get(request.request_id) or Tracked(request)
         saved = request.num_computed_tokens if self._options.save_generated else 0
@@ -397,7 +399,7 @@ class Scheduling:
         )
         return hinted.keys_of_hits(self._keys, self._layers, self._names.of(request), ends)
 
-    def finished(self, request: Request) -> dict[str, Any] | None:
+    def finished(self, request: VllmRequest) -> dict[str, Any] | None:
         """The request has ended: what its consumer is to be told, if it has one."""
         name = request.request_id
         tracked = self._tracked.pop(name, None)

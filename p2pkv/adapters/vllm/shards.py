@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 
-class Held(NamedTuple):
+class HeldShards(NamedTuple):
     """The shards of a group's blocks that one worker holds."""
 
     first: int
@@ -33,7 +33,9 @@ def total_heads(own: int, of_model: int, ranks: int, *, all_alike: bool) -> int 
     return of_model if own * ranks == of_model or copied else None
 
 
-def by_head(heads: Iterable[int | None], shards_max: int, rank: int, ranks: int) -> Held | None:
+def by_head(
+    heads: Iterable[int | None], shards_max: int, rank: int, ranks: int
+) -> HeldShards | None:
     """Returns what a rank holds of a group whose layers have so many heads over all ranks, or None
     if that is not a number of whole shards."""
     totals = set(heads)
@@ -42,12 +44,12 @@ def by_head(heads: Iterable[int | None], shards_max: int, rank: int, ranks: int)
         return None
     shards = math.gcd(total, shards_max)
     if shards % ranks == 0:
-        return Held(rank * shards // ranks, shards // ranks, True)
+        return HeldShards(rank * shards // ranks, shards // ranks, True)
     if shards == total and ranks % total == 0:
         return by_rank(rank, ranks // total)
     return None
 
 
-def by_rank(rank: int, replicas: int) -> Held:
+def by_rank(rank: int, replicas: int) -> HeldShards:
     """Returns the one shard of a rank, where so many consecutive ranks hold the same bytes."""
-    return Held(rank // replicas, 1, rank % replicas == 0)
+    return HeldShards(rank // replicas, 1, rank % replicas == 0)

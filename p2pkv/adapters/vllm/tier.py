@@ -22,8 +22,8 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.retention import Retention
 from p2pkv.adapters.vllm import fingerprints, versions
-from p2pkv.adapters.vllm.core import Core
-from p2pkv.adapters.vllm.identity import Identity
+from p2pkv.adapters.vllm.core import EngineCoreAccess
+from p2pkv.adapters.vllm.identity import EngineIdentity
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.plans import LOG
 from p2pkv.adapters.vllm.tier_requests import TierRequest
@@ -66,8 +66,8 @@ class P2PKVTier(SecondaryTierManager):
         self._cache = chosen.open(log)
         self._retention = Retention(self._cache)
         self._groups = [group.group_id for group in config.groups]
-        self._core = Core.of_caller()
-        self._identity: Identity | None = None
+        self._core = EngineCoreAccess.of_caller()
+        self._identity: EngineIdentity | None = None
         self._requests: dict[str, TierRequest] = {}
         self._looked_up: set[str] = set()
         """The requests that were brought up to date in this step."""
@@ -77,7 +77,7 @@ class P2PKVTier(SecondaryTierManager):
             made = self._without_engine(chosen, by_name)
         else:
             hash_tokens = config.cache.tokens_per_hash
-            self._identity = Identity(
+            self._identity = EngineIdentity(
                 self._core, self._cache, chosen, by_name, hash_tokens, offloads=True
             )
             self._core.around("add_request", self._add_request)

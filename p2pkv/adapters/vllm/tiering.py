@@ -21,7 +21,7 @@ from p2pkv.adapters.vllm.plans import LOG
 from p2pkv.errors import InvalidArgument
 
 
-class Ended(NamedTuple):
+class EndedJob(NamedTuple):
     """A job of which vLLM is to be told."""
 
     job: int
@@ -70,7 +70,7 @@ class Tiering:
         self._answers: SimpleQueue[tuple[list[bytes], list[Any]]] = SimpleQueue()
         self._lock = threading.Condition()
         self._running = 0
-        self._ended: list[Ended] = []
+        self._ended: list[EndedJob] = []
 
     def move_to(self, keys: BlockKeys) -> None:
         """Chunks have these keys from now on. What is known of them so far is forgotten."""
@@ -170,7 +170,7 @@ class Tiering:
 
         def end(good: list[bytes]) -> None:
             size = len(good) * self._row_bytes
-            ended = Ended(job, good, good == chunks, time.perf_counter() - begin, size)
+            ended = EndedJob(job, good, good == chunks, time.perf_counter() - begin, size)
             with self._lock:
                 self._ended.append(ended)
                 self._running -= 1
@@ -181,7 +181,7 @@ class Tiering:
         if not submit(lambda outcomes: end(list(compress(chunks, judge(outcomes))))):
             end([])
 
-    def take_ended(self) -> list[Ended]:
+    def take_ended(self) -> list[EndedJob]:
         """Jobs that have ended since the last call."""
         with self._lock:
             ended, self._ended = self._ended, []

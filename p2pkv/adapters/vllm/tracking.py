@@ -9,7 +9,7 @@ from p2pkv.adapters.vllm.block_names import Origin
 from p2pkv.adapters.vllm.layer_groups import Needed, Presence
 
 
-class Request(Protocol):
+class VllmRequest(Protocol):
     """vLLM's."""
 
     request_id: str
@@ -38,7 +38,7 @@ class Tracked:
         "there",
     )  # fmt: skip
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: VllmRequest) -> None:
         self.request = request
         self.origin: Origin | None = None
         """What began to compute it; None: its blocks must not be saved."""

@@ -13,7 +13,7 @@ from p2pkv.adapters.vllm import shards, versions
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.pages import TorchPages, pages_by_head, pages_of
 from p2pkv.adapters.vllm.plans import WorkerFacts
-from p2pkv.adapters.vllm.shards import Held
+from p2pkv.adapters.vllm.shards import HeldShards
 from p2pkv.adapters.vllm.working import GroupMemory
 
 BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
@@ -61,7 +61,7 @@ class WorkerMemory:
 
     # -- by KV head
 
-    def _by_head(self, group: Any, shards_max: int) -> Held | None:
+    def _by_head(self, group: Any, shards_max: int) -> HeldShards | None:
         parallel = self._engine.parallel_config
         ranks = parallel.tensor_parallel_size
         if parallel.world_size != ranks or parallel.decode_context_parallel_size > 1:
@@ -97,7 +97,7 @@ class WorkerMemory:
             and self._engine.speculative_config is None
         )
 
-    def _pages_by_head(self, group: Any, held: Held, whole: TorchPages) -> TorchPages:
+    def _pages_by_head(self, group: Any, held: HeldShards, whole: TorchPages) -> TorchPages:
         specs = versions.layer_specs(group).values()
         if any(getattr(spec, "max_tp_shards", None) == 1 for spec in specs):
             return whole

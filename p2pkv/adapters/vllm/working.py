@@ -20,7 +20,7 @@ from p2pkv.adapters.cache import Cache, backlog_limits
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.pages import Pages, Staging
+from p2pkv.adapters.vllm.pages import Pages, StagingBuffer
 from p2pkv.adapters.vllm.plans import LOG, Run, SavesDone, StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.workers import Job, Workers
@@ -38,7 +38,7 @@ class GroupMemory(NamedTuple):
     """False if another worker has the same bytes, and saves them."""
 
 
-class Piece(NamedTuple):
+class BlockChunk(NamedTuple):
     """As many blocks of one group as a buffer holds."""
 
     memory: GroupMemory
@@ -46,7 +46,7 @@ class Piece(NamedTuple):
     keys: list[bytes]
     """Those of each block's shards, side by side."""
 
-    def values(self, buffer: Staging) -> list[memoryview]:
+    def values(self, buffer: StagingBuffer) -> list[memoryview]:
         size = self.memory.pages.block_bytes // self.memory.pages.shards
         return [buffer.view[i * size : (i + 1) * size] for i in range(len(self.keys))]
 
@@ -77,12 +77,12 @@ class Buffers:
 
     def __init__(self, pages: Pages, count: int, bytes_each: int) -> None:
         rows = max(1, bytes_each // pages.block_bytes)
-        self._free: SimpleQueue[Staging] = SimpleQueue()
+        self._free: SimpleQueue[StagingBuffer] = SimpleQueue()
         for _ in range(count):
             self._free.put(pages.staging(rows))
 
     @contextmanager
-    def lent(self) -> Iterator[Staging]:
+    def lent(self) -> Iterator[StagingBuffer]:
         buffer = self._free.get()
         try:
             yield buffer
@@ -149,7 +149,9 @@ class Working:
             self._cache.usage.count_as(plan.fingerprint, tokens=self._groups[0].writer)
         return self._keys
 
-    def _pieces(self, keys: WorkerKeys, runs: Sequence[Run], buffer: Staging) -> Iterator[Piece]:
+    def _pieces(
+        self, keys: WorkerKeys, runs: Sequence[Run], buffer: StagingBuffer
+    ) -> Iterator[BlockChunk]:
         for number, of_group in groupby(runs, lambda run: run.group):
             memory, own = self._groups[number], list(of_group)
             if not (shards := memory.pages.shards):
@@ -159,7 +161,7 @@ class Working:
             rows = buffer.view.nbytes // memory.pages.block_bytes
             for low in range(0, len(blocks), rows):
                 high = low + rows
-                yield Piece(memory, blocks[low:high], names[low * shards : high * shards])
+                yield BlockChunk(memory, blocks[low:high], names[low * shards : high * shards])
 
     def _blocks(self, runs: Sequence[Run]) -> list[int]:
         """Returns those of which this worker holds something."""

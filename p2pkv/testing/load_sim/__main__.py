@@ -10,7 +10,7 @@ from itertools import product
 
 import msgspec
 
-from p2pkv.testing.load_sim.scenarios import LEAST, LOADS, Result, run
+from p2pkv.testing.load_sim.scenarios import LEAST, LOADS, ScenarioResult, run
 
 
 def main() -> int:
@@ -37,7 +37,7 @@ def main() -> int:
     return 0 if all(result.met for result in results) else 1
 
 
-def _line(r: Result) -> str:
+def _line(r: ScenarioResult) -> str:
     return (
         f"{r.nodes:5} nodes, {r.name:11}  busiest/mean {r.busiest_over_mean_before:6.2f} -> "
         f"{r.busiest_over_mean:.3f}  moved/least {r.moved_over_least:.2f}  "

@@ -11,7 +11,7 @@ import msgspec
 from p2pkv import ring
 from p2pkv.config import NodeConfig, default
 from p2pkv.placement.balancer import buckets_for
-from p2pkv.testing.load_sim.world import BLOCK_BYTES, BUCKET_BYTES, ROUND_S, SPEED, World
+from p2pkv.testing.load_sim.world import BLOCK_BYTES, BUCKET_BYTES, ROUND_S, SPEED, LoadWorld
 from p2pkv.types import NodeId
 
 MEAN_LOAD = 0.6
@@ -25,7 +25,7 @@ LEAST = (
 # -- loads
 
 
-def steady(world: World) -> None:
+def steady(world: LoadWorld) -> None:
     """Rates of buckets are log-normal, and 1.5 times as high on one node in eight."""
     rates = [world.chance.lognormvariate(0, 0.75) for _ in world.reads]
     nodes = list(world.nodes.values())
@@ -36,7 +36,7 @@ def steady(world: World) -> None:
     world.reads = [rate * scale for rate in rates]
 
 
-def zipf(world: World) -> None:
+def zipf(world: LoadWorld) -> None:
     """Block i of all is read in proportion to i ** -1.2. The long tail is spread evenly."""
     buckets = len(world.reads)
     head = [rank**-1.2 for rank in range(1, buckets + 1)]
@@ -49,17 +49,17 @@ def zipf(world: World) -> None:
         world.reads[bucket] += weight * scale
 
 
-def half_speed(world: World) -> None:
+def half_speed(world: LoadWorld) -> None:
     steady(world)
     world.nodes[FIRST].speed /= 2
 
 
-def join(world: World) -> None:
+def join(world: LoadWorld) -> None:
     steady(world)
     world.add_node()
 
 
-LOADS: dict[str, list[Callable[[World], None]]] = {
+LOADS: dict[str, list[Callable[[LoadWorld], None]]] = {
     "steady": [steady],
     "shifting": [steady, steady],
     "zipf_1.2": [zipf],
@@ -80,7 +80,7 @@ class Start(NamedTuple):
     """Rate and bytes of its buckets, or of its blocks where single ones are hot."""
 
 
-def _starts(world: World) -> list[Start]:
+def _starts(world: LoadWorld) -> list[Start]:
     def pieces(bucket: int) -> Iterable[tuple[float, int]]:
         rates = world.keys.get(bucket, {}).values()
         yield from ((rate, BLOCK_BYTES) for rate in rates)
@@ -121,7 +121,7 @@ def least_bytes(starts: list[Start], load: float, filled_bytes: float = 0) -> fl
 # -- running
 
 
-class Result(msgspec.Struct):
+class ScenarioResult(msgspec.Struct):
     name: str
     nodes: int
     buckets: int
@@ -140,18 +140,20 @@ class Result(msgspec.Struct):
         return self.busiest_over_mean < 1.15 and self.moved_over_least < 3
 
 
-def mean_load(world: World) -> float:
+def mean_load(world: LoadWorld) -> float:
     return sum(n.demand for n in world.nodes.values()) / sum(n.speed for n in world.nodes.values())
 
 
-def busiest_over_mean(world: World) -> float:
+def busiest_over_mean(world: LoadWorld) -> float:
     world.add_up()
     return max(n.demand / n.speed for n in world.nodes.values()) / mean_load(world)
 
 
-def run(name: str, nodes: int, seed: int = 0) -> Result:
-    result = Result(name, nodes, max(default(NodeConfig, "bucket_count"), buckets_for(nodes)))
-    world = World(nodes, result.buckets, seed)
+def run(name: str, nodes: int, seed: int = 0) -> ScenarioResult:
+    result = ScenarioResult(
+        name, nodes, max(default(NodeConfig, "bucket_count"), buckets_for(nodes))
+    )
+    world = LoadWorld(nodes, result.buckets, seed)
     for change in LOADS[name]:
         change(world)
         _follow(world, result)
@@ -161,7 +163,7 @@ def run(name: str, nodes: int, seed: int = 0) -> Result:
     return result
 
 
-def _follow(world: World, result: Result) -> None:
+def _follow(world: LoadWorld, result: ScenarioResult) -> None:
     before = round(busiest_over_mean(world), 3)
     starts, empty = _starts(world), [node for node in world.nodes.values() if not node.led]
     world.run(SETTLE_S)

@@ -10,7 +10,7 @@ from random import Random
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import GiB, MiB, NodeConfig, default
 from p2pkv.placement.balancer import Balancer
-from p2pkv.placement.hot_copies import Block, HotCopies, Peers
+from p2pkv.placement.hot_copies import HotBlock, HotCopies, KnownPeers
 from p2pkv.placement.loads import LoadReport, Meter, Sample
 from p2pkv.placement.planner import Planner, registered
 from p2pkv.placement.records import BucketRecord, Meta, NodeRecord, Versioned, View
@@ -28,7 +28,7 @@ BOOT = BootId(1)
 
 
 @dataclass
-class Node:
+class LoadSimNode:
     hot: HotCopies
     memory: float
     speed: float = SPEED
@@ -49,7 +49,7 @@ class Node:
         return self.speed / max(self.speed, self.demand)
 
 
-class World:
+class LoadWorld:
     """Begins with equally many buckets on each node. Set ``reads``, ``puts`` and ``keys``."""
 
     def __init__(
@@ -59,7 +59,7 @@ class World:
         meta = Meta(bucket_count=buckets, hash_scheme="", replication_factor=copies, fingerprint="")
         self.view = View(meta=meta)
         self.planner, self.balancer = Planner(), Balancer({})
-        self.nodes: dict[NodeId, Node] = {}
+        self.nodes: dict[NodeId, LoadSimNode] = {}
         self.reports: dict[NodeId, LoadReport] = {}
         self.sizes = [int(BUCKET_BYTES * self.chance.uniform(0.8, 1.2)) for _ in range(buckets)]
         self.reads, self.puts = [0.0] * buckets, [0.0] * buckets
@@ -77,7 +77,7 @@ class World:
 
     def add_node(self, zone: str = "") -> NodeId:
         name = NodeId(f"n{len(self.nodes)}")
-        self.nodes[name] = Node(HotCopies(name, self.chance), self._memory)
+        self.nodes[name] = LoadSimNode(HotCopies(name, self.chance), self._memory)
         self.view.nodes[name] = NodeRecord(boot=BOOT, control=(), host=name, zone=zone)
         return name
 
@@ -159,7 +159,7 @@ class World:
                 self.reports[name], node.told_at = report, self.now
                 self.writes += 1
 
-    def _sample(self, node: Node) -> Sample:
+    def _sample(self, node: LoadSimNode) -> Sample:
         """Memory is full: as much is evicted as is put, at an age that follows slowly."""
         seconds, carried = ROUND_S * node.served, {}
         noises = self.chance.choices(self._noise, k=len(node.led))
@@ -184,7 +184,7 @@ class World:
             evicted_ages_s=node.evicted_age_s,
         )
 
-    def _measured(self, node: Node, rate: float) -> float:
+    def _measured(self, node: LoadSimNode, rate: float) -> float:
         return min(1.0, rate / node.speed * self.chance.gauss(1, NODE_NOISE))
 
     # -- hot keys; all readers are on other hosts
@@ -194,7 +194,7 @@ class World:
 
     def _copy_hot_keys(self) -> None:
         loads = {name: self._measured(node, node.demand) for name, node in self.nodes.items()}
-        peers = Peers(loads, sum(loads.values()) / len(loads), list(loads))
+        peers = KnownPeers(loads, sum(loads.values()) / len(loads), list(loads))
         for node in self.nodes.values():
             before = list(node.hot.keys)
             node.hot.keys = {
@@ -206,20 +206,20 @@ class World:
             node.hot.discover(self._measured(node, plain), plain / BLOCK_BYTES, sample, peers)
             self._count_copies(node, before)
 
-    def _hot_reads(self, node: Node) -> Iterator[tuple[bytes, float]]:
+    def _hot_reads(self, node: LoadSimNode) -> Iterator[tuple[bytes, float]]:
         for key, hot in node.hot.keys.items():
             served = sum(share * self.nodes[n].served for n, share in hot.shares.items())
             yield key, self._rate(key) * served / BLOCK_BYTES
 
-    def _sample_reads(self, node: Node) -> Iterator[Block | None]:
+    def _sample_reads(self, node: LoadSimNode) -> Iterator[HotBlock | None]:
         keys = (item for b, led in node.led.items() if led for item in self.keys.get(b, {}).items())
-        rates: dict[Block | None, float] = {
-            Block(key, BLOCK_BYTES): rate for key, rate in keys if key not in self._copied
+        rates: dict[HotBlock | None, float] = {
+            HotBlock(key, BLOCK_BYTES): rate for key, rate in keys if key not in self._copied
         }
         rates[None] = max(1, node.demand - node.hot_demand - sum(rates.values()))
         yield from self.chance.choices(list(rates), list(rates.values()), k=READS_SAMPLED)
 
-    def _count_copies(self, node: Node, before: list[bytes]) -> None:
+    def _count_copies(self, node: LoadSimNode, before: list[bytes]) -> None:
         for key in before:
             if key not in node.hot.keys:
                 bucket, _ = self._copied.pop(key)

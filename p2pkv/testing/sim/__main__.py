@@ -12,7 +12,7 @@ from dataclasses import asdict
 
 from p2pkv.testing.sim.mutants import MUTANTS, SWITCHES, planted
 from p2pkv.testing.sim.running import Order, make_replayable, run_many
-from p2pkv.testing.sim.simulation import Verdict
+from p2pkv.testing.sim.simulation import ScheduleVerdict
 
 WITH = {
     "links": "failing links", "disks": "disks", "races": "aimed faults",
@@ -60,7 +60,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 1 if bad else 0
 
 
-def _report(verdicts: list[Verdict], bad: list[Verdict], seconds: float) -> dict[str, object]:
+def _report(
+    verdicts: list[ScheduleVerdict], bad: list[ScheduleVerdict], seconds: float
+) -> dict[str, object]:
     count = max(1, len(verdicts))
     means = {n: round(sum(getattr(v, n) for v in verdicts) / count, 2) for n in MEANS.split()}
     healed = sorted(v.healed_ns for v in verdicts if v.healed_ns)

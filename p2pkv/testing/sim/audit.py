@@ -10,7 +10,7 @@ from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import OpKind
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
-from p2pkv.replication_log import Entry, Traced
+from p2pkv.replication_log import LogEntry, Traced
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.objects import Content, SimObjects, changed
 from p2pkv.types import BucketId, Member
@@ -35,17 +35,17 @@ class Audited(Protocol):
     def has_quorum_lease(self, bucket: int) -> bool: ...
 
 
-class Violation(Exception):
+class InvariantViolation(Exception):
     """Something that must never happen has happened. The first word names what."""
 
 
-class History:
+class CommitHistory:
     """What was committed of one generation of a bucket, and what its objects were after each."""
 
     __slots__ = ("operations", "states")
 
     def __init__(self) -> None:
-        self.operations: list[Entry] = []
+        self.operations: list[LogEntry] = []
         self.states: list[Content] = [{}]
 
 
@@ -57,7 +57,7 @@ class Auditor:
         self.etcd = etcd
         self.lives: dict[Member, Audited] = {}
         """Those whose process is there, paused or not."""
-        self.histories: dict[tuple[int, int], History] = {}
+        self.histories: dict[tuple[int, int], CommitHistory] = {}
         self.committed = 0
         self.evicted: set[int] = set()
         """Values that some node has evicted: any copy may lack these, and no others."""
@@ -65,11 +65,11 @@ class Auditor:
         self._primary_terms: dict[tuple[int, int], Member] = {}
         etcd.on_record.append(self.recorded)
 
-    def _history(self, bucket: int, generation: int) -> History:
+    def _history(self, bucket: int, generation: int) -> CommitHistory:
         key = (bucket, generation)
         found = self.histories.get(key)
         if found is None:
-            found = self.histories[key] = History()
+            found = self.histories[key] = CommitHistory()
             earlier = [g for b, g in self.histories if b == bucket and g < generation]
             if self._disks and earlier:
                 found.states[0] = self.histories[bucket, max(earlier)].states[-1]
@@ -93,18 +93,22 @@ class Auditor:
         history = self._history(bucket, generation)
         if seq <= len(history.operations):
             if history.operations[seq - 1] != entry:
-                raise Violation(
+                raise InvariantViolation(
                     f"divergence: {life.me} has {entry} in bucket {bucket}, "
                     f"committed was {history.operations[seq - 1]}"
                 )
             return
         if not event.as_primary:
-            raise Violation(f"early-commit: {life.me} is not primary of {bucket} and commits {seq}")
+            raise InvariantViolation(
+                f"early-commit: {life.me} is not primary of {bucket} and commits {seq}"
+            )
         if seq != len(history.operations) + 1:
-            raise Violation(f"gap: {life.me} commits {seq} of bucket {bucket} first")
+            raise InvariantViolation(f"gap: {life.me} commits {seq} of bucket {bucket} first")
         gone = history.states[-1].get(entry.op.key) if entry.op.kind == OpKind.EVICT else None
         if gone and gone[0] not in self.evicted and not self._disks:
-            raise Violation(f"eviction: {life.me} takes {gone} from all, which nobody gave up")
+            raise InvariantViolation(
+                f"eviction: {life.me} takes {gone} from all, which nobody gave up"
+            )
         history.operations.append(entry)
         history.states.append(changed(history.states[-1], entry.op))
         self.committed += 1
@@ -115,10 +119,10 @@ class Auditor:
         replica = life.replicas.by_bucket[bucket]
         states, seq = self._history(bucket, replica.generation).states, replica.log.applied
         if seq >= len(states):
-            raise Violation(f"early-commit: {life.me} learned {seq} of {bucket}")
+            raise InvariantViolation(f"early-commit: {life.me} learned {seq} of {bucket}")
         content = life.objects.content(bucket)
         if content != states[seq] and not self._is_part(content, states[seq]):
-            raise Violation(
+            raise InvariantViolation(
                 f"content: {life.me} has {content} of bucket {bucket} after {seq}, "
                 f"not {states[seq]}"
             )
@@ -132,7 +136,7 @@ class Auditor:
     def booted(self, life: Audited) -> None:
         """An etcd that was emptied knows only the boots that the living remember."""
         if life.me in self._booted and (self.etcd.backed_up or not self.etcd.data):
-            raise Violation(f"reborn: there was a {life.me} before (I10)")
+            raise InvariantViolation(f"reborn: there was a {life.me} before (I10)")
         self._booted.add(life.me)
         self.lives[life.me] = life
 
@@ -144,20 +148,22 @@ class Auditor:
                 record.epoch == before.epoch
                 and (record.primary != before.primary or record.generation != before.generation)
             ):
-                raise Violation(f"epoch: {before} became {record}")
+                raise InvariantViolation(f"epoch: {before} became {record}")
         if record.primary not in record.in_sync:
-            raise Violation(f"record: the primary is not in sync in {record}")
+            raise InvariantViolation(f"record: the primary is not in sync in {record}")
         self._members_have(bucket, record)
         self._members_agree(bucket, record)
 
     def _members_agree(self, bucket: int, record: BucketRecord) -> None:
         """Those who may be promoted differ only in how much they have prepared."""
-        prepared: dict[int, Entry] = {}
+        prepared: dict[int, LogEntry] = {}
         for member in self.lives.keys() & copies(record):
             replica = self.lives[member].replicas.get(bucket)
             for entry in replica.log.entries() if replica else ():
                 if prepared.setdefault(entry.seq, entry) != entry:
-                    raise Violation(f"suffix: {member} has {entry}, another {prepared[entry.seq]}")
+                    raise InvariantViolation(
+                        f"suffix: {member} has {entry}, another {prepared[entry.seq]}"
+                    )
 
     def in_force(self, bucket: int) -> BucketRecord:
         """The newest record of a bucket, even if it died with all who had heard of it."""
@@ -180,7 +186,7 @@ class Auditor:
                     replica = life.replicas.by_bucket.get(bucket)
                     lack = _lack(replica, record.generation, history)
                     if lack:
-                        raise Violation(
+                        raise InvariantViolation(
                             f"in-sync: {member} is named by {record} and {lack} of bucket {bucket}"
                         )
 
@@ -194,7 +200,7 @@ class Auditor:
             if replica.tenure:
                 owner = self._primary_terms.setdefault((bucket, replica.tenure), life.me)
                 if owner != life.me:
-                    raise Violation(
+                    raise InvariantViolation(
                         f"two-primaries: {owner} and {life.me}, epoch {replica.tenure} of {bucket}"
                     )
                 if life.may_read(bucket):
@@ -209,10 +215,10 @@ class Auditor:
             record = life.replicas.by_bucket[bucket].record
             assert record is not None
             if me in copies(record) and not replica.quorum_leased:
-                raise Violation(f"promise: {me} is free while {life.me} reads {bucket}")
+                raise InvariantViolation(f"promise: {me} is free while {life.me} reads {bucket}")
             waits = replica.tenure == record.epoch and life.me in replica.followers
             if replica.active and replica.tenure >= record.epoch and not waits:
-                raise Violation(f"promise: {me} serves {bucket} without {life.me}")
+                raise InvariantViolation(f"promise: {me} serves {bucket} without {life.me}")
 
     def check_memory(self, life: Audited) -> None:
         """At the end of a life: nothing is allocated or held but for the logs."""
@@ -220,20 +226,22 @@ class Auditor:
         stats, logs = life.objects.store.stats(), [r.log for r in life.replicas.by_bucket.values()]
         puts = sum(entry.op.size > 0 for log in logs for entry in log.entries())
         if stats.allocated != puts or stats.retiring:
-            raise Violation(f"staged: {life.me} has {stats} for {puts} puts in its logs")
+            raise InvariantViolation(f"staged: {life.me} has {stats} for {puts} puts in its logs")
 
     def may_read(self, life: Audited, bucket: int) -> None:
         """A node is about to answer a read: nobody else could."""
         replica = life.replicas.by_bucket[bucket]
         record = self.in_force(bucket)
         if record.generation != replica.generation:
-            raise Violation(f"two-readers: {life.me} serves a past generation of {bucket}")
+            raise InvariantViolation(f"two-readers: {life.me} serves a past generation of {bucket}")
         for other in self.lives.values():
             if other is not life and other.may_read(bucket):
-                raise Violation(f"two-readers: {life.me} and {other.me} of bucket {bucket}")
+                raise InvariantViolation(
+                    f"two-readers: {life.me} and {other.me} of bucket {bucket}"
+                )
 
 
-def _lack(replica: Replica | None, generation: int, history: History) -> str:
+def _lack(replica: Replica | None, generation: int, history: CommitHistory) -> str:
     """What a member does not have that it should; empty: nothing."""
     if replica is None or replica.generation != generation or not replica.synced:
         return f"has nothing ({replica and (replica.generation, replica.synced)})"

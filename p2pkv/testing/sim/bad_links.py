@@ -12,7 +12,7 @@ from itertools import combinations
 from p2pkv.placement.planner import copies
 from p2pkv.placement.records import BucketRecord
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Violation
+from p2pkv.testing.sim.audit import InvariantViolation
 from p2pkv.testing.sim.clients import check_histories
 from p2pkv.testing.sim.node import SimNode
 from p2pkv.testing.sim.simulation import Simulation
@@ -42,7 +42,9 @@ class BadLinks(Simulation):
         (self._join if self.plan.late_joiners else self.world.rng.choice(stories))()
         for bucket, record in self._records():
             if record.generation > 1 or self.auditor.lives.keys().isdisjoint(copies(record)):
-                raise Violation(f"lost: bucket {bucket}, though a copy lived and reached etcd")
+                raise InvariantViolation(
+                    f"lost: bucket {bucket}, though a copy lived and reached etcd"
+                )
         if self.seed % RECOVER_EVERY == 0:
             self._recover()
         check_histories(self.records)
@@ -53,7 +55,7 @@ class BadLinks(Simulation):
         self._await(self.complaint, measures.HEALING_NS, "not-well")
         self.healed_ns = self.world.now - began
         if any(record.generation > 1 for _, record in self._records()):
-            raise Violation("lost: a bucket started again while the links came back")
+            raise InvariantViolation("lost: a bucket started again while the links came back")
 
     # -- stories; in none dies more than one node
 
@@ -97,7 +99,7 @@ class BadLinks(Simulation):
         for _ in range(3 * measures.SLOW_NS // 2 // measures.CHECK_NS):
             self._wait(measures.CHECK_NS)
             if any(joiner.name in record.assigned for _, record in self._records()):
-                raise Violation(f"unreached: {joiner.name} is given buckets")
+                raise InvariantViolation(f"unreached: {joiner.name} is given buckets")
 
     def _fail(self, one: SimNode, other: SimNode, within_ns: int = STAGGER_NS) -> set[Wire]:
         self._wait(self.world.rng.random() * within_ns / self.plan.nodes)

@@ -5,16 +5,16 @@ A wrong belief does harm only if several rare things follow. Here it is found wi
 
 from __future__ import annotations
 
-from p2pkv.membership.read_leases import Leases
+from p2pkv.membership.read_leases import ReadLeases
 from p2pkv.placement.census import copies
 from p2pkv.placement.links import Verdicts
 from p2pkv.replication import Copying, Replica
 from p2pkv.replication_log import Progress
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Audited, Auditor, Violation
+from p2pkv.testing.sim.audit import Audited, Auditor, InvariantViolation
 from p2pkv.types import Member
 
-_granted_ns = Leases.granted_ns
+_granted_ns = ReadLeases.granted_ns
 """Taken before a mutant can replace it."""
 
 
@@ -39,14 +39,18 @@ class Beliefs:
                     progress = replica.log.progress(member)
                     self.check_acked(replica, member, progress)
                     if member not in verdicts and self._is_stuck(replica, progress):
-                        raise Violation(f"stuck: {replica.me} still waits for {member} (I14)")
+                        raise InvariantViolation(
+                            f"stuck: {replica.me} still waits for {member} (I14)"
+                        )
 
     def _check_grace(self, replica: Replica) -> None:
         bucket, leases = replica.bucket, replica.leases
         if replica.active and (bucket, replica.tenure) not in self.released:
             self.released.add((bucket, replica.tenure))
             if self._life.now <= _granted_ns(leases, bucket) + leases.grace_ns:
-                raise Violation(f"grace: {replica.me} serves {bucket} while its grants last (I8)")
+                raise InvariantViolation(
+                    f"grace: {replica.me} serves {bucket} while its grants last (I8)"
+                )
 
     def check_leases(self, replica: Replica) -> None:
         life, bucket, until = self._life, replica.bucket, replica.serve_until()
@@ -58,7 +62,7 @@ class Beliefs:
                 if life.left_ns(until) > other.left_ns(
                     _granted_ns(leases, bucket) + leases.grace_ns
                 ):
-                    raise Violation(
+                    raise InvariantViolation(
                         f"lease: {life.me} has more of {bucket} than {member} gave (I7)"
                     )
 
@@ -68,13 +72,17 @@ class Beliefs:
         if not follower or not record or replica.proposing or copy.member in copies(record):
             return
         if not copy.session.nonce or follower.session not in (None, copy.session):
-            raise Violation(f"uncopied: {copy.member} follows {replica.me} as {follower} (I11)")
+            raise InvariantViolation(
+                f"uncopied: {copy.member} follows {replica.me} as {follower} (I11)"
+            )
 
     def check_acked(self, replica: Replica, member: Member, progress: Progress) -> None:
         other, session = self._auditor.lives.get(member), replica.followers[member].session
         copy = other.replicas.get(replica.bucket) if other else None
         if copy and copy.synced and copy.session == session and copy.log.last < progress.acked:
-            raise Violation(f"acked: {member} lacks {progress.acked} of {replica.bucket} (I11)")
+            raise InvariantViolation(
+                f"acked: {member} lacks {progress.acked} of {replica.bucket} (I11)"
+            )
 
     def _is_stuck(self, replica: Replica, progress: Progress) -> bool:
         overdue = self._life.now > max(progress.at_ns + 2 * measures.SLOW_NS, replica.patient_ns)

@@ -12,7 +12,7 @@ from p2pkv.replication_log import Results, Row
 from p2pkv.store.objects import IF_ABSENT
 from p2pkv.testing.linearizability import Kind, Operation, check
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Violation
+from p2pkv.testing.sim.audit import InvariantViolation
 from p2pkv.testing.sim.objects import TTL_MS
 from p2pkv.types import BucketId
 
@@ -68,7 +68,7 @@ class Records:
         return found
 
 
-class Client:
+class SimClient:
     """Calls one node after the other, in a loop; each call has at most one outcome."""
 
     def __init__(self, around: Surroundings, nodes: list[SimNode], records: Records, number: int):
@@ -228,7 +228,9 @@ class Served:
         for key in keys:
             self._row(Kind.DELETE, key)
         if (count != len(before) - len(left) or bool(left) != more) and not life.plan.disks:
-            raise Violation(f"count: {life.me} deletes {count} keys of {before}, and leaves {left}")
+            raise InvariantViolation(
+                f"count: {life.me} deletes {count} keys of {before}, and leaves {left}"
+            )
 
     def _expire(self) -> None:
         self._submit(OpKind.EXPIRE)
@@ -257,4 +259,4 @@ def check_histories(records: Records, evictions: bool = False) -> None:
         ]  # fmt: skip
         violation = check(known, evictions=evictions)
         if violation is not None:
-            raise Violation(f"history: bucket, generation, key {place}: {violation}")
+            raise InvariantViolation(f"history: bucket, generation, key {place}: {violation}")

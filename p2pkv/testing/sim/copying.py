@@ -9,7 +9,7 @@ import msgspec
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.replication import Copy
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Audited, Auditor, Violation
+from p2pkv.testing.sim.audit import Audited, Auditor, InvariantViolation
 from p2pkv.testing.sim.objects import SimObjects
 from p2pkv.testing.sim.world import World
 from p2pkv.types import Member
@@ -18,7 +18,7 @@ ROUNDS_MAX = 3
 """Rounds of objects that changed meanwhile, before the rest is cut."""
 
 
-class Piece(msgspec.Struct, frozen=True):
+class SnapshotPiece(msgspec.Struct, frozen=True):
     """Some objects; None for one that is gone. ``base``: all are there, as of this operation."""
 
     sender: Member
@@ -32,12 +32,12 @@ class Piece(msgspec.Struct, frozen=True):
     """Of the record that the primary went by at first."""
 
 
-class Process(Audited, Protocol):
+class SimProcess(Audited, Protocol):
     """What both sides of a copy need of the process that they run in."""
 
     world: World
     auditor: Auditor
-    copiers: dict[int, Copier]
+    copiers: dict[int, SimCopier]
     students: dict[int, Student]
 
     @property
@@ -46,10 +46,10 @@ class Process(Audited, Protocol):
     def send(self, to: Member, what: str, *arguments: Any) -> None: ...
 
 
-class Copier:
+class SimCopier:
     """The sending side, in the primary."""
 
-    def __init__(self, life: Process, copy: Copy) -> None:
+    def __init__(self, life: SimProcess, copy: Copy) -> None:
         self.life = life
         self.bucket = copy.bucket
         self.to = copy.to
@@ -59,7 +59,7 @@ class Copier:
         self._rounds = 0
         self._tries = 0
         self._sent_ns = 0
-        self._piece: Piece | None = None
+        self._piece: SnapshotPiece | None = None
         life.objects.store.take_changes(copy.bucket, watch=True)
         self._keys = sorted(life.objects.content(copy.bucket))
         life.world.note(life.me, "copies", copy.bucket, "to", copy.to, copy.session)
@@ -92,7 +92,7 @@ class Copier:
         store = objects.content(self.bucket)
         self._index += 1
         self._tries = 0
-        self._piece = Piece(
+        self._piece = SnapshotPiece(
             self.life.me, self.to, self.bucket, self.session, self._index,
             {key: store.get(key) for key in keys}, base, self._revision,
         )  # fmt: skip
@@ -128,11 +128,11 @@ class Copier:
 class Student:
     """The receiving side, in the learner."""
 
-    def __init__(self, life: Process, piece: Piece, before: Student | None) -> None:
+    def __init__(self, life: SimProcess, piece: SnapshotPiece, before: Student | None) -> None:
         if before and before.session > piece.session:
-            raise Violation(f"learning: {life.me} goes back to {piece.session} (I11)")
+            raise InvariantViolation(f"learning: {life.me} goes back to {piece.session} (I11)")
         if life.replicas.by_bucket[piece.bucket].revision < piece.revision:
-            raise Violation(f"learning: {life.me} may yet hear that it is out (I11)")
+            raise InvariantViolation(f"learning: {life.me} may yet hear that it is out (I11)")
         self.life = life
         self.bucket = piece.bucket
         self.session: SyncSession = piece.session
@@ -140,7 +140,7 @@ class Student:
         self._heard_ns = life.now
         self._complete = False
 
-    def take(self, piece: Piece) -> None:
+    def take(self, piece: SnapshotPiece) -> None:
         """Take the next piece; one that was taken before is acknowledged again."""
         self._heard_ns = self.life.now
         if piece.index > self._next:
@@ -151,7 +151,7 @@ class Student:
             piece.sender, "take_piece_ack", self.bucket, piece.sender, self.session, piece.index
         )
 
-    def _put(self, piece: Piece) -> bool:
+    def _put(self, piece: SnapshotPiece) -> bool:
         self.life.objects.learn(self.bucket, piece.items, self.life.now)
         self._next += 1
         if piece.base is not None:

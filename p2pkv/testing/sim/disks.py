@@ -19,18 +19,18 @@ from p2pkv.placement.records import Versioned
 from p2pkv.protocol.requests import Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.learning import Learning
-from p2pkv.replicas.snapshots import Failed, Outgoing, Steps, Wait
+from p2pkv.replicas.snapshots import Failed, OutgoingSnapshot, Steps, Wait
 from p2pkv.replication import Copy, Replica
 from p2pkv.replication_log import Row
 from p2pkv.store.recovery import Lineage, is_heir
 from p2pkv.store.tier import Tier, TierOptions
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Violation
+from p2pkv.testing.sim.audit import InvariantViolation
 from p2pkv.testing.sim.clients import key_of
 from p2pkv.testing.sim.node import Answer, Life, SimNode, Surroundings
 from p2pkv.testing.sim.objects import VALUE_BYTES, Content, SimObjects
-from p2pkv.testing.sim.simulation import Simulation, Verdict
+from p2pkv.testing.sim.simulation import ScheduleVerdict, Simulation
 from p2pkv.types import Member
 
 WALL_NS = 10**18
@@ -135,10 +135,12 @@ class DiskLife(Life):
         """What the next life would find."""
         disk, bucket = tier.disk, replica.bucket
         if not replica.active and replica.log and is_heir(disk.note(bucket), replica.tenure + 1):
-            raise Violation(f"legacy: {self.me} vouches for {bucket} before it has committed all")
+            raise InvariantViolation(
+                f"legacy: {self.me} vouches for {bucket} before it has committed all"
+            )
         whole = sum(r.synced > 0 for r in self.replicas.by_bucket.values()) == measures.BUCKETS
         if whole and disk.metrics().blocks > sum(map(disk.count, range(measures.BUCKETS))):
-            raise Violation(f"legacy: {self.me} hides blocks")
+            raise InvariantViolation(f"legacy: {self.me} hides blocks")
 
     # -- snapshots
 
@@ -149,7 +151,7 @@ class DiskLife(Life):
     def start_copy(self, copy: Copy) -> None:
         store, replica = self.objects.store, self.replicas.by_bucket[copy.bucket]
         pieces = self.world.rng.choice([(VALUE_BYTES - 1, 1), (VALUE_BYTES, 1), (64, 8)])
-        outgoing = Outgoing(store, replica, copy, 1 << 30, *pieces, self._has_disk)
+        outgoing = OutgoingSnapshot(store, replica, copy, 1 << 30, *pieces, self._has_disk)
         self._copies[copy] = outgoing.run(self.node.clock)
         self._later(0, copy, None)
 
@@ -222,7 +224,7 @@ class Disks(Simulation):
     node_type = DiskNode
 
     @staticmethod
-    def draw(rng: Random, seed: int) -> measures.Plan:
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
         plan, copies = measures.draw(rng, seed), rng.choice([1, 1, 2, 2, 3])
         return replace(
             plan,
@@ -265,7 +267,7 @@ class Disks(Simulation):
         else:
             rng.choice(self._disks).device.fail(rng.randrange(12), rng.choice(FAULTS))
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> ScheduleVerdict:
         verdict = super().verdict()
         for life in self.lives() if verdict.violation else ():
             with suppress(Exception):  # a disk must be closed while its device is there

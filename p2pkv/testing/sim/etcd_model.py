@@ -15,14 +15,14 @@ from p2pkv.placement.etcd_view import copy
 from p2pkv.placement.histories import counts, replaces
 from p2pkv.placement.records import (
     BucketChange,
-    History,
+    EtcdHistory,
     LinkReport,
     Meta,
     NodeRecord,
     Versioned,
     View,
 )
-from p2pkv.testing.sim.plan import BUCKETS, RESET_NS, RETURN_NS, SESSION_NS, Plan
+from p2pkv.testing.sim.plan import BUCKETS, RESET_NS, RETURN_NS, SESSION_NS, SchedulePlan
 from p2pkv.testing.sim.world import World
 from p2pkv.types import BootId, BucketId, Member, NodeId, Revision
 
@@ -35,7 +35,7 @@ CALENDAR = 1000
 class EtcdModel:
     """One etcd, seen by all at once. ``on_record`` are told of each bucket record in force."""
 
-    def __init__(self, world: World, plan: Plan) -> None:
+    def __init__(self, world: World, plan: SchedulePlan) -> None:
         self.world = world
         self.view = View(
             revision=Revision(1),
@@ -111,7 +111,7 @@ class EtcdModel:
             self._gone_ns.pop(member, None)
             self._keep(member)
 
-    def declare(self, known: View, before: History, history: History) -> None:
+    def declare(self, known: View, before: EtcdHistory, history: EtcdHistory) -> None:
         """Begin another history if ``before`` is the present one, with what is known."""
         for node, boot in known.boots.items():
             if boot > self.view.boots.get(node, 0):
@@ -193,7 +193,7 @@ class EtcdModel:
 
     # -- buckets
 
-    def change(self, change: BucketChange, history: History) -> tuple[bool, Versioned | None]:
+    def change(self, change: BucketChange, history: EtcdHistory) -> tuple[bool, Versioned | None]:
         """Carry out a guarded change if its guard holds. Whether the outcome is definite, and what
         stands there after it. ``history`` is the one by which its author counts."""
         if history != self.view.history:
@@ -210,7 +210,9 @@ class EtcdModel:
                 tell(change.bucket, known, new)
         return True, new
 
-    def restart_lost(self, change: BucketChange, history: History) -> tuple[bool, Versioned | None]:
+    def restart_lost(
+        self, change: BucketChange, history: EtcdHistory
+    ) -> tuple[bool, Versioned | None]:
         """A planner's change. It gives up members only while they have no session."""
         current = self.read(change.bucket)
         if current is not None and current.record.generation < change.record.generation:
@@ -243,7 +245,7 @@ class EtcdModel:
         while self.watchers:
             self.watchers.pop()()
 
-    def snapshot(self, history: History | None = None) -> View:
+    def snapshot(self, history: EtcdHistory | None = None) -> View:
         """Everything at this moment, with revisions as the nodes count."""
         view, history = copy(self.view), history or self.view.history
         view.revision = Revision(history.base + view.revision)
@@ -252,7 +254,7 @@ class EtcdModel:
         return view
 
 
-def _counted(record: Versioned | None, history: History) -> Versioned | None:
+def _counted(record: Versioned | None, history: EtcdHistory) -> Versioned | None:
     if record is None:
         return None
     return Versioned(record.record, Revision(history.base + record.mod_revision))

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from p2pkv._native.library import FLAVOUR
 from p2pkv.disk.blocks import Disk
-from p2pkv.membership.read_leases import Leases
+from p2pkv.membership.read_leases import ReadLeases
 from p2pkv.placement import cluster_view
 from p2pkv.placement.detours import Detours
 from p2pkv.placement.histories import counts
 from p2pkv.placement.link_monitor import LinkMonitor
-from p2pkv.placement.links import Links, Verdict
+from p2pkv.placement.links import Links, LinkVerdict
 from p2pkv.placement.planner import Planner
 from p2pkv.placement.provisional import Provisional
 from p2pkv.protocol.replica_messages import SyncSession
@@ -223,7 +223,7 @@ def nolease() -> list[Patch]:
 
 @mutant("a grant counts from its arrival (I7)")
 def leasefromack() -> list[Patch]:
-    take_control_message, take_grant = Replicas.take_control_message, Leases.take_grant
+    take_control_message, take_grant = Replicas.take_control_message, ReadLeases.take_grant
 
     def control_message(self: Any, message: Any, now: int) -> None:
         self.leases.arrived_ns = now
@@ -235,18 +235,18 @@ def leasefromack() -> list[Patch]:
             self._held[sender].until_ns = self.arrived_ns + self.lease_ns
         return taken
 
-    return [(Replicas, "take_control_message", control_message), (Leases, "take_grant", grant)]
+    return [(Replicas, "take_control_message", control_message), (ReadLeases, "take_grant", grant)]
 
 
 @mutant("what was granted need not lapse, neither before promotion nor before serving (I8)")
 def nograce() -> list[Patch]:
-    return [(Leases, "lapsed", lambda self, bucket, now: True),
-            (Leases, "granted_ns", lambda self, bucket: -(1 << 62))]  # fmt: skip
+    return [(ReadLeases, "lapsed", lambda self, bucket, now: True),
+            (ReadLeases, "granted_ns", lambda self, bucket: -(1 << 62))]  # fmt: skip
 
 
 @mutant("what was granted is not looked at again when the primary begins to serve (I8)")
 def norecheck() -> list[Patch]:
-    return [(Leases, "lapsed", lambda self, bucket, now: True)]
+    return [(ReadLeases, "lapsed", lambda self, bucket, now: True)]
 
 
 @mutant("the word of any earlier primary ends the waiting for grants to lapse")
@@ -322,16 +322,16 @@ def noboot() -> list[Patch]:
 
 @mutant("the primary goes on, however it is connected")
 def primarywins() -> list[Patch]:
-    return [(Links, "compare", lambda self, me, peer: Verdict.EQUAL)]
+    return [(Links, "compare", lambda self, me, peer: LinkVerdict.EQUAL)]
 
 
 @mutant("of two equals each waits for the other")
 def bothyield() -> list[Patch]:
     compare = Links.compare
 
-    def anti_entropy(self: Any, me: Any, peer: Any) -> Verdict:
+    def anti_entropy(self: Any, me: Any, peer: Any) -> LinkVerdict:
         verdict = compare(self, me, peer)
-        return Verdict.STRONGER if verdict is Verdict.EQUAL else verdict
+        return LinkVerdict.STRONGER if verdict is LinkVerdict.EQUAL else verdict
 
     return [(Links, "compare", anti_entropy)]
 
@@ -350,7 +350,7 @@ def nosettle() -> list[Patch]:
 def comeback() -> list[Patch]:
     rank = LinkMonitor._rank
 
-    def ranking(self: Any, member: Any, link: Any) -> Verdict:
+    def ranking(self: Any, member: Any, link: Any) -> LinkVerdict:
         link.outranked_ns = 0
         return rank(self, member, link)
 

@@ -18,7 +18,7 @@ from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import (
     BucketChange,
     Delta,
-    History,
+    EtcdHistory,
     LinkReport,
     Versioned,
     View,
@@ -33,15 +33,15 @@ from p2pkv.protocol.replica_messages import (
     encode,
 )
 from p2pkv.protocol.wire import Replicate, Status
-from p2pkv.replicas.local_replicas import Pace, Replicas
+from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replicas.ticker import Ticker
 from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.replication_log import Arrival, Batch, LogOptions
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Auditor, Violation
+from p2pkv.testing.sim.audit import Auditor, InvariantViolation
 from p2pkv.testing.sim.beliefs import Beliefs
-from p2pkv.testing.sim.copying import Copier, Piece, Student
+from p2pkv.testing.sim.copying import SimCopier, SnapshotPiece, Student
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.objects import VALUE_BYTES, Content, FullObjects, SimObjects, changed
 from p2pkv.testing.sim.world import CONTROL_MESSAGES, REPLIES, REQUESTS, Network, Pending, World
@@ -69,7 +69,7 @@ class Surroundings(msgspec.Struct):
     network: Network
     etcd: EtcdModel
     auditor: Auditor
-    plan: measures.Plan
+    plan: measures.SchedulePlan
 
 
 class SimNode:
@@ -161,7 +161,7 @@ class SimNode:
             self.paused_until = 0
 
 
-class Prober:
+class SimProber:
     """Carries the PINGs and reports of a life's link monitor."""
 
     def __init__(self, life: Life) -> None:
@@ -223,7 +223,7 @@ class Life:
             timing=timing,
             provisional=Provisional(measures.RESET_AFTER_NS),
         )
-        pace = Pace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
+        pace = ReplicaPace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
         self.replicas = Replicas(
             settings, pace, measures.LEASE_NS, self.objects, self._member_of,
             lambda now: not self.fenced(now),
@@ -241,7 +241,9 @@ class Life:
             self.replicas, PATIENCE, lambda: self.asked_ns, node.clock()
         )
         self._rhythm = Rhythm(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
-        self._ticker = Ticker(self.replicas, Prober(self), self._rhythm, measures.BEACON_NS / 1e9)
+        self._ticker = Ticker(
+            self.replicas, SimProber(self), self._rhythm, measures.BEACON_NS / 1e9
+        )
         self.quorum_leases = QuorumLeases(
             self.replicas, lambda: self.contact_ns, lambda now: not self.fenced(now),
             measures.AWAY_NS, measures.TERM_NS,
@@ -250,7 +252,7 @@ class Life:
         self._echoes: dict[int, dict[object, tuple[Any, ...]]] = {}
         """By bucket the last message of each kind, sender and session."""
         self.arriving: set[Arrival] = set()
-        self.copiers: dict[int, Copier] = {}
+        self.copiers: dict[int, SimCopier] = {}
         self.students: dict[int, Student] = {}
         self.contact_ns = node.clock()
         """When the last sign of life that etcd confirmed was sent."""
@@ -397,7 +399,7 @@ class Life:
             return
         for control_message in replicas.drain_control_messages():
             if control_message.grant and self.fenced(self.now):
-                raise Violation(f"fenced: {self.me} grants")
+                raise InvariantViolation(f"fenced: {self.me} grants")
             self.send(
                 control_message.to,
                 "take_control_message",
@@ -411,7 +413,7 @@ class Life:
             self.start_copy(copy)
 
     def start_copy(self, copy: Copy) -> None:
-        self.copiers[copy.bucket] = Copier(self, copy)
+        self.copiers[copy.bucket] = SimCopier(self, copy)
 
     def _audit(self) -> None:
         if self.objects.traced:
@@ -667,7 +669,7 @@ class Life:
                 self._returning.add(change.bucket)
                 self._return(change, history)
 
-    def _return(self, change: BucketChange, history: History) -> None:
+    def _return(self, change: BucketChange, history: EtcdHistory) -> None:
         def done(outcome: tuple[bool, Versioned | None] | None) -> None:
             self._returning.discard(change.bucket)
             if outcome is not None and outcome[0]:
@@ -694,7 +696,7 @@ class Life:
 
     # -- copies
 
-    def take_piece(self, piece: Piece) -> None:
+    def take_piece(self, piece: SnapshotPiece) -> None:
         if piece.to != self.me:
             return
         student = self.students.get(piece.bucket)

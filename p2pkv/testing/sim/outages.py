@@ -20,7 +20,7 @@ class Outages(Simulation):
     """Three to five nodes go through two outages."""
 
     @staticmethod
-    def draw(rng: Random, seed: int) -> measures.Plan:
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
         return replace(
             measures.draw(rng, seed), nodes=rng.choice([3, 3, 4, 5]), older=0, clients=4,
             readers=2, late_joiners=0, lull=range(0), ambushes=False,

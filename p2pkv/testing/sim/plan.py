@@ -55,7 +55,7 @@ CALM_CHECKS = 5
 RATE_ERROR = 0.0099
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     """What is drawn once for a whole schedule."""
 
     nodes: int
@@ -93,9 +93,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """One of ``disks``: values get lost, and outlive generations."""
 
 
-def draw(rng: Random, seed: int) -> Plan:
+def draw(rng: Random, seed: int) -> SchedulePlan:
     lull_ns = rng.randrange(FAULTS_NS * 2 // 3)
-    return Plan(
+    return SchedulePlan(
         nodes=5,
         replication_factor=rng.choice([2, 3, 3]),
         min_in_sync=rng.choice([1, 1, 2]),
@@ -113,8 +113,8 @@ def draw(rng: Random, seed: int) -> Plan:
     )
 
 
-def draw_short(rng: Random, seed: int) -> Plan:
-    return Plan(
+def draw_short(rng: Random, seed: int) -> SchedulePlan:
+    return SchedulePlan(
         nodes=rng.choices([3, 4, 5], [12, 3, 1])[0],
         replication_factor=rng.choice([2, 2, 2, 3]),
         min_in_sync=rng.choice([1, 1, 1, 2]),

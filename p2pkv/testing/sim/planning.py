@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pkv.placement.histories import counts
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Violation
+from p2pkv.testing.sim.audit import InvariantViolation
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.node import Life, SimNode
 from p2pkv.testing.sim.world import World
@@ -15,7 +15,7 @@ class Planning:
     """The elected node that plans; now and then another one is elected."""
 
     def __init__(
-        self, world: World, etcd: EtcdModel, nodes: list[SimNode], plan: measures.Plan
+        self, world: World, etcd: EtcdModel, nodes: list[SimNode], plan: measures.SchedulePlan
     ) -> None:
         self.world = world
         self.etcd = etcd
@@ -47,6 +47,8 @@ class Planning:
             for change in changes:
                 known = view.buckets.get(change.bucket)
                 if early and not (known and counts(known, view.history)):
-                    raise Violation(f"planned: {change}, whose record may yet be written back")
+                    raise InvariantViolation(
+                        f"planned: {change}, whose record may yet be written back"
+                    )
                 life.issue(change)
         self.world.after(self._pause_ns * self.world.rng.uniform(0.3, 1.5), self._plan)

@@ -21,7 +21,7 @@ class Races(Simulation):
     """Two or three nodes, each with all buckets, go through two stories."""
 
     @staticmethod
-    def draw(rng: Random, seed: int) -> measures.Plan:
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
         nodes = rng.choice([2, 3])
         return replace(
             measures.draw(rng, seed), nodes=nodes, replication_factor=nodes, older=nodes, clients=3,

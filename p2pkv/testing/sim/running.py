@@ -18,7 +18,7 @@ from p2pkv.testing.sim.disks import Disks
 from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.outages import Outages
 from p2pkv.testing.sim.races import Races
-from p2pkv.testing.sim.simulation import Lossless, Simulation, Verdict
+from p2pkv.testing.sim.simulation import Lossless, ScheduleVerdict, Simulation
 from p2pkv.types import Member
 
 KINDS = {
@@ -38,7 +38,7 @@ class Order(NamedTuple):
         return KINDS[self.kind](self.seed, tracing)
 
 
-def run(order: Order) -> Verdict:
+def run(order: Order) -> ScheduleVerdict:
     """The verdict on one schedule."""
     with planted(order.mutant):
         return order.simulation().verdict()
@@ -75,7 +75,7 @@ def new_pool(processes: int | None = None, switches: bool = False) -> Pool:
 
 def run_many(
     seeds: Sequence[int], mutant: str = "", processes: int | None = None, kind: str = "long"
-) -> Iterator[Verdict]:
+) -> Iterator[ScheduleVerdict]:
     """Verdicts in any order, from several processes."""
     with new_pool(processes, mutant in SWITCHES) as pool:
         orders = [Order(seed, mutant, kind) for seed in seeds]

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from p2pkv.replication import Role
 from p2pkv.testing.sim import plan as measures
-from p2pkv.testing.sim.audit import Auditor, Violation
-from p2pkv.testing.sim.clients import Client, Records, Served, check_histories
+from p2pkv.testing.sim.audit import Auditor, InvariantViolation
+from p2pkv.testing.sim.clients import Records, Served, SimClient, check_histories
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.faults import Faults
 from p2pkv.testing.sim.node import Life, SimNode, Surroundings
@@ -22,7 +22,7 @@ from p2pkv.types import BucketId
 
 
 @dataclass(frozen=True)
-class Verdict:
+class ScheduleVerdict:
     """How a schedule went. ``violation`` is empty if all was well; its first word names it."""
 
     seed: int
@@ -63,7 +63,7 @@ class Simulation:
             node.others = self.nodes
         self.planning = Planning(self.world, self.etcd, self.nodes, self.plan)
         self.clients = [
-            Client(around, self.nodes, self.records, n) for n in range(self.plan.clients)
+            SimClient(around, self.nodes, self.records, n) for n in range(self.plan.clients)
         ]
         self.faults = Faults(around, self.nodes)
         self.healed_ns = 0
@@ -93,7 +93,7 @@ class Simulation:
         end = self.world.now + limit_ns
         while complaint := complain():
             if self.world.now >= end:
-                raise Violation(f"{name}: {complaint}")
+                raise InvariantViolation(f"{name}: {complaint}")
             self._wait(measures.TICK_NS)
 
     def _stop_clients(self) -> None:
@@ -109,7 +109,7 @@ class Simulation:
             complaint = self.complaint()
             well = 0 if complaint else well + 1
             if self.world.now >= end and complaint:
-                raise Violation(f"not-well: {complaint}")
+                raise InvariantViolation(f"not-well: {complaint}")
 
     def complaint(self) -> str:
         """What is not as it should be when nothing goes wrong; empty: nothing."""
@@ -147,7 +147,7 @@ class Simulation:
             primary.node.do(primary, served.serve, "put", bucket, 0)
         self._wait(measures.PROBE_NS)
         if answers != [[True]] * len(buckets):
-            raise Violation(f"not-well: writes to all buckets were answered {answers}")
+            raise InvariantViolation(f"not-well: writes to all buckets were answered {answers}")
         for bucket in buckets:
             self._compare(bucket)
 
@@ -166,7 +166,9 @@ class Simulation:
             if replica.log.applied < last or (
                 differs and not (self.plan.disks or self.plan.evictions)
             ):
-                raise Violation(f"not-well: {member} has applied {replica.log.applied} of {last}")
+                raise InvariantViolation(
+                    f"not-well: {member} has applied {replica.log.applied} of {last}"
+                )
 
     def state(self) -> str:
         """All replicas, for a person to look at."""
@@ -179,20 +181,20 @@ class Simulation:
     def lives(self) -> list[Life]:
         return sorted((n.life for n in self.nodes if n.life), key=lambda life: life.me)
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> ScheduleVerdict:
         """Run it all."""
         try:
             self.run()
             for life in self.lives():
                 life.end()
             violation = ""
-        except Violation as e:
+        except InvariantViolation as e:
             violation = str(e)
         except Exception as e:
             where = "; ".join(f"{f.name} {f.lineno}" for f in extract_tb(e.__traceback__)[-4:])
             violation = f"{type(e).__name__}: {e} ({where})"
         generations = sum(v.record.generation - 1 for v in self.etcd.view.buckets.values())
-        return Verdict(
+        return ScheduleVerdict(
             self.seed, violation, self.records.acknowledged, self.auditor.committed,
             sum(v.record.epoch for v in self.etcd.view.buckets.values()),
             sum(life.replicas.promotions for life in self.lives()), generations, self.healed_ns,
@@ -205,7 +207,7 @@ class Lossless(Simulation):
     """Nodes evict none of the clients' values, so that every miss is checked too."""
 
     @staticmethod
-    def draw(rng: Random, seed: int) -> measures.Plan:
+    def draw(rng: Random, seed: int) -> measures.SchedulePlan:
         return replace(measures.draw(rng, seed), evictions=False)
 
 

@@ -1,7 +1,7 @@
 /*
  * What would have been found with another size of memory: the miss-ratio curve of LRU, from the
  * keys whose hashes are in one range (fixed-size SHARDS: C. Waldspurger et al., "Efficient MRC
- * construction with SHARDS", FAST 2015). store/curve.py reads it.
+ * construction with SHARDS", FAST 2015). store/miss_ratio_curve.py reads it.
  *
  * Engines get the prefix that is there and put the rest. So a read is a hit, a put is a miss, and a
  * put of a key in the stack is a hit that more memory would have given. A load from disk counts as

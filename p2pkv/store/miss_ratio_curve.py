@@ -1,6 +1,6 @@
 """What a node would have found with another size of memory. Pure.
 
-``_native/store/curve.c`` gathers the figures.
+``_native/store/miss_ratio_curve.c`` gathers the figures.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ STEPS: Final = 4 * PRESENT
 HALF_LIFE_S: Final = 3600
 
 
-class Curve(msgspec.Struct, frozen=True):
+class MissRatioCurve(msgspec.Struct, frozen=True):
     """In bytes of values, which count half after each HALF_LIFE_S."""
 
     asked: float
@@ -46,7 +46,7 @@ class Curve(msgspec.Struct, frozen=True):
         return cls(read + put, [0.0, *less, read, *more], sampled, squares, min(loaded, put))
 
     @classmethod
-    def together(cls, curves: Sequence[Curve]) -> Self:
+    def together(cls, curves: Sequence[MissRatioCurve]) -> Self:
         """Of nodes whose memories change by the same factor."""
         return cls(
             sum(curve.asked for curve in curves),
