@@ -478,8 +478,8 @@ class Node:
         self._link_prober = LinkProber(member, self._link_monitor, driver, authority, self._random)
         self._replicator: Replicator = Replicator(
             config, replicas, self._learning, self._cluster_view, driver, self._listeners.data,
-            self._listeners.control_messages, self._copier, self._link_prober, authority, self._random,
-            self._rhythm, self._publish_serving_deadlines, self._quorum_leases,
+            self._listeners.control_messages, self._copier, self._link_prober, authority,
+            self._random, self._rhythm, self._publish_serving_deadlines, self._quorum_leases,
         )  # fmt: skip
         self._anti_entropy = AntiEntropy(
             config, self._journal, driver, self._random, has_disk=self._has_disk

@@ -20,8 +20,8 @@ left in the peer's memory is undefined.
 ``read`` over anything but RDMA is emulated and slow, and needs the peer's loop to run: where
 ``pull_works`` is False ask the holder to ``write`` instead.
 
-Everything here belongs to the loop's thread; only ``register`` and ``UcxRegion.close`` may be called
-on others, and should be where gigabytes are pinned (``asyncio.to_thread``).
+Everything here belongs to the loop's thread; only ``register`` and ``UcxRegion.close`` may be
+called on others, and should be where gigabytes are pinned (``asyncio.to_thread``).
 
 A restarted peer has a new address: close the old ``Peer`` and connect anew. Before a region is
 closed, its owner has to end what peers have under way into it.

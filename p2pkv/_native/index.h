@@ -5,8 +5,8 @@
  * The index of a node's store, in memory that every process of the host may map. The store writes
  * it under its lock; others read it without asking or waiting.
  *
- *     read-only for them:  header | gates | chains | entries | cells
- *     writable:            counts | marks
+ *     read-only for them:  header | serving deadlines | chains | entries | cells
+ *     writable:            counts | reference bits
  *
  * It is a chained hash table that grows by one chain at a time (W. Litwin, "Linear hashing", VLDB
  * 1980), so no put waits for a rehash. An entry holds the start of its key, cells hold the rest.
@@ -115,12 +115,14 @@ struct p2pkv_counts {
     static inline type *p2pkv_##name(const struct p2pkv_index *index) { \
         return (void *)((uintptr_t)index + index->layout.name##_at);    \
     }
-P2PKV_PART(_Atomic uint64_t, gates) /* by bucket: nobody else serves it before; 0: closed */
+/* By bucket, the time before which no other node serves it; 0 if this node may not serve it. */
+P2PKV_PART(_Atomic uint64_t, serving_deadlines)
 P2PKV_PART(struct p2pkv_chain, chains)
 P2PKV_PART(struct p2pkv_entry, entries)
 P2PKV_PART(struct p2pkv_cell, cells)
 P2PKV_PART(struct p2pkv_counts, counts)
-P2PKV_PART(_Atomic uint16_t, marks) /* by entry: the `p2pkv_second` of its last read; 0: unread */
+/* By entry, the `p2pkv_second` of its last read; 0 if it is unread. */
+P2PKV_PART(_Atomic uint16_t, reference_bits)
 
 struct p2pkv_layout p2pkv_layout_for(uint32_t buckets, uint32_t entries, uint32_t cells);
 

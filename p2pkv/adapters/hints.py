@@ -5,8 +5,8 @@ vLLM and SGLang carry the same envelope. vLLM defines ``cpu.retain`` and ``cpu.r
 Whoever sends a request writes its hints, so nothing in them is trusted.
 
 A retained value is pinned with ``Client.pin``. Its node ends that pin in time and counts it against
-a quota, whatever becomes of the engine. A node has one pin for each client and key, so ``PinLeases``
-counts the leases that share it.
+a quota, whatever becomes of the engine. A node has one pin for each client and key, so
+``PinLeases`` counts the leases that share it.
 """
 
 from __future__ import annotations

@@ -101,8 +101,8 @@ class ArenaRun:
 
 
 class Lending:
-    """Notices when the last user of a lent view lets go of it, on whatever thread: ``ArenaRun.done`` is
-    called there."""
+    """Notices when the last user of a lent view lets go of it, on whatever thread:
+    ``ArenaRun.done`` is called there."""
 
     def __init__(self) -> None:
         self._lent: dict[int, weakref.ref[memoryview]] = {}

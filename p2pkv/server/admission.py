@@ -20,8 +20,8 @@ QUORUM_LEASED = 0x80
 
 
 class Admission:
-    """Asked at every request. ``may_serve(now)`` is the self-fence rule, ``quorum_leased(bucket, now)``
-    is ``QuorumLeases.covers``."""
+    """Asked at every request. ``may_serve(now)`` is the self-fence rule,
+    ``quorum_leased(bucket, now)`` is ``QuorumLeases.covers``."""
 
     def __init__(
         self,

@@ -3,8 +3,8 @@
     python -m p2pkv.testing.swim_sim --nodes 64 --loss 0.1 --slow 1 --seconds 3600 --json
 
 The real state machines run in simulated time. Packets are encoded and decoded as on the wire, get
-lost, and are late; nodes are slow, paused, killed, cut off and started again. ``GossipSimulation`` is
-what tests use.
+lost, and are late; nodes are slow, paused, killed, cut off and started again. ``GossipSimulation``
+is what tests use.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """ZeroMQ sockets that connect: frames in and out, nothing of what they mean.
 
-``ZmqLink`` is a client's (or node's) connection to one peer; ``zmtp`` is the side that listens. It is
-non-blocking; whoever owns it waits for readiness. ``Waiter`` adapts ZeroMQ's edge-triggered
+``ZmqLink`` is a client's (or node's) connection to one peer; ``zmtp`` is the side that listens. It
+is non-blocking; whoever owns it waits for readiness. ``Waiter`` adapts ZeroMQ's edge-triggered
 descriptor to an asyncio loop.
 
 Every socket has bounded queues and a bound on a frame's size, and discards what was not sent when

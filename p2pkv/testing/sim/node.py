@@ -50,7 +50,8 @@ from p2pkv.types import BucketId, Member, NodeId, Revision
 LOG = LogOptions(entries_max=3, batch_bytes=4 * VALUE_BYTES, traced=True)
 
 WAY_OF = {
-    "take_control_message": CONTROL_MESSAGES, "take_lease_message": CONTROL_MESSAGES, "take_batch": REQUESTS, "take_piece": REQUESTS,
+    "take_control_message": CONTROL_MESSAGES, "take_lease_message": CONTROL_MESSAGES,
+    "take_batch": REQUESTS, "take_piece": REQUESTS,
     "take_acks": REPLIES, "take_piece_ack": REPLIES,
     "take_request": REQUESTS, "take_reply": REPLIES,
 }  # fmt: skip
