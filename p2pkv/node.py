@@ -21,7 +21,6 @@ from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
 from p2pkv.client import TIMEOUT_S
 from p2pkv.config import ClientConfig, NodeConfig, build, default
-from p2pkv.config_sources import located
 from p2pkv.disk.blocks import Disk
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import Conflict, P2PKVError
@@ -61,7 +60,6 @@ from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
-from p2pkv.replication_log import LogOptions
 from p2pkv.server import keying, replica_requests
 from p2pkv.server.disk_witness import DiskWitness
 from p2pkv.server.draining import Draining, LeftBehind
@@ -77,8 +75,10 @@ from p2pkv.server.reach_reports import ReachReports
 from p2pkv.server.scrub import Scrubber
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.server.used_values import UsedValues
+from p2pkv.settings.config_sources import located
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
+from p2pkv.store.replication_log import LogOptions
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions, disk_of
 from p2pkv.transport.guard import AccessGuard

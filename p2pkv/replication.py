@@ -36,7 +36,7 @@ from p2pkv.protocol.replica_messages import (
     SteppedDown,
     SyncSession,
 )
-from p2pkv.replication_log import Log, number_of
+from p2pkv.store.replication_log import Log, number_of
 from p2pkv.types import BucketId, Epoch, Member, NodeId, Revision
 
 HEAD_START_STEPS = 2

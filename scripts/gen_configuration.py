@@ -13,7 +13,7 @@ import msgspec
 
 from p2pkv import config
 from p2pkv.commands.parameters import shown
-from p2pkv.config_sources import struct_in
+from p2pkv.settings.config_sources import struct_in
 
 PAGE = Path(__file__).parent.parent / "docs" / "configuration.md"
 

@@ -11,7 +11,6 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pkv import config_sources
 from p2pkv.client import client_config
 from p2pkv.config import (
     CacheConfig,
@@ -31,6 +30,7 @@ from p2pkv.config import (
 from p2pkv.errors import ConfigError, InvalidArgument
 from p2pkv.etcd.channels import Channels
 from p2pkv.host import local_state
+from p2pkv.settings import config_sources
 
 SEEDS = {"seeds": ["tcp://a:1"]}
 

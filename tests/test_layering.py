@@ -10,10 +10,10 @@ import pytest
 PACKAGE = Path(__file__).resolve().parent.parent / "p2pkv"
 
 ORDER = """
-    _version | errors | types | clock < host | engine_versions < config_syntax < config_sources
-    < config < cluster_key < _native
+    _version | errors | types | clock < host | engine_versions < settings
+    < config < _native
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
-    < placement | replication_log < replication
+    < placement < replication
     < drivers < replicas < server | tensors < client < async_client
     < monitoring < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing
 """

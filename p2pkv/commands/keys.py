@@ -11,10 +11,10 @@ from typing import Annotated
 
 import typer
 
-from p2pkv.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
 from p2pkv.commands.output import USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import File, Json
 from p2pkv.config import ClientConfig, load
+from p2pkv.transport.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
 
 group = typer.Typer(no_args_is_help=True, help="Make and change the cluster's key.")
 

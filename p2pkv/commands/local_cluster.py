@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pkv import config_sources
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
 from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, ClientConfig, NodeConfig, replace
-from p2pkv.config_sources import told
 from p2pkv.host import local_state
 from p2pkv.host.orphans import dying_with_parent
 from p2pkv.host.processes import python_command, start_time
+from p2pkv.settings import config_sources
+from p2pkv.settings.config_sources import told
 
 if TYPE_CHECKING:
     from p2pkv.etcd_server import EtcdCluster, EtcdServer

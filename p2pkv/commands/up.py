@@ -12,7 +12,6 @@ from typing import Annotated
 
 import typer
 
-from p2pkv import config_sources
 from p2pkv.commands.local_cluster import READY_TIMEOUT_S, LocalCluster, tail
 from p2pkv.commands.output import FAILED, MISS, OK, USAGE, Failure, print_json, progress, say, size
 from p2pkv.commands.parameters import File, Json, LocalName, is_given, whole
@@ -28,6 +27,7 @@ from p2pkv.config import (
 )
 from p2pkv.host import SHM_DIRECTORY, local_state
 from p2pkv.host.processes import python_command
+from p2pkv.settings import config_sources
 
 CHECK_INTERVAL_S = 0.2
 DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pkv import config_sources, ring
+from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Miss, P2PKVError, Stalled, Unreachable
@@ -72,6 +72,7 @@ from p2pkv.protocol.checksums import READING, WRITING
 from p2pkv.protocol.requests import Begun, Exchange, Lost, Operation, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts
 from p2pkv.protocol.wire import Checksums, Kind, Lookup, PutOptions, TimedGet
+from p2pkv.settings import config_sources
 from p2pkv.types import Member
 
 

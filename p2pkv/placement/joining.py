@@ -10,10 +10,10 @@ import ipaddress
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-from p2pkv import config_sources
 from p2pkv.config import NodeConfig
-from p2pkv.config_sources import told
 from p2pkv.placement.records import View
+from p2pkv.settings import config_sources
+from p2pkv.settings.config_sources import told
 
 
 def warnings(config: NodeConfig, view: View) -> Iterator[str]:

@@ -43,7 +43,7 @@ from p2pkv.replication import (
     Settings,
     Tell,
 )
-from p2pkv.replication_log import Drained, Event, Log, LogOptions, Logs
+from p2pkv.store.replication_log import Drained, Event, Log, LogOptions, Logs
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member, NodeId
 

@@ -20,7 +20,7 @@ from p2pkv.protocol.requests import Answer, Exchange, Reply, Request
 from p2pkv.protocol.wire import Kind, Welcome
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.staged_values import send_staged
-from p2pkv.replication_log import Batch, Batching
+from p2pkv.store.replication_log import Batch, Batching
 from p2pkv.transport.stream import open_data
 from p2pkv.types import Member
 

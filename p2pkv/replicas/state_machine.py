@@ -17,7 +17,6 @@ from p2pkv.protocol.wire import Status
 from p2pkv.replicas.local_replicas import Objects, Replicas
 from p2pkv.replicas.range_chunks import RangeChunks
 from p2pkv.replicas.staged_values import Oversized
-from p2pkv.replication_log import LAPSED_KEPT_NS, Event, LostCopy, Noted, Pinned, Results, Row
 from p2pkv.store.digests import (
     DigestNote,
     Notes,
@@ -26,6 +25,7 @@ from p2pkv.store.digests import (
 )
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import KeyPins
+from p2pkv.store.replication_log import LAPSED_KEPT_NS, Event, LostCopy, Noted, Pinned, Results, Row
 from p2pkv.store.store import ALL, Store
 from p2pkv.types import BucketId
 

@@ -26,7 +26,6 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import ArenaRun, address_of
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.replicas.senders import BatchProgress
-from p2pkv.replication_log import number_of
 from p2pkv.server import events
 from p2pkv.server.challenger import Challenger
 from p2pkv.server.events import Ending, RequestCounters, Transport
@@ -34,6 +33,7 @@ from p2pkv.server.handlers import Handlers
 from p2pkv.server.linger import Linger
 from p2pkv.server.sessions import Shared
 from p2pkv.server.traffic import TRANSPORTS
+from p2pkv.store.replication_log import number_of
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.shared_memory import SharedArena
@@ -59,7 +59,7 @@ _answer: Final = builtin("p2pkv_py_server_answer")
 _drop: Final = builtin("p2pkv_py_server_drop")
 _introduce: Final = builtin("p2pkv_py_server_introduce")
 _flush: Final = builtin("p2pkv_py_server_flush")
-_stream_state: Final = builtin("p2pkv_py_server_feed_state")
+_stream_state: Final = builtin("p2pkv_py_server_stream_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
 _transfers: Final = builtin("p2pkv_py_server_transfers")
 _request_counters: Final = builtin("p2pkv_py_server_tallies")

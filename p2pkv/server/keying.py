@@ -7,7 +7,6 @@ import logging
 from random import sample
 
 from p2pkv import clock
-from p2pkv.cluster_key import KeyFile, ids
 from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import ConfigError
@@ -17,6 +16,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.sessions import Sessions
+from p2pkv.transport.cluster_key import KeyFile, ids
 
 log = logging.getLogger("p2pkv.node")
 

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pkv._version import __version__
-from p2pkv.cluster_key import ids
 from p2pkv.config import NodeConfig
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
@@ -42,6 +41,7 @@ from p2pkv.server.sessions import Sessions
 from p2pkv.server.used_values import UsedValues
 from p2pkv.store.objects import RemovalReason, StoreStats
 from p2pkv.store.store import Store
+from p2pkv.transport.cluster_key import ids
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
 

@@ -14,12 +14,12 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
-from p2pkv.replication_log import Arrival
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import extent_bytes
+from p2pkv.store.replication_log import Arrival
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.types import Member
 

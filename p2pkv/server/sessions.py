@@ -18,7 +18,6 @@ from typing import Any, Final
 from msgspec.msgpack import decode, encode
 
 from p2pkv._native.library import builtin
-from p2pkv.cluster_key import Key, Keys, Purpose
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.responses import Deferred, Response
@@ -26,6 +25,7 @@ from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status, decode_
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import Store
+from p2pkv.transport.cluster_key import Key, Keys, Purpose
 from p2pkv.types import Member
 
 OWNER_BYTES = 9

@@ -24,9 +24,9 @@ from struct import Struct
 from nacl import bindings as sodium
 from nacl.exceptions import CryptoError
 
-from p2pkv.cluster_key import Key, Keys, Purpose
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.wire import Buffer
+from p2pkv.transport.cluster_key import Key, Keys, Purpose
 from p2pkv.transport.guard import Refusal, Refused
 
 HELLO = Struct("2s72x32s8s80s")

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from p2pkv.cluster_key import Key
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError, TooManyOpenFiles
 from p2pkv.protocol.wire import Buffer
 from p2pkv.transport.accepting import shortage
+from p2pkv.transport.cluster_key import Key
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import (
     CONNECT_TIMEOUT_MS,

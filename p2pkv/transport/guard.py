@@ -15,8 +15,8 @@ from collections.abc import Callable
 from enum import StrEnum
 from itertools import product
 
-from p2pkv.cluster_key import KeyFile, Keys
 from p2pkv.errors import ProtocolError
+from p2pkv.transport.cluster_key import KeyFile, Keys
 
 log = logging.getLogger("p2pkv.node")
 

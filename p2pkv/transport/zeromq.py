@@ -25,7 +25,6 @@ from zmq.backend import zmq_poll
 from zmq.utils import z85
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
-from p2pkv.cluster_key import Key, KeyFile, Purpose, ids
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, TooManyOpenFiles
 from p2pkv.host import descriptors
@@ -35,6 +34,7 @@ from p2pkv.protocol.node_limits import limit_of
 from p2pkv.protocol.requests import Lost, Reply, Request
 from p2pkv.protocol.scatter_gather import joined
 from p2pkv.protocol.wire import Kind
+from p2pkv.transport.cluster_key import Key, KeyFile, Purpose, ids
 from p2pkv.transport.stream import (
     CLIENT_KEEPALIVE_S,
     CLIENT_UNACKNOWLEDGED_MS,

@@ -32,12 +32,12 @@ from struct import Struct
 from typing import TYPE_CHECKING
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
-from p2pkv.cluster_key import Key, KeyFile
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.transport.accepting import Acceptor, listen
+from p2pkv.transport.cluster_key import Key, KeyFile
 from p2pkv.transport.connection import BUFFER_BYTES, OUTGOING_BYTES_MAX, Connection, OutgoingMessage
 from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
 from p2pkv.transport.stream import configure, room

@@ -26,8 +26,8 @@ from onduty import program
 
 from p2pkv import __version__
 from p2pkv.config import NodeConfig, load, parse_size
-from p2pkv.config_sources import fields
 from p2pkv.host import local_state
+from p2pkv.settings.config_sources import fields
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}
 OTHER_CHOICES = {

@@ -20,11 +20,11 @@ from onduty import get
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pkv import Client
-from p2pkv.cluster_key import Key, render
 from p2pkv.config import ClientConfig, load
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import Usage
 from p2pkv.testing.cluster import wait_for
+from p2pkv.transport.cluster_key import Key, render
 
 ROOTS = os.environ.get("P2PKV_TEST_ROOTS")
 POD = node_pod()

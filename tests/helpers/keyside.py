@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from p2pkv.cluster_key import Key, render
+from p2pkv.transport.cluster_key import Key, render
 
 OLD, NEW, OTHER = (Key(bytes([n]) * 32) for n in (0xA1, 0xB2, 0xC3))
 

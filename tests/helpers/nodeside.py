@@ -22,11 +22,11 @@ from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings
-from p2pkv.replication_log import Batch
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object
+from p2pkv.store.replication_log import Batch
 from p2pkv.store.store import Store
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 

@@ -13,7 +13,7 @@ from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import ControlMessage, Op, OpKind, PrepareAck, SyncSession
 from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replication import Copy, Replica, Settings, Timing
-from p2pkv.replication_log import Arrival, Batch, LogOptions, Results
+from p2pkv.store.replication_log import Arrival, Batch, LogOptions, Results
 from p2pkv.testing.sim.objects import SimObjects
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 

@@ -24,11 +24,11 @@ from p2pkv.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Copy, Settings, Timing
-from p2pkv.replication_log import Batch, LogOptions
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import DECIDED, Object
+from p2pkv.store.replication_log import Batch, LogOptions
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Epoch, Member, Revision
 

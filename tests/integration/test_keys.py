@@ -17,13 +17,13 @@ from typer.testing import CliRunner
 
 from p2pkv import Node
 from p2pkv.cli import app
-from p2pkv.cluster_key import KeyFile, ids
 from p2pkv.commands.survey import ask_nodes
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, ConfigError
 from p2pkv.protocol import wire
 from p2pkv.testing.cluster import Cluster, wait_for
 from p2pkv.transport import challenge, stream
+from p2pkv.transport.cluster_key import KeyFile, ids
 from p2pkv.transport.zeromq import ClientSession, ZmqLink, new_client_id
 
 PING = stream.message(wire.Kind.PING, 1, 0, wire.Empty(), 0)

@@ -23,8 +23,8 @@ from p2pkv.protocol.wire import Status
 from p2pkv.replicas.hot_leasing import Holder, HotLeaseGranter
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.state_machine import Journal, RequestOutcome
-from p2pkv.replication_log import Logs
 from p2pkv.store.objects import Object, RemovalReason
+from p2pkv.store.replication_log import Logs
 from p2pkv.testing.sim import node, plan, simulation
 from p2pkv.testing.sim.audit import Auditor, InvariantViolation
 from p2pkv.testing.sim.objects import VALUE_BYTES, SimObjects

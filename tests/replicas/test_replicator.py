@@ -28,8 +28,8 @@ from p2pkv.protocol.replica_messages import Beacon, ControlMessage, Grant, decod
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.replicator import Replicator
-from p2pkv.replication_log import LogOptions
 from p2pkv.server.data_connections import DataServer
+from p2pkv.store.replication_log import LogOptions
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import BootId
 

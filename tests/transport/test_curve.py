@@ -10,8 +10,8 @@ import zmq
 from keyside import NEW, OLD, OTHER, key_file
 from zmtpside import LIMITS, Listener, received, until
 
-from p2pkv.cluster_key import KeyFile
 from p2pkv.transport import guard, zmtp
+from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zeromq import use_key

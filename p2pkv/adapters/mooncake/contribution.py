@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
-from p2pkv import config_sources
 from p2pkv.adapters import logs
 from p2pkv.config import ClientConfig, GiB, NodeConfig, load
 from p2pkv.errors import ConfigError
 from p2pkv.host.node_lock import NodeIdInUse
 from p2pkv.node_thread import NodeThread
 from p2pkv.placement.authority import discover
+from p2pkv.settings import config_sources
 
 log = logs.logger("p2pkv.adapters.mooncake")
 

@@ -10,7 +10,7 @@ from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import OpKind
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
-from p2pkv.replication_log import LogEntry, Traced
+from p2pkv.store.replication_log import LogEntry, Traced
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.objects import Content, SimObjects, changed
 from p2pkv.types import BucketId, Member

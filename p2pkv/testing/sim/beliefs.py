@@ -9,7 +9,7 @@ from p2pkv.membership.read_leases import ReadLeases
 from p2pkv.placement.census import copies
 from p2pkv.placement.links import Verdicts
 from p2pkv.replication import Copying, Replica
-from p2pkv.replication_log import Progress
+from p2pkv.store.replication_log import Progress
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Audited, Auditor, InvariantViolation
 from p2pkv.types import Member

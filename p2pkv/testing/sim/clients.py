@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Status
-from p2pkv.replication_log import Results, Row
 from p2pkv.store.objects import IF_ABSENT
+from p2pkv.store.replication_log import Results, Row
 from p2pkv.testing.linearizability import Kind, Operation, check
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import InvariantViolation

@@ -21,8 +21,8 @@ from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.snapshots import Failed, OutgoingSnapshot, Steps, Wait
 from p2pkv.replication import Copy, Replica
-from p2pkv.replication_log import Row
 from p2pkv.store.recovery import Lineage, is_heir
+from p2pkv.store.replication_log import Row
 from p2pkv.store.tier import Tier, TierOptions
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 from p2pkv.testing.sim import plan as measures

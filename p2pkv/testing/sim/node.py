@@ -37,7 +37,7 @@ from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replicas.ticker import Ticker
 from p2pkv.replication import Copy, Settings, Timing
-from p2pkv.replication_log import Arrival, Batch, LogOptions
+from p2pkv.store.replication_log import Arrival, Batch, LogOptions
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Auditor, InvariantViolation
 from p2pkv.testing.sim.beliefs import Beliefs

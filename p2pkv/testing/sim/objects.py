@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from itertools import count
 
 from p2pkv.protocol.replica_messages import BATCH, Op, OpKind
-from p2pkv.replication_log import Event, LostCopy, Row, Traced
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import DECIDED, Object, extent_bytes
+from p2pkv.store.replication_log import Event, LostCopy, Row, Traced
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions
 

@@ -24,8 +24,8 @@ from enum import Enum
 from functools import cache
 from pathlib import Path
 
-from p2pkv import config_syntax
 from p2pkv.errors import ConfigError
+from p2pkv.settings import config_syntax
 
 log = logging.getLogger("p2pkv.config")
 

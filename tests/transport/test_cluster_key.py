@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 from p2pkv import Client
 from p2pkv.adapters.options import ClusterOptions
 from p2pkv.cli import app
-from p2pkv.cluster_key import KeyFile, Purpose, parse, render
 from p2pkv.config import NodeConfig, build
 from p2pkv.errors import ConfigError
+from p2pkv.transport.cluster_key import KeyFile, Purpose, parse, render
 
 TEXT, SECRET = render((NEW, OLD)), NEW.secret.hex()
 
