@@ -1,13 +1,13 @@
-"""The asyncio client. Same operations as the blocking one, another driver.
+"""The asyncio client. It runs the same operations as the blocking client, with another driver.
 
-All calls of one client share a connection per peer; many may be under way at once.
+All calls of one client share one connection to each node, and many may be under way at once.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Self, overload
+from typing import Any, Self, TypeVar, overload
 
 from p2pkv.client import PIN_TTL_S, BaseClient, scan_cursor
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -18,17 +18,21 @@ from p2pkv.operations.batches import matched
 from p2pkv.operations.calls import Key
 from p2pkv.operations.prefixes import Prefix
 from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Begun, Operation
 from p2pkv.tensors.calls import AsyncTensorCalls
+
+T = TypeVar("T")
 
 
 class AsyncClient(BaseClient, AsyncTensorCalls):
-    """A p2pkv cluster, from an asyncio program.
+    """A client of a p2pkv cluster for asyncio programs.
 
-    Arguments, calls, results and errors are those of ``Client``; every call is awaited, and
-    ``scan`` is an async iterator. Belongs to the event loop on which it is used; another may use it
-    once that has ended.
-    A call may be cancelled: its buffers are the caller's again when the cancellation is through; a
-    write may have been done, or not.
+    Its arguments, calls, results and errors are those of ``Client``. Every call is awaited, and
+    ``scan`` and ``scan_keys`` are asynchronous iterators. The client belongs to the event loop on
+    which it is used. Another loop may use it once that loop has ended.
+
+    A call may be cancelled. Once the cancellation has completed, the client no longer touches the
+    call's buffers. A cancelled write may or may not have taken effect.
     """
 
     _driver: AsyncDriver
@@ -38,14 +42,41 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self._direct = driver.direct
         self._dropped = watch(self, driver.drop)
 
-    # -- one key
+    def _finish(self, begun: Begun | None, operation: Operation[T]) -> Awaitable[T]:
+        """Run the rest of a direct call. All calls share one channel, so it is the same one."""
+        return self._driver.run(operation)
 
-    async def put(self, key: Key, value: Any, *, if_absent: bool = False, write_once: bool = False,
-                  soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
-                  min_replicas: int = 0, batch: bool = False, cost: float | None = None,
-                  timeout: float | None = None) -> int:  # fmt: skip
-        """See ``Client.put``: the number of copies; 0: not stored, as with ``if_absent`` where the
-        key is there, or on a key that was put with ``write_once`` when this put does not say so."""
+    async def close(self) -> None:
+        """Close the sockets. Calls that are under way end with ClosedClient or Unreachable."""
+        await self._driver.aclose()
+        if self._dropped is not None:
+            self._dropped.detach()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None,
+                        trace: TracebackType | None) -> None:  # fmt: skip
+        await self.close()
+
+    # -- scripts/gen_async_client.py writes the rest of this file from client.py.
+
+    async def put(
+        self,
+        key: Key,
+        value: Any,
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """See ``Client.put``."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
@@ -54,17 +85,19 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         done = self._direct.put([key], [value], options, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._driver.run(self._ops.put(key, value, options, timeout, done))
+        return await self._finish(done, self._ops.put(key, value, options, timeout, done))
 
     @overload
     async def get(self, key: Key, *, timeout: float | None = None) -> bytes | None: ...
 
     @overload
-    async def get(self, key: Key, *, timeout: float | None = None,
-                  zero_copy: bool) -> bytes | memoryview | None: ...  # fmt: skip
+    async def get(
+        self, key: Key, *, timeout: float | None = None, zero_copy: bool
+    ) -> bytes | memoryview | None: ...
 
-    async def get(self, key: Key, *, timeout: float | None = None,
-                  zero_copy: bool = False) -> bytes | memoryview | None:  # fmt: skip
+    async def get(
+        self, key: Key, *, timeout: float | None = None, zero_copy: bool = False
+    ) -> bytes | memoryview | None:
         """See ``Client.get``."""
         if zero_copy:
             return await self._driver.run(self._ops.get_view(key, timeout))
@@ -73,20 +106,38 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         done = self._direct.read(GET, [key], None, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._driver.run(self._ops.get(key, timeout, done))
+        return await self._finish(done, self._ops.get(key, timeout, done))
 
-    async def put_from(self, key: Key, parts: Any, *, if_absent: bool = False,
-                       write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,
-                       ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
-                       cost: float | None = None, timeout: float | None = None) -> int:  # fmt: skip
+    async def put_from(
+        self,
+        key: Key,
+        parts: Any,
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """See ``Client.put_from``."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
         return await self._driver.run(self._ops.put_from(key, parts, options, timeout))
 
-    async def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
-                       timeout: float | None = None) -> int | None:  # fmt: skip
+    async def get_into(
+        self,
+        key: Key,
+        target: Any,
+        *,
+        offset: int = 0,
+        length: int | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
         """See ``Client.get_into``."""
         if offset != 0 or length is not None:
             return await self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
@@ -95,10 +146,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         done = self._direct.read(GET, [key], [target], timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._driver.run(self._ops.get_into(key, target, timeout, begun=done))
+        return await self._finish(done, self._ops.get_into(key, target, timeout, begun=done))
 
-    async def get_range(self, key: Key, offset: int, length: int | None = None, *,
-                        timeout: float | None = None) -> bytes | None:  # fmt: skip
+    async def get_range(
+        self, key: Key, offset: int, length: int | None = None, *, timeout: float | None = None
+    ) -> bytes | None:
         """See ``Client.get_range``."""
         return await self._driver.run(self._ops.get_range(key, offset, length, timeout))
 
@@ -109,7 +161,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         done = self._direct.read(EXISTS, [key], None, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._driver.run(self._ops.exists(key, timeout, done))
+        return await self._finish(done, self._ops.exists(key, timeout, done))
 
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.delete``."""
@@ -119,13 +171,20 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.expire``."""
         await self._driver.run(self._ops.expire(key, ttl, timeout))
 
-    # -- batches
-
-    async def batch_put(self, items: Mapping[Any, Any] | Iterable[tuple[Any, Any]], *,
-                        if_absent: bool = False, write_once: bool = False, soft_pin: bool = False,
-                        hard_pin: bool = False, ttl: float | None = None, min_replicas: int = 0,
-                        batch: bool = False, cost: float | None = None,
-                        timeout: float | None = None) -> list[int]:  # fmt: skip
+    async def batch_put(
+        self,
+        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> list[int]:
         """See ``Client.batch_put``."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
@@ -137,7 +196,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if isinstance(done, list):
             return done
         pairs = zip(keys, values, strict=True)
-        return await self._driver.run(self._ops.batch_put(pairs, options, timeout, done))
+        return await self._finish(done, self._ops.batch_put(pairs, options, timeout, done))
 
     @overload
     async def batch_get(
@@ -145,8 +204,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> list[bytes | None]: ...
 
     @overload
-    async def batch_get(self, keys: Iterable[Key], *, timeout: float | None = None,
-                        zero_copy: bool) -> Sequence[bytes | memoryview | None]: ...  # fmt: skip
+    async def batch_get(
+        self, keys: Iterable[Key], *, timeout: float | None = None, zero_copy: bool
+    ) -> Sequence[bytes | memoryview | None]: ...
 
     async def batch_get(
         self,
@@ -165,14 +225,23 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         done = self._direct.read(GET, keys, None, timeout, hints)
         if isinstance(done, list):
             return done
-        return await self._driver.run(self._ops.batch_get(keys, timeout, done, hints))
+        return await self._finish(done, self._ops.batch_get(keys, timeout, done, hints))
 
-    async def batch_put_from(self, keys: Iterable[Key], values: Iterable[Any], *,
-                             if_absent: bool = False, write_once: bool = False,
-                             soft_pin: bool = False, hard_pin: bool = False,
-                             ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
-                             cost: float | None = None,
-                             timeout: float | None = None) -> list[int]:  # fmt: skip
+    async def batch_put_from(
+        self,
+        keys: Iterable[Key],
+        values: Iterable[Any],
+        *,
+        if_absent: bool = False,
+        write_once: bool = False,
+        soft_pin: bool = False,
+        hard_pin: bool = False,
+        ttl: float | None = None,
+        min_replicas: int = 0,
+        batch: bool = False,
+        cost: float | None = None,
+        timeout: float | None = None,
+    ) -> list[int]:
         """See ``Client.batch_put_from``."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
@@ -182,32 +251,47 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         done = self._direct.put(keys, values, options, timeout)
         if isinstance(done, list):
             return done
-        return await self._driver.run(
-            self._ops.batch_put_from(keys, values, options, timeout, done)
+        return await self._finish(
+            done, self._ops.batch_put_from(keys, values, options, timeout, done)
         )
 
-    async def batch_get_into(self, keys: Iterable[Key], targets: Iterable[Any], *,
-                             ranges: Iterable[tuple[int, int | None]] | None = None,
-                             within: float | None = None,
-                             timeout: float | None = None) -> list[int | None]:  # fmt: skip
+    async def batch_get_into(
+        self,
+        keys: Iterable[Key],
+        targets: Iterable[Any],
+        *,
+        ranges: Iterable[tuple[int, int | None]] | None = None,
+        within: float | None = None,
+        timeout: float | None = None,
+    ) -> list[int | None]:
         """See ``Client.batch_get_into``."""
         hints = get_hints(within)
         if ranges is not None or type(targets) is not list:
             return await self._driver.run(
                 self._ops.batch_get_into(keys, targets, timeout, ranges, None, hints)
             )
+
+        return await self._read_into(hints, keys, targets, timeout)
+
+    async def _read_into(
+        self, hints: wire.TimedGet | None, keys: Any, targets: Any, timeout: float | None
+    ) -> list[int | None]:
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, targets, timeout, hints)
         if isinstance(done, list):
             return done
-        return await self._driver.run(
-            self._ops.batch_get_into(keys, targets, timeout, None, done, hints)
+        return await self._finish(
+            done, self._ops.batch_get_into(keys, targets, timeout, None, done, hints)
         )
 
-    async def batch_get_range(self, keys: Iterable[Key],
-                              ranges: Iterable[tuple[int, int | None]], *,
-                              timeout: float | None = None) -> list[bytes | None]:  # fmt: skip
+    async def batch_get_range(
+        self,
+        keys: Iterable[Key],
+        ranges: Iterable[tuple[int, int | None]],
+        *,
+        timeout: float | None = None,
+    ) -> list[bytes | None]:
         """See ``Client.batch_get_range``."""
         return await self._driver.run(self._ops.batch_get_range(keys, ranges, timeout))
 
@@ -220,13 +304,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
+        hints = lookup_hints(prefetch, within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        hints = lookup_hints(prefetch, within)
         done = self._direct.read(EXISTS, keys, None, timeout, hints)
         if isinstance(done, list):
             return done
-        return await self._driver.run(self._ops.batch_exists(keys, timeout, done, hints))
+        return await self._finish(done, self._ops.batch_exists(keys, timeout, done, hints))
 
     async def batch_delete(
         self, keys: Iterable[Key], *, timeout: float | None = None
@@ -243,13 +327,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> int:
         """See ``Client.match_prefix``."""
+        hints = lookup_hints(prefetch, within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        hints = lookup_hints(prefetch, within)
         done = self._direct.read(MATCH, keys, None, timeout, hints)
         if isinstance(done, list):
             return matched(done)
-        return await self._driver.run(self._ops.match_prefix(keys, timeout, done, hints))
+        return await self._finish(done, self._ops.match_prefix(keys, timeout, done, hints))
 
     async def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
         """See ``Client.locate_prefix``."""
@@ -259,10 +343,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.prefetch``."""
         return await self._driver.run(self._ops.prefetch(keys, timeout))
 
-    # -- ranges
-
-    async def scan(self, prefix: Key = b"", *, page: int = 256,
-                   timeout: float | None = None) -> AsyncIterator[tuple[bytes, bytes]]:  # fmt: skip
+    async def scan(
+        self, prefix: Key = b"", *, page: int = 256, timeout: float | None = None
+    ) -> AsyncIterator[tuple[bytes, bytes]]:
         """See ``Client.scan``."""
         async for keys in self._pages(prefix, page, timeout):
             values = await self.batch_get([k for k, _ in keys], timeout=timeout)
@@ -289,8 +372,6 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.delete_range``."""
         return await self._driver.run(self._ops.delete_range(prefix, timeout))
 
-    # -- keeping and looking
-
     async def pin(
         self, keys: Iterable[Key], *, ttl: float = PIN_TTL_S, timeout: float | None = None
     ) -> list[bool]:
@@ -316,18 +397,3 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> dict[str, wire.Scrubbed]:
         """See ``Client.scrub``."""
         return await self._driver.run(self._ops.scrub(nodes, bytes_per_s, timeout))
-
-    # -- life
-
-    async def close(self) -> None:
-        """Close the sockets; calls under way end with ClosedClient or Unreachable."""
-        await self._driver.aclose()
-        if self._dropped is not None:
-            self._dropped.detach()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None,
-                        trace: TracebackType | None) -> None:  # fmt: skip
-        await self.close()

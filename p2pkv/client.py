@@ -1,9 +1,11 @@
-"""The blocking client: one instance for all threads of a process.
+"""The blocking client. One instance serves all threads of a process.
 
-A put or get begins as one native call (``drivers/direct.py``). What that leaves, and every other
-call, is an operation (``operations/calls.py``). Both run in the calling thread, with sockets of its
-own meanwhile. The ring is kept current by the nodes' answers. The only background thread gives back
-what an idle client no longer needs (``drivers/upkeep.py``).
+A put or get begins as one native call (``drivers/direct.py``). Whatever that call leaves undone,
+and every other call, runs as an operation (``operations/calls.py``). Both run in the calling
+thread, which has sockets of its own for the duration. The nodes' answers keep the ring current. One
+background thread releases what an idle client no longer needs (``drivers/upkeep.py``).
+
+After changing a call of ``Client``, run ``scripts/gen_async_client.py``.
 """
 
 from __future__ import annotations
@@ -43,16 +45,16 @@ T = TypeVar("T")
 
 
 class _LeftOutText(str):
-    """A default that can be told from the same text, given."""
+    """A default text that can be distinguished from the same text passed by the caller."""
 
 
 class _LeftOutNumber(float):
-    """A default that can be told from the same number, given."""
+    """A default number that can be distinguished from the same number passed by the caller."""
 
 
 def _left_out(field: str) -> Any:
-    """The default of an argument that stands for a field of ClientConfig: if the caller leaves it
-    out, the environment and the file are asked."""
+    """Return the default of an argument that stands for a field of ClientConfig. If the caller
+    leaves the argument out, its value comes from the environment or the configuration file."""
     value = default(ClientConfig, field)
     return _LeftOutText(value) if isinstance(value, str) else _LeftOutNumber(value)
 
@@ -72,7 +74,7 @@ def client_config(
     timeout: float,
     **more: Any,
 ) -> ClientConfig:
-    """A ClientConfig from what Client and AsyncClient are given. Raises ConfigError."""
+    """Build a ClientConfig from the arguments of Client or AsyncClient. Raises ConfigError."""
     left_out = (_LeftOutText, _LeftOutNumber)
     given = {name: value for name, value in more.items() if not isinstance(value, left_out)}
     if not isinstance(timeout, left_out) and given.setdefault("timeout_s", timeout) is not timeout:
@@ -104,7 +106,7 @@ def _router(config: ClientConfig, near_cache_bytes: Any) -> Router:
 
 
 class BaseClient:
-    """What both clients do without waiting."""
+    """The constructor and the calls that never wait, which Client and AsyncClient share."""
 
     _driver: Any
     _direct: Direct
@@ -132,7 +134,7 @@ class BaseClient:
 
     @classmethod
     def from_config(cls, config: ClientConfig, *, near_cache_bytes: int = 0) -> Self:
-        """A client with all that a ClientConfig holds, e.g. limits other than the defaults."""
+        """Create a client from a complete ClientConfig, for example one with other limits."""
         client = cls.__new__(cls)
         client._setup(config, _router(config, near_cache_bytes))
         client._connect()
@@ -151,29 +153,33 @@ class BaseClient:
         self._ops = Operations(config, clock.monotonic, Random(), copy, router)
 
     def _connect(self) -> None:
-        """Be a client with sockets of its own."""
+        """Create the driver. It opens its sockets when the first call needs them."""
         raise NotImplementedError
 
     def locate(self, keys: Iterable[Key]) -> list[Location | None]:
-        """Which node owns each key, as far as this client knows: nobody is asked.
+        """Return the node that owns each key, as far as this client knows. No node is asked.
 
-        None where that is not known: before the first call, or for a bucket without an owner.
+        An entry is None if the owner is unknown: before the client's first call, or while the key's
+        bucket has no owner.
         """
         return self._ops.locate(keys)
 
     def register_buffer(self, memory: Any, length: int | None = None) -> int:
-        """Let ``(address, length)`` pairs within this memory stand for buffers in all calls.
+        """Register memory, so that all calls accept ``(address, length)`` pairs within it.
 
-        ``memory``: a contiguous buffer, which is kept until it is unregistered; or the address of
-        ``length`` bytes, which must stay there until then. Read-only memory can only be put from.
-        Returns the address. Pairs that lie in no registered memory are refused (InvalidArgument).
+        ``memory`` is either a contiguous buffer, which the client keeps until it is unregistered,
+        or the address of ``length`` bytes, which must stay valid until then. Read-only memory can
+        only be the source of a put.
+
+        Returns the address of the memory. Calls raise InvalidArgument for a pair that lies in no
+        registered memory.
         """
         return self._ops.memory.register(memory, length)
 
     def unregister_buffer(self, memory: Any) -> None:
-        """Let go of registered memory, given as before or by its address.
+        """Unregister memory, given as the buffer that was registered or as its address.
 
-        No call may be using it. Raises InvalidArgument if it is not registered.
+        No call may be using the memory. Raises InvalidArgument if it is not registered.
         """
         self._ops.memory.unregister(memory)
 
@@ -183,30 +189,35 @@ class BaseClient:
 
 
 class Client(BaseClient, TensorCalls):
-    """A p2pkv cluster, from a blocking program. Thread-safe.
+    """A client of a p2pkv cluster for blocking programs. It is thread-safe.
 
-    Without arguments it is the cluster that environment and file name (see ``p2pkv.config``), or
-    that ``p2pkv up`` runs here. Else give ``etcd_endpoints`` (or ``etcd=EtcdConfig(...)`` for TLS
-    and passwords), or ``seeds``: the control endpoints of some nodes. Every other field of
-    ``ClientConfig`` is an argument, too; ``timeout`` stands for ``timeout_s``.
+    Without arguments, the client uses the cluster that the environment or the configuration file
+    names (see ``p2pkv.config``), or the one that ``p2pkv up`` runs on this host. To name a cluster,
+    pass ``etcd_endpoints`` (or ``etcd=EtcdConfig(...)`` for TLS and passwords), or pass the control
+    endpoints of some nodes as ``seeds``. Every other field of ``ClientConfig`` is an argument, too,
+    and ``timeout`` stands for ``timeout_s``.
 
-    A first call that finds no cluster says why within two seconds: by Unreachable; or, where a
-    timeout was chosen or the cluster seems to be starting, in the log, and waits on.
+    If the first call finds no cluster, it raises Unreachable with the reason within two seconds. If
+    you chose a timeout, or the cluster seems to be starting, it logs the reason and keeps waiting.
 
-    Keys are str (UTF-8) or bytes, 1 to 1,024 bytes; values are any contiguous buffer of 0 bytes to
-    ``limits.value_bytes_max``. Wherever a buffer is taken, so is an ``(address, length)``
-    in memory that was given to ``register_buffer``. Every call takes ``timeout`` in seconds
-    (default: the client's).
+    A key is a str (encoded as UTF-8) or bytes, of 1 to 1,024 bytes. A value is any contiguous
+    buffer of up to ``limits.value_bytes_max`` bytes. Wherever a call takes a buffer, it also takes
+    an ``(address, length)`` pair within memory that was passed to ``register_buffer``. Every call
+    takes a ``timeout`` in seconds, which defaults to the client's.
 
-    Raises, besides what each call names: InvalidArgument and TooLarge before anything is sent;
-    Unreachable, DeadlineExceeded, Stalled at the deadline; Indeterminate for a write that may have
-    been done; ForkedClient in a forked process. Batch calls raise BatchError, whose ``results``
-    hold each key's outcome.
+    Besides the errors that it names, any call may raise these:
 
-    ``path``: how bytes travel; ``checksums``: when values are compared with their checksums (see
-    ``ClientConfig``), which raises CorruptValue. ``near_cache_bytes`` keeps in this process what
-    ``get``, ``batch_get`` and reads of ranges fetch of ``write_once`` values, which are then up to
-    ``near_cache_s`` behind another client's delete.
+    - InvalidArgument or TooLarge, before anything is sent.
+    - Unreachable, DeadlineExceeded or Stalled, at the deadline.
+    - Indeterminate, for a write that may have taken effect.
+    - ForkedClient, in a forked process.
+    - BatchError, from batch calls. Its ``results`` hold the outcome for each key.
+
+    ``path`` selects how values travel. ``checksums`` selects when values are compared with their
+    checksums (see ``ClientConfig``), and a mismatch raises CorruptValue. ``near_cache_bytes`` is
+    the size of a cache in this process for the ``write_once`` values that ``get``, ``batch_get``
+    and range reads fetch. That cache may serve a value for up to ``near_cache_s`` after another
+    client has deleted it.
     """
 
     _driver: SyncDriver
@@ -219,7 +230,7 @@ class Client(BaseClient, TensorCalls):
         self._dropped = watch(self, partial(aside, partial(_close, self._lanes, driver)))
 
     def _finish(self, begun: Begun | None, operation: Operation[T]) -> T:
-        """Run the rest of a direct call."""
+        """Run the rest of a direct call, on the channel on which it has sent its requests."""
         result: T = ((begun and begun.run) or self._driver.run)(operation)
         return result
 
@@ -229,19 +240,24 @@ class Client(BaseClient, TensorCalls):
             soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
             min_replicas: int = 0, batch: bool = False, cost: float | None = None,
             timeout: float | None = None) -> int:  # fmt: skip
-        """Store a value, replacing the old one. Returns the number of copies: 0 means not stored.
+        """Store a value, replacing the old one. Returns the number of copies, or 0 if not stored.
 
-        ``if_absent``: store only if the key is not there (else 0). ``write_once``: promise that
-        this key's content never differs, so that anyone may keep and serve it. On such a key a put
-        keeps the bytes that are there: one with the same promise counts as stored, any other is
-        answered with 0 (delete the key first to replace them). ``soft_pin``: evicted last.
-        ``hard_pin``: never evicted, within the node's quota. ``ttl``: seconds until it expires.
-        ``min_replicas``: so many members in sync must have it (0: what the cluster's
-        ``min_in_sync`` says). ``batch``: of an offline job, whose values keep to a tenth of the
-        memory while others need it. ``cost``: seconds that it took to compute, for eviction.
-        Raises OutOfMemory, QuotaExceeded, NotEnoughReplicas.
+        - ``if_absent`` stores the value only if the key does not exist.
+        - ``write_once`` promises that the key always has the same content, so that anyone may cache
+          and serve it. A later put on such a key keeps the stored bytes. It counts as stored if it
+          also says ``write_once``, and returns 0 otherwise. Delete the key to replace its value.
+        - ``soft_pin`` makes the value one of the last to be evicted.
+        - ``hard_pin`` keeps the value from being evicted, and counts against the node's quota.
+        - ``ttl`` is the number of seconds until the key expires.
+        - ``min_replicas`` is the number of in-sync replicas that must have the value. With 0, the
+          cluster's ``min_in_sync`` applies.
+        - ``batch`` marks the value as an offline job's. Such values are limited to a tenth of the
+          memory while other values need it.
+        - ``cost`` is the number of seconds that the value took to compute. Eviction considers it.
 
-        ``kv[key] = value`` is the same, and raises Conflict where nothing was stored.
+        Raises OutOfMemory, QuotaExceeded or NotEnoughReplicas.
+
+        ``kv[key] = value`` does the same, and raises Conflict if the value was not stored.
         """
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
@@ -260,7 +276,8 @@ class Client(BaseClient, TensorCalls):
 
     def get(self, key: Key, *, timeout: float | None = None,
             zero_copy: bool = False) -> bytes | memoryview | None:  # fmt: skip
-        """The value, or None if the key is not there. ``zero_copy``: see ``batch_get``."""
+        """Return the value, or None if the key does not exist. ``batch_get`` explains
+        ``zero_copy``."""
         if zero_copy:
             return self._driver.run(self._ops.get_view(key, timeout))
         done = self._direct.read(GET, [key], None, timeout)
@@ -272,9 +289,9 @@ class Client(BaseClient, TensorCalls):
                  soft_pin: bool = False, hard_pin: bool = False, ttl: float | None = None,
                  min_replicas: int = 0, batch: bool = False, cost: float | None = None,
                  timeout: float | None = None) -> int:  # fmt: skip
-        """``put`` of a value that lies in several buffers, one after the other: they are gathered.
+        """Store the concatenation of several buffers as one value, with the options of ``put``.
 
-        ``parts``: a sequence of contiguous buffers or ``(address, length)`` pairs, or one of them.
+        ``parts`` is a contiguous buffer, an ``(address, length)`` pair, or a sequence of those.
         """
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
@@ -283,12 +300,13 @@ class Client(BaseClient, TensorCalls):
 
     def get_into(self, key: Key, target: Any, *, offset: int = 0, length: int | None = None,
                  timeout: float | None = None) -> int | None:  # fmt: skip
-        """Copy the value into a writable buffer. Returns its size, or None if it is not there.
+        """Copy the value into a writable buffer. Returns the bytes copied, or None for a miss.
 
-        ``target`` may be a sequence of buffers, which are filled one after the other (scattered).
-        With ``offset`` and ``length`` (None: up to the end) only these bytes of the value come.
-        Raises TooLarge if the target is smaller than what comes, and OutOfRange, with the value's
-        size, for bytes beyond its end; the target is unchanged then.
+        ``target`` may be a sequence of buffers, which are filled one after the other. ``offset``
+        and ``length`` select a range of the value. A ``length`` of None means up to its end.
+
+        Raises TooLarge if the target is too small, and OutOfRange, with the value's size, if the
+        range goes beyond the value's end. The target is unchanged in both cases.
         """
         if offset != 0 or length is not None:
             return self._driver.run(self._ops.get_into(key, target, timeout, offset, length))
@@ -299,25 +317,29 @@ class Client(BaseClient, TensorCalls):
 
     def get_range(self, key: Key, offset: int, length: int | None = None, *,
                   timeout: float | None = None) -> bytes | None:  # fmt: skip
-        """``length`` bytes of the value from ``offset`` on (None: up to the end), or None: no key.
+        """Return ``length`` bytes of the value from ``offset`` on, or None for a miss.
 
-        Raises OutOfRange, with the value's size, for bytes beyond its end.
+        A ``length`` of None means up to the value's end. Raises OutOfRange, with the value's size,
+        if the range goes beyond that end.
         """
         return self._driver.run(self._ops.get_range(key, offset, length, timeout))
 
     def exists(self, key: Key, *, timeout: float | None = None) -> bool:
-        """Whether the key is there. Neither pins it nor counts as a use."""
+        """Return whether the key exists. This neither pins the key nor counts as a use of it."""
         done = self._direct.read(EXISTS, [key], None, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.exists(key, timeout, done))
 
     def delete(self, key: Key, *, timeout: float | None = None) -> bool:
-        """Delete the key; whether it was there."""
+        """Delete the key. Returns whether it existed."""
         return self._driver.run(self._ops.delete(key, timeout))
 
     def expire(self, key: Key, ttl: float | None, *, timeout: float | None = None) -> None:
-        """Let the key expire after ``ttl`` seconds; None: never. Raises Miss."""
+        """Make the key expire after ``ttl`` seconds, or never if ``ttl`` is None.
+
+        Raises Miss if the key does not exist.
+        """
         self._driver.run(self._ops.expire(key, ttl, timeout))
 
     def __getitem__(self, key: Key) -> bytes:
@@ -344,7 +366,8 @@ class Client(BaseClient, TensorCalls):
                   hard_pin: bool = False, ttl: float | None = None, min_replicas: int = 0,
                   batch: bool = False, cost: float | None = None,
                   timeout: float | None = None) -> list[int]:  # fmt: skip
-        """``put`` of many (a mapping, or pairs). Returns what ``put`` does for each, in order."""
+        """Store many values, given as a mapping or as pairs of key and value. Returns what ``put``
+        would return for each, in order."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
@@ -372,17 +395,18 @@ class Client(BaseClient, TensorCalls):
         zero_copy: bool = False,
         within: float | None = None,
     ) -> Sequence[bytes | memoryview | None]:
-        """The values in the order of the keys; None where a key is not there.
+        """Return the values in the order of the keys, with None for each key that does not exist.
 
-        ``within``: seconds; what does not come in this time counts as not there, and at once if
-        its node sees that the disk would take longer.
+        ``within`` is a time limit in seconds. A value that does not arrive in that time counts as a
+        miss. It does so at once if its node expects the disk to take longer.
 
-        ``zero_copy``: read-only memoryviews. Those of a node on this host lie in its memory, which
-        it uses for nothing else until each is released (``memoryview.release``, or with the last
-        reference to it and to all that was made of it), whatever becomes of the key; they count
-        against the node's ``view_quota_bytes`` (QuotaExceeded). Values of other nodes are copied
-        into memory of this process, and so are all with ``path="tcp"`` or ``"zmq"``, and those
-        that are compared with checksums.
+        With ``zero_copy``, the values are read-only memoryviews. A view from a node on this host
+        points into that node's memory. Whatever happens to the key, the node does not reuse the
+        memory until the view is released, by ``memoryview.release`` or by dropping the last
+        reference to it and to everything made from it. Such views count against the node's
+        ``view_quota_bytes``, beyond which the call raises QuotaExceeded. Values are copied into
+        this process instead if their node is on another host, if ``path`` is "tcp" or "zmq", or if
+        they are compared with checksums.
         """
         hints = get_hints(within)
         if zero_copy:
@@ -397,7 +421,8 @@ class Client(BaseClient, TensorCalls):
                        ttl: float | None = None, min_replicas: int = 0, batch: bool = False,
                        cost: float | None = None,
                        timeout: float | None = None) -> list[int]:  # fmt: skip
-        """``put_from`` of many: the parts of each value. Returns the copies of each, in order."""
+        """Store many values, each given as the parts that ``put_from`` takes. Returns the number of
+        copies of each, in order."""
         options = self._ops.put_options(
             if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
@@ -410,11 +435,11 @@ class Client(BaseClient, TensorCalls):
                        ranges: Iterable[tuple[int, int | None]] | None = None,
                        within: float | None = None,
                        timeout: float | None = None) -> list[int | None]:  # fmt: skip
-        """``get_into`` of many: a buffer, or a sequence of them, for each key.
+        """Copy many values into ``targets``, which has a buffer or a sequence of them for each key.
 
-        ``ranges``: an (offset, length) for each key; a key may come several times. Returns the
-        bytes that were copied for each; None for a miss. ``within``: as of ``batch_get``; the
-        target of a value that was late may hold a part of it.
+        Returns the number of bytes copied for each key, or None for a miss. ``ranges`` gives an
+        ``(offset, length)`` for each key, and a key may appear several times. ``within`` works as
+        in ``batch_get``. The target of a value that was late may hold a part of that value.
         """
         hints = get_hints(within)
         if ranges is not None or type(targets) is not list:
@@ -437,7 +462,8 @@ class Client(BaseClient, TensorCalls):
 
     def batch_get_range(self, keys: Iterable[Key], ranges: Iterable[tuple[int, int | None]], *,
                         timeout: float | None = None) -> list[bytes | None]:  # fmt: skip
-        """``get_range`` of many: an (offset, length) for each key."""
+        """Return a range of each value, as ``get_range`` does. ``ranges`` gives an ``(offset,
+        length)`` for each key."""
         return self._driver.run(self._ops.batch_get_range(keys, ranges, timeout))
 
     def batch_exists(
@@ -448,7 +474,7 @@ class Client(BaseClient, TensorCalls):
         within: float | None = None,
         timeout: float | None = None,
     ) -> list[bool]:
-        """``exists`` of many. ``prefetch``, ``within``: see ``match_prefix``."""
+        """Return whether each key exists. ``match_prefix`` explains ``prefetch`` and ``within``."""
         hints = lookup_hints(prefetch, within)
         done = self._direct.read(EXISTS, keys, None, timeout, hints)
         if isinstance(done, list):
@@ -456,7 +482,7 @@ class Client(BaseClient, TensorCalls):
         return self._finish(done, self._ops.batch_exists(keys, timeout, done, hints))
 
     def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
-        """``delete`` of many."""
+        """Delete many keys. Returns whether each one existed."""
         return self._driver.run(self._ops.batch_delete(keys, timeout))
 
     def match_prefix(
@@ -467,10 +493,10 @@ class Client(BaseClient, TensorCalls):
         within: float | None = None,
         timeout: float | None = None,
     ) -> int:
-        """How many of the keys, from the start, are there without a gap.
+        """Return how many of the keys exist, counting from the first one up to the first miss.
 
-        ``prefetch``: they count as used, and nodes begin to bring them up from disk. ``within``:
-        what a disk would not bring in so many seconds counts as not there.
+        With ``prefetch``, the keys count as used, and their nodes begin to load them from disk.
+        With ``within``, a value that the disk would not deliver in that many seconds is a miss.
         """
         hints = lookup_hints(prefetch, within)
         done = self._direct.read(MATCH, keys, None, timeout, hints)
@@ -479,15 +505,18 @@ class Client(BaseClient, TensorCalls):
         return self._finish(done, self._ops.match_prefix(keys, timeout, done, hints))
 
     def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
-        """``match_prefix`` for routers, in one round trip: with the nodes that serve those keys,
-        how many each, and their loads."""
+        """Match a prefix as ``match_prefix`` does, in one round trip, for request routers.
+
+        The result also names the nodes that serve the matched keys, how many of them each node
+        serves, and each node's load.
+        """
         return self._driver.run(self._ops.locate_prefix(keys, timeout))
 
     def prefetch(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
-        """Bring keys up ahead of their use, which counts as one; how many are there.
+        """Load keys ahead of their use, which counts as a use. Returns how many of them exist.
 
-        Nodes begin to load them from disk, which is not waited for. A client with a near cache
-        fetches them into that, and returns when they have come.
+        The nodes begin to load the values from disk, and the call does not wait for that. A client
+        with a near cache fetches the values into that cache, and returns when they have arrived.
         """
         return self._driver.run(self._ops.prefetch(keys, timeout))
 
@@ -495,10 +524,11 @@ class Client(BaseClient, TensorCalls):
 
     def scan(self, prefix: Key = b"", *, page: int = 256,
              timeout: float | None = None) -> Iterator[tuple[bytes, bytes]]:  # fmt: skip
-        """All keys with the prefix and their values, page by page; keys in no particular order.
+        """Yield every key that has the prefix, with its value, in no particular order.
 
-        A key that is there throughout is seen exactly once, also while buckets move; one that is
-        put or deleted meanwhile may or may not be seen. ``timeout`` is that of each page.
+        A key that exists throughout the scan is seen exactly once, even while buckets move. A key
+        that is put or deleted meanwhile may or may not be seen. The keys are fetched ``page`` at a
+        time, and ``timeout`` applies to each page.
         """
         for keys in self._pages(prefix, page, timeout):
             values = self.batch_get([k for k, _ in keys], timeout=timeout)
@@ -508,7 +538,7 @@ class Client(BaseClient, TensorCalls):
 
     def scan_keys(self, prefix: Key = b"", *, page: int = 4096,
                   timeout: float | None = None) -> Iterator[tuple[bytes, int]]:  # fmt: skip
-        """As ``scan``, with the values' sizes instead of the values."""
+        """Yield the same keys as ``scan``, each with the size of its value."""
         for keys in self._pages(prefix, page, timeout):
             yield from keys
 
@@ -520,62 +550,65 @@ class Client(BaseClient, TensorCalls):
             yield self._driver.run(self._ops.scan_page(cursor, timeout))
 
     def delete_range(self, prefix: Key, *, timeout: float | None = None) -> int:
-        """Delete all keys with the prefix (b"": all); how many there were.
+        """Delete every key that has the prefix. Returns how many keys were deleted.
 
-        It goes in steps, and ``timeout`` is that of each.
+        An empty prefix matches all keys. The call works in steps, and ``timeout`` applies to each.
         """
         return self._driver.run(self._ops.delete_range(prefix, timeout))
 
-    # -- keeping and looking
+    # -- pins and administration
 
     def pin(
         self, keys: Iterable[Key], *, ttl: float = PIN_TTL_S, timeout: float | None = None
     ) -> list[bool]:
-        """Keep keys from eviction for ``ttl`` seconds (again: prolongs); which were there.
+        """Protect keys from eviction for ``ttl`` seconds. Returns whether each key exists.
 
-        Pins count against the node's quota (QuotaExceeded) and end with their time.
+        Pinning a key again prolongs its pin. Pins count against the node's quota, beyond which the
+        call raises QuotaExceeded.
         """
         return self._driver.run(self._ops.pin(keys, ttl, timeout))
 
     def unpin(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
-        """Take pins back, also those set by ``put``; which keys were there."""
+        """Remove the keys' pins, also those set by ``put``. Returns whether each key exists."""
         return self._driver.run(self._ops.unpin(keys, timeout))
 
     def stats(self, *, timeout: float | None = None) -> dict[str, wire.NodeStats]:
-        """What each node says of itself, by ``node@boot``."""
+        """Return each node's labels and metrics, keyed by ``node@boot``."""
         return self._driver.run(self._ops.stats(timeout))
 
     def report_usage(self, usage: wire.Usage, *, timeout: float | None = None) -> bool:
-        """For adapters: add to the cluster's metrics of engines. False: no node has taken it."""
+        """Add an adapter's usage to the cluster's engine metrics. Returns False if no node has
+        accepted the report."""
         return self._driver.run(self._ops.report_usage(usage, timeout))
 
     def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> RemovedKeys:
-        """For adapters: which keys may have gone since the last call with this cursor."""
+        """Tell an adapter which keys may have been removed since the last call with this cursor."""
         return self._driver.run(follow(self._ops.context(timeout), cursor))
 
     def drain(self, node: str, *, draining: bool = True, timeout: float | None = None) -> None:
-        """Let a node (by id) give all its buckets and copies to the others, in the background.
+        """Make the node with this id hand all its buckets and copies to the other nodes.
 
-        ``draining=False``: it takes buckets again. Raises InvalidArgument for a node that is not
-        there, Unreachable if it does not answer.
+        The node does so in the background. With ``draining=False``, it accepts buckets again.
+        Raises InvalidArgument if there is no such node, and Unreachable if it does not answer.
         """
         self._driver.run(self._ops.drain(node, draining, timeout))
 
     def scrub(
         self, nodes: Iterable[str] = (), *, bytes_per_s: int = 0, timeout: float | None = None
     ) -> dict[str, wire.Scrubbed]:
-        """Let nodes (by id; default: all) compare their objects with their checksums.
+        """Make the nodes with these ids, or all nodes, compare their values with their checksums.
 
-        What differs is dropped and counted. Returns at once, with how far each is, by
-        ``node@boot``; ``bytes_per_s`` 0 only asks. One that is under way goes on as it began.
-        Raises InvalidArgument for a node that is not there.
+        A node drops and counts each value that differs. The call returns at once with each node's
+        progress, keyed by ``node@boot``. With ``bytes_per_s=0`` it only asks for the progress. A
+        scrub that is already running continues unchanged. Raises InvalidArgument for an unknown
+        node.
         """
         return self._driver.run(self._ops.scrub(nodes, bytes_per_s, timeout))
 
-    # -- life
+    # -- closing
 
     def close(self) -> None:
-        """Close the sockets. Calls that are under way in other threads keep theirs to the end."""
+        """Close the sockets. Calls under way in other threads keep theirs until they return."""
         _close(self._lanes, self._driver)
         if self._dropped is not None:
             self._dropped.detach()
@@ -595,6 +628,6 @@ def _close(lanes: Lanes | None, driver: SyncDriver) -> None:
 
 
 def scan_cursor(ops: Operations, prefix: Key, page: int) -> ScanCursor:
-    """Raises InvalidArgument."""
+    """Return the cursor with which a scan begins. Raises InvalidArgument."""
     page = whole_number("page", page, 1, ops.limits.scan_keys_max)
     return ScanCursor(encode_prefix(prefix, ops.limits), page)

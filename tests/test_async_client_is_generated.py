@@ -1,0 +1,21 @@
+"""The calls of AsyncClient are generated from those of Client."""
+
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+SCRIPT = Path(__file__).parent.parent / "scripts" / "gen_async_client.py"
+
+
+def test_the_generated_calls_are_up_to_date() -> None:
+    done = subprocess.run([sys.executable, SCRIPT, "--check"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_new_option_of_the_blocking_client_reaches_the_asyncio_client() -> None:
+    script = runpy.run_path(str(SCRIPT))
+    source = script["SOURCE"].read_text().replace("def put(self, ", "def put(self, tenant: str, ")
+    assert "async def put(self, tenant: str, " in script["generated"](
+        source, script["TARGET"].read_text()
+    )
