@@ -1,7 +1,8 @@
-"""Whom this node hears, what it says of that in etcd, and when ``links`` may be applied. Pure.
+"""Finds the peers that this node does not hear, and decides when ``links`` applies to them. Pure.
 
-Each peer is probed on both ways that replicas use: by a beacon among the small messages, and by a
-PING where values go. Both are round trips, and nodes of every version answer them.
+Each peer is probed on both connections that replicas use: by a beacon among the control messages,
+and by a PING where values go. A peer that does not answer is asked a numbered question in this
+node's report in etcd, and answers it in its own. So a broken link is told apart from a dead peer.
 """
 
 from __future__ import annotations
@@ -17,18 +18,19 @@ from p2pkv.placement.records import LinkReport, View
 from p2pkv.types import Member, NodeId
 
 PROBES_AT_ONCE = 4
-"""Of the peers that share no bucket with us, about so many are probed in one ``probe_ns``."""
+"""About this many of the peers that share no bucket with this node are probed per ``probe_ns``."""
 CROWD_MAX = 8
-"""Among many peers, new links get up to so many times as long, and all are probed at once so many
-times more seldom: else the probes of nodes that start together would keep them from answering."""
+"""The greatest factor by which a large cluster stretches the timeouts of new links, and the pause
+between two probes of all peers. Without it, nodes that start together would be too busy with probes
+to answer them."""
 IDLE_STRETCH = 8
-"""An idle node probes so many times fewer, and partners like the others unless they are late."""
+"""An idle node probes this many times less often. That includes partners, unless they are late."""
 
 _NEVER = 1 << 62
 
 
 class Beacons(Protocol):
-    """The replicas of this node, as far as they send beacons and hear the answers."""
+    """The replicas of this node, which send the beacons for the monitor and get the answers."""
 
     me: Member
     leases: ReadLeases
@@ -37,29 +39,29 @@ class Beacons(Protocol):
 
     @property
     def partners(self) -> set[Member]:
-        """Peers that share a bucket with us."""
+        """Returns the peers that share a bucket with this node."""
 
     def probe(self, member: Member, now: int) -> None:
-        """See to it that it gets a beacon."""
+        """Makes sure that the member is sent a beacon."""
 
 
 class LinkTimeouts(msgspec.Struct, frozen=True, kw_only=True):
-    """How long each step takes. ``probe_ns``, ``mute_ns`` and ``settle_ns`` make ``slow_ns``."""
+    """The time for each step. ``probe_ns``, ``mute_ns`` and ``settle_ns`` add up to ``slow_ns``."""
 
     probe_ns: int
-    """Between two probes of a peer that shares a bucket with us."""
+    """The time between two probes of a peer that shares a bucket with this node."""
     mute_ns: int
     """A link is reported when probes have had no answer for so long."""
     settle_ns: int
-    """From the peer's word in etcd to the verdict: other links of the same fault are reported."""
+    """The wait from the peer's report to the verdict, in which the fault's other links show up."""
     answer_ns: int
-    """For the peer's word, from when we see our question in etcd."""
+    """The time that a peer has to answer, from when this node sees its own question in etcd."""
     slow_ns: int
-    """The same if we are cut off, as the fault is likely ours; and how long a word is good for."""
+    """The time to answer if this node may be the one that is cut off. An answer lasts as long."""
 
     @classmethod
     def within(cls, slow_ns: int, beacon_ns: int) -> LinkTimeouts:
-        """For a verdict ``slow_ns`` after a fault, if beacons are frequent enough for that."""
+        """Returns timeouts that give a verdict ``slow_ns`` after a fault, if beacons allow it."""
         return cls(
             probe_ns=min(slow_ns // 8, 2 * beacon_ns),
             mute_ns=max(3 * slow_ns // 8, 3 * beacon_ns),
@@ -73,42 +75,47 @@ class _Link(msgspec.Struct):
     """What is known of one peer. Times are those of ``LinkMonitor._now``."""
 
     granted_ns: int
-    """The last that was seen of ``ReadLeases.heard_ns``."""
+    """The value of ``ReadLeases.heard_ns`` for the peer at the last tick."""
     met_ns: int
     probed_ns: int = -_NEVER
     beacon_ns: int = _NEVER
-    """Since when beacons have had no answer."""
+    """The time since which beacons have had no answer."""
     ping_ns: int = _NEVER
-    """The same for PINGs."""
+    """The time since which PINGs have had no answer."""
     tried: bool = False
-    """It has answered on both ways, or the cluster has had time to hear that it does not."""
+    """True once the peer has answered both probes, or the cluster has learned that it does not."""
     trusted_ns: int = _NEVER
-    """From when the replicas may judge it by themselves: they have had time to hear it, too."""
+    """From this time on the replicas judge the peer themselves, having had time to hear it."""
     question: int = 0
-    """What we ask it in etcd; 0: nothing, we hear it."""
+    """The number of this node's question to the peer in etcd, or 0 while the peer is heard."""
     refuses: bool = False
-    """We asked without waiting for ``mute_ns``."""
+    """True if the peer refused a connection, and so was asked without waiting for ``mute_ns``."""
+    questioned_ns: int = _NEVER
+    """The time at which this node decided to ask that question."""
     asked_ns: int = _NEVER
-    """When we saw that question in etcd."""
+    """The time at which this node saw that question in etcd."""
     answer: int = 0
-    """The question of ours that it has answered."""
+    """The number of the last question that the peer has answered."""
     asks: int = 0
-    """Its own question to us."""
+    """The number of the peer's question to this node, or 0."""
     spoke_ns: int = _NEVER
-    """Since when it speaks in etcd of this broken link."""
+    """The time since which the peer's report in etcd names this broken link."""
     outranked_ns: int = -_NEVER
-    """When it last ranked above us."""
+    """The time at which the peer last ranked above this node."""
 
 
 class LinkMonitor:
-    """See the module. ``clients_ns()``: when a client of another host was last heard."""
+    """Probes the peers of one node, and keeps a verdict on each whose link is not known to work.
+
+    ``clients_ns()`` returns the time at which a client of another host was last heard.
+    """
 
     def __init__(
         self, replicas: Beacons, timeouts: LinkTimeouts, clients_ns: Callable[[], int], now: int
     ) -> None:
         self.verdicts: dict[Member, LinkVerdict] = {}
         self.calm = False
-        """Whether all was well at the last tick, and all earlier probes were answered."""
+        """True if the last tick had no verdicts, and all earlier probes were answered."""
         self.links = Links(View())
         self._me = replicas.me
         self._replicas = replicas
@@ -116,35 +123,39 @@ class LinkMonitor:
         self._clients_ns = clients_ns
         self._peers: dict[Member, _Link] = {}
         self._now = 0
-        """Stands still while this process does: who was away blames no one."""
+        """This clock stops while the process is paused, so that a pause counts against no peer."""
         self._ticked_ns = now
+        self._heard_ns = 0
+        """The time at which any peer last answered a beacon."""
         self._questions = 0
         self._written: LinkReport | None = None
         self._written_ns = 0
         self._alarm_ns = 0
-        """When a link last began to fail. Everybody is probed then, to see how far that goes."""
+        """The time at which a link last began to fail. All peers are probed then."""
         self._swept_ns = -_NEVER
-        self._crowd = self._turns = 1
+        self._crowd = self._groups = 1
         self._clients = False
-        """Whether a client of another host was heard since."""
+        """True if a client of another host was heard after that time."""
 
     @property
     def untried(self) -> set[NodeId]:
-        """The nodes of which it is not known yet whether they can be reached: this one, too, while
-        it knows that of no other."""
+        """Returns the nodes that are not yet known to be reachable or unreachable.
+
+        This node is among them until it knows that of some peer.
+        """
         untried = {member.node for member, link in self._peers.items() if not link.tried}
         return untried | {self._me.node} if 0 < len(untried) == len(self._peers) else untried
 
     # -- etcd
 
     def adopt(self, view: View) -> None:
-        """Nodes or their reports have changed."""
+        """Takes a view in which the nodes or their reports have changed."""
         self.links = Links(view)
         members = (Member(n, r.boot) for n, r in view.nodes.items() if n != self._me.node)
         heard_ns = self._replicas.leases.heard_ns
         self._peers = {m: self._peers.get(m) or _Link(heard_ns(m), self._now) for m in members}
-        self._turns = max(1, len(self._peers) // PROBES_AT_ONCE)
-        self._crowd = min(CROWD_MAX, self._turns)
+        self._groups = max(1, len(self._peers) // PROBES_AT_ONCE)
+        self._crowd = min(CROWD_MAX, self._groups)
         asked = dict(self._reported.unheard) if self._reported else {}
         for member, link in self._peers.items():
             if asked.get(member) == link.question:
@@ -158,12 +169,12 @@ class LinkMonitor:
 
     @property
     def _reported(self) -> LinkReport | None:
-        """What etcd has of us."""
+        """Returns this node's report as etcd has it."""
         return self.links.reports.get(self._me.node)
 
     @property
     def report(self) -> LinkReport | None:
-        """What it should have: nothing while all is well."""
+        """Returns the report that etcd should have for this node, or None while all links work."""
         if not self.verdicts:
             return None
         unheard = tuple((m, link.question) for m, link in self._peers.items() if link.question)
@@ -179,7 +190,7 @@ class LinkMonitor:
         )
 
     def is_report_due(self) -> bool:
-        """Whether to write ``report`` now: it is new, or was written and has not shown up."""
+        """Returns True if ``report`` is new, or was written and has not shown up in etcd."""
         report = self.report
         late = self._now - self._written_ns > self._timeouts.answer_ns
         if report == self._written and (report == self._reported or not late):
@@ -190,15 +201,15 @@ class LinkMonitor:
     # -- probing
 
     def take_pong(self, member: Member) -> None:
-        """A PING was answered, or what is ahead of it gets on."""
+        """Notes that the member answered a PING, or makes progress on the data ahead of it."""
         link = self._peers.get(member)
         if link is not None:
             link.ping_ns = _NEVER
 
     def tick(self, now: int, late: Set[Member] | None = None) -> list[Member]:
-        """To be called before each tick of the replicas. Returns who is to be sent a PING.
+        """Updates the verdicts, and returns the peers that are to be sent a PING.
 
-        An idle node tells which of its partners are ``late``.
+        Call it before each tick of the replicas. An idle node passes its ``late`` partners.
         """
         partners = self._replicas.partners
         self._advance(now, dozing=late is not None and self.calm and not partners)
@@ -221,7 +232,7 @@ class LinkMonitor:
         return probed
 
     def _advance(self, now: int, dozing: bool) -> None:
-        """``dozing``: ticks are far apart on purpose."""
+        """Advances the monitor's clock. ``dozing`` says that ticks are far apart on purpose."""
         passed, self._ticked_ns = now - self._ticked_ns, now
         timeouts = self._timeouts
         self._now += min(passed, (timeouts.mute_ns if dozing else timeouts.answer_ns) // 2)
@@ -230,7 +241,7 @@ class LinkMonitor:
                 link.trusted_ns, link.probed_ns = _NEVER, -_NEVER
 
     def _leniency(self, link: _Link) -> int:
-        """See ``CROWD_MAX``."""
+        """Returns the factor on this link's timeouts: see ``CROWD_MAX``."""
         is_new = self._now - link.met_ns < self._crowd * self._timeouts.slow_ns
         return self._crowd if is_new else 1
 
@@ -239,7 +250,7 @@ class LinkMonitor:
         if not link.tried:
             interval //= 4  # the planner waits for it
         elif not watched and link.beacon_ns == link.ping_ns == _NEVER:
-            interval = self._timeouts.probe_ns * stretch * self._turns
+            interval = self._timeouts.probe_ns * stretch * self._groups
         return self._now - link.probed_ns >= interval or link.probed_ns < self._swept_ns
 
     def _probe(self, member: Member, link: _Link, now: int) -> None:
@@ -261,10 +272,10 @@ class LinkMonitor:
             self._swept_ns = self._now
 
     def _listen(self, member: Member, link: _Link) -> None:
-        """Begin to ask in etcd for a peer that is not heard, or cease to."""
+        """Starts to question a peer that is not heard, or stops when it is heard again."""
         granted_ns = self._replicas.leases.heard_ns(member)
         if granted_ns > link.granted_ns:
-            link.granted_ns, link.beacon_ns = granted_ns, _NEVER
+            link.granted_ns, link.beacon_ns, self._heard_ns = granted_ns, _NEVER, self._now
         mute_since = self._now - self._timeouts.mute_ns * self._leniency(link)
         if link.beacon_ns > mute_since and member in self._replicas.dead:
             link.beacon_ns = mute_since
@@ -284,23 +295,23 @@ class LinkMonitor:
 
     def _ask(self, link: _Link) -> None:
         self._questions += 1
-        link.question, link.asked_ns = self._questions, _NEVER
+        link.question, link.questioned_ns, link.asked_ns = self._questions, self._now, _NEVER
 
     def _judge(self, member: Member, link: _Link, partner: bool) -> LinkVerdict:
-        """Of a peer whose link is broken."""
+        """Returns the verdict on a peer whose link is broken."""
         now, timeouts = self._now, self._timeouts
         link.trusted_ns = _NEVER
         if not link.question or link.answer == link.question:
             link.spoke_ns = min(link.spoke_ns, now + self._head_start(member, link))
             if link.question and partner and now - link.asked_ns > timeouts.slow_ns:
                 self._ask(link)  # we may be waiting for one that has died since
-        elif now - link.asked_ns > self._time_to_answer():
+        elif now - link.asked_ns > self._time_to_answer(link):
             link.tried, link.spoke_ns = True, _NEVER
             return LinkVerdict.SILENT
         return self._rank(member, link)
 
     def _rank(self, member: Member, link: _Link) -> LinkVerdict:
-        """Links fail one by one and come back one by one: the ranks in between do not count."""
+        """Returns the peer's rank once it has settled, since links fail and heal one by one."""
         verdict, since = self.links.compare(self._me.node, member.node), link.spoke_ns
         if verdict is LinkVerdict.STRONGER:
             link.outranked_ns = self._now
@@ -312,11 +323,19 @@ class LinkMonitor:
         return verdict
 
     def _head_start(self, member: Member, link: _Link) -> int:
-        """A link that refuses is reported so much sooner than others, which fail in silence."""
+        """Returns how much sooner this link was reported than links that fail in silence."""
         theirs = self.links.reports.get(member.node)
         early = link.refuses or (theirs is not None and self._me in theirs.refusing)
         return self._timeouts.mute_ns if early else 0
 
-    def _time_to_answer(self) -> int:
-        cut_off = self.links.is_cut_off(self._me.node)
-        return self._timeouts.slow_ns if cut_off else self._timeouts.answer_ns
+    def _time_to_answer(self, link: _Link) -> int:
+        """Returns how long the peer may take to answer in etcd before it counts as silent.
+
+        The short time is for a node whose own links are known to work, since some peer has answered
+        a beacon after the question. Reports alone do not show that: one refused connection is
+        noticed long before the other links of the same fault are reported.
+        """
+        hears_others = self._heard_ns > link.questioned_ns or len(self._peers) == 1
+        if hears_others and not self.links.is_cut_off(self._me.node):
+            return self._timeouts.answer_ns
+        return self._timeouts.slow_ns

@@ -170,6 +170,18 @@ def test_a_killed_backup_is_left_behind_once_it_had_its_time_to_answer() -> None
     assert ears.proposers == "a"
 
 
+def test_a_node_that_hears_nobody_does_not_drop_a_backup_that_is_slow_to_answer_in_etcd() -> None:
+    """Its own links may be the broken ones, and it would be left with the only copy."""
+    ears = Ears()
+    ears.together, ears.with_etcd = "bc", "ac"
+    ears.cluster["a"].replicas.suspect(member("b"))
+    ears.run(0.7)
+    assert not ears.proposers
+    ears.with_etcd = "abc"
+    ears.run(3)
+    assert ears.proposers == "b"
+
+
 def test_who_wakes_up_cut_off_blames_no_one() -> None:
     ears = Ears()
     ears.cluster.now += 60 * SECOND_NS
