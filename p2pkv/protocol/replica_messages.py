@@ -14,7 +14,7 @@ from p2pkv.types import BUCKETS_MAX, KEY_BYTES_MAX, Member
 LOG_ENTRIES_MAX = 16384
 """Operations of one bucket that may be prepared and not committed."""
 CONTROL_ITEMS_MAX = 2048
-"""Messages about single buckets in one Talk; the rest goes in another."""
+"""Messages about single buckets in one ControlMessage; the rest goes in another."""
 TTL_MS_MAX = 1 << 40
 """Some 34 years, which is more than clients let through (``arguments``). A time in nanoseconds that
 is so far ahead is still a number of 63 bits."""

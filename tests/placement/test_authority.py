@@ -21,7 +21,7 @@ from p2pkv.errors import (
     TooLarge,
 )
 from p2pkv.etcd.client import EtcdClient
-from p2pkv.placement.authority import EtcdAuthority, Result, discover
+from p2pkv.placement.authority import ChangeResult, EtcdAuthority, discover
 from p2pkv.placement.records import (
     BucketChange,
     BucketRecord,
@@ -516,7 +516,7 @@ async def test_of_two_contenders_each_bucket_has_one_winner(
         )
         view = await authority.load()
         for a, b in zip(mine, reversed(theirs), strict=True):
-            assert {a.result, b.result} == {Result.WON, Result.LOST}
+            assert {a.result, b.result} == {ChangeResult.WON, ChangeResult.LOST}
             assert a.current == b.current == view.buckets[a.bucket]
 
 

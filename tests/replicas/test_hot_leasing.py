@@ -254,7 +254,7 @@ MUTANTS = {
     "range": unrecalled(lambda asker: "prefix" in asker),
     "hand-over": unrecalled(lambda asker: asker.get("target")),
     "learner": unrecalled(lambda asker: asker.get("new") and not asker["target"]),
-    "read-leases": around(HotLeaseGranter, "lend", without_read_leases),
+    "read-leases": around(HotLeaseGranter, "grant", without_read_leases),
     "session": patch.object(LendingLife, "session_end", lambda _: 1 << 62),
     "ttl": lent_with(expires_at=0),
     "stamp": lent_with(stamp=1),

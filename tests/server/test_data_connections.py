@@ -21,7 +21,7 @@ from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.host import descriptors
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import NewEpoch, Op, OpKind, Prepare, Talk
+from p2pkv.protocol.replica_messages import ControlMessage, NewEpoch, Op, OpKind, Prepare
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
 from p2pkv.server.events import Transport
 from p2pkv.server.linger import CLIENTS_SEEN, Linger
@@ -431,7 +431,7 @@ def as_backup(node: DataNode) -> DataNode:
     buckets = [BucketId(b) for b in range(node.host.BUCKETS)]
     node.host.replicas.adopt(dict.fromkeys(buckets, record), now)
     offers = [NewEpoch(b, 2, 0, []) for b in buckets]
-    node.host.replicas.take_talk(Talk(B, A, new_epochs=offers), now)
+    node.host.replicas.take_control_message(ControlMessage(B, A, new_epochs=offers), now)
     node.session.member = B
     return node
 
