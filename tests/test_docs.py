@@ -57,8 +57,9 @@ def test_the_configuration_page_names_every_field(kind: type) -> None:
         assert f"| `{prefix}{name}` |" in page or name in ("etcd", "limits")
 
 
-def test_the_configuration_page_is_the_one_that_is_generated() -> None:
-    command = [sys.executable, str(ROOT / "scripts" / "gen_configuration.py"), "--check"]
+@pytest.mark.parametrize("script", ["gen_configuration.py", "gen_metrics.py"])
+def test_a_generated_page_is_current(script: str) -> None:
+    command = [sys.executable, str(ROOT / "scripts" / script), "--check"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
 

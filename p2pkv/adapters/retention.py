@@ -23,7 +23,7 @@ COUNTS = {
     "hints": "Requests with kv_hints",
     "hints_ignored": "Envelopes and actions of kv_hints that were ignored",
     "retained_bytes": "Bytes that were pinned for kv_hints",
-    "released_bytes": "Bytes of them whose pins have ended",
+    "released_bytes": "Bytes that were pinned for kv_hints and whose pins have ended",
     "retain_refused_values": "Refusals to pin a value, for a limit or a node's quota",
 }
 """Each with what it counts."""

@@ -1,7 +1,7 @@
 """The figures of a node, by name: what ``stats()`` returns and ``p2pkv status`` shows.
 
 To add one, count it in a public attribute of the part where it happens, and give it a line in the
-method for its topic here, and one in ``_HELP`` of ``monitoring/prometheus.py``. Units end the
+method for its topic here, and one in ``monitoring/catalog.py``. Units end the
 names; what only rises ends in ``_total``.
 A plain count, which has no unit, is also listed in ``tests/test_node_thread.py``.
 """

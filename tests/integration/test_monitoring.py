@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.cli import app
-from p2pkv.monitoring import prometheus
+from p2pkv.monitoring import catalog, prometheus
 from p2pkv.protocol.wire import Usage
 from p2pkv.testing.cluster import Cluster
 
@@ -101,10 +101,22 @@ def test_each_figure_is_a_metric_and_no_series_comes_twice(cluster):
         assert (f"p2pkv_{name}", *labels.values()) in series
 
 
-def test_help_says_more_than_a_metrics_name(cluster):
-    for family in text_string_to_metric_families(get(urls(cluster)["n0"], "/metrics")[1]):
-        said = re.findall(r"\w+", family.documentation.lower())
-        assert said != family.name.split("_")[1:], "give it a line in prometheus._HELP"
+def test_a_node_exports_exactly_the_metrics_of_the_catalog_with_their_help(etcd, tmp_path):
+    disk = {"disk_path": [str(tmp_path / "disk")], "disk_limit": "256MiB"}
+    with Cluster(1, etcd=etcd, bucket_count=8, **disk) as alone, alone.client() as kv:
+        kv.put("key", b"value")
+        assert kv.report_usage(Usage("f", "model", {"found_keys": 1}))
+        time.sleep(0.11)
+        text = get(urls(alone)["n0"], "/metrics")[1]
+    exported = {
+        family.name: (family.type, family.documentation, set(family.samples[0].labels) - {"le"})
+        for family in text_string_to_metric_families(text)
+        if not family.name.startswith("process_")
+    }
+    assert exported == {
+        catalog.PREFIX + name.removesuffix("_total"): (metric.type, metric.help, set(metric.labels))
+        for name, metric in catalog.METRICS.items()
+    }
 
 
 def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster):

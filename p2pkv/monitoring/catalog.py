@@ -1,0 +1,349 @@
+"""Lists every metric that a node exports, with its help text. Pure.
+
+The Prometheus export takes its help texts from here, and ``scripts/gen_metrics.py`` turns the same
+table into docs/metrics.md.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+PREFIX = "p2pkv_"
+
+
+class MetricDescription(NamedTuple):
+    """Describes one metric. ``name`` is given without PREFIX."""
+
+    name: str
+    help: str
+    labels: tuple[str, ...] = ()
+    histogram: bool = False
+
+    @property
+    def type(self) -> str:
+        """Returns the metric's type in Prometheus: histogram, counter or gauge."""
+        return "histogram" if self.histogram else scalar_type(self.name)
+
+
+def scalar_type(name: str) -> str:
+    """Returns the Prometheus type of a metric that is not a histogram, which its name decides."""
+    return "counter" if name.endswith("_total") else "gauge"
+
+
+_M = MetricDescription
+
+# fmt: off
+TOPICS: dict[str, list[MetricDescription]] = {
+    "The node": [
+        _M("node_info",
+           "Always 1. The labels identify the node.",
+           labels=("cluster", "node", "version", "host", "zone")),
+        _M("ready", "1 if `/ready` answers 200, and 0 otherwise."),
+        _M("uptime_seconds", "Time since the node started."),
+        _M("start_time_seconds", "The Unix time at which the node started."),
+    ],
+    "Requests": [
+        _M("requests_total",
+           "Requests for keys. The operation `read` stands for the gets and lookups that clients "
+           "did in shared memory without asking the node. The transport is `shm`, `tcp`, `zmq` "
+           "or `ucx`.",
+           labels=("operation", "transport")),
+        _M("request_keys_total",
+           "Keys in the requests that `requests_total` counts.",
+           labels=("operation", "transport")),
+        _M("request_bytes_total",
+           "Value bytes that the requests in `requests_total` have read or written.",
+           labels=("operation", "transport")),
+        _M("request_duration_seconds",
+           "Time from the arrival of a request at the node to its answer. The operation `read` "
+           "is not timed.",
+           labels=("operation", "transport"), histogram=True),
+        _M("hits_total",
+           "Keys that gets found. An engine gets only what its lookup has found, so take its hit "
+           "rate from `engine_tokens_total`."),
+        _M("misses_total", "Keys that gets did not find."),
+        _M("puts_total",
+           "Values that this node stored, including those that it stored as a backup."),
+        _M("put_bytes_total", "Bytes of the values that `puts_total` counts."),
+        _M("messages_total",
+           "Requests from clients and other nodes, by their kind in the wire protocol.",
+           labels=("kind",)),
+        _M("refusals_total",
+           "Values, requests and connections that the node refused. A value is refused for lack "
+           "of `memory`, for the hard-pin `quota` or for its `size`. A message is refused as an "
+           "invalid `request` or as `undecodable`. A connection is refused with `no_key`, "
+           "`wrong_key`, `no_session` or `malformed`, or because its authentication was "
+           "`too_slow` or too many were authenticating (`crowded`).",
+           labels=("reason",)),
+        _M("answers_dropped_total",
+           "Answers that the node dropped because the peer was gone or its queue was full."),
+    ],
+    "What engines report to a node": [
+        _M("engine_keys_total",
+           "Keys that engines have `found` or `missed` in lookups, `loaded`, `saved`, or "
+           "`dropped` instead of saving. Each engine reports to one node, so sum over the nodes. "
+           "A node exports its 50 busiest fingerprints.",
+           labels=("fingerprint", "model", "outcome")),
+        _M("engine_tokens_total",
+           "Tokens that engines have reported, with the same outcomes as `engine_keys_total`. "
+           "The hit rate is found / (found + missed). The LMCache and Mooncake adapters report "
+           "no tokens.",
+           labels=("fingerprint", "model", "outcome")),
+    ],
+    "Values in memory": [
+        _M("objects", "Values in this node's memory, including those that it holds as a backup."),
+        _M("value_bytes", "Bytes of the values that `objects` counts."),
+        _M("objects_removed_total",
+           "Values that left memory because they were `evicted`, `expired`, `deleted`, "
+           "`overwritten`, `dropped` with their bucket, or `corrupt`.",
+           labels=("reason",)),
+        _M("objects_removed_bytes_total",
+           "Bytes of the values that `objects_removed_total` counts.",
+           labels=("reason",)),
+        _M("objects_removed_age_seconds",
+           "The age of values when they left memory. If evicted values are young, the node has "
+           "too little memory.",
+           labels=("reason",), histogram=True),
+        _M("allocations", "Values that have been given memory and are not committed yet."),
+        _M("pins", "Values that the node keeps in place because clients are reading them."),
+        _M("hard_pinned_bytes", "Memory taken by hard-pinned values, which are never evicted."),
+        _M("hard_pin_quota_bytes",
+           "The most memory that hard-pinned values may take, as set by `hard_pin_quota`."),
+        _M("corrupt_arrivals_total", "Values that did not match their checksum when they arrived."),
+        _M("scrubs_total",
+           "Scrubs that this node has started. A scrub verifies the checksums of all values."),
+        _M("scrub_checked_bytes", "Bytes that the latest scrub has verified so far."),
+    ],
+    "Memory": [
+        _M("memory_bytes",
+           "The node's memory for values, divided into `values`, `reservations`, `retiring`, "
+           "`free`, `missing` and `other`. The parts add up to `memory_limit_bytes`.",
+           labels=("use",)),
+        _M("memory_limit_bytes", "The memory for values that the node is configured to have."),
+        _M("memory_missing_bytes",
+           "The part of `memory_limit_bytes` that the node cannot get, because /dev/shm or its "
+           "cgroup is too small."),
+        _M("memory_reserved_bytes", "The memory that the node has taken from /dev/shm so far."),
+        _M("memory_used_bytes", "The part of the memory for values that is in use."),
+        _M("memory_free_bytes", "The part of the memory for values that is free."),
+        _M("memory_largest_free_bytes", "The size of the largest contiguous piece of free memory."),
+        _M("memory_fragmentation_ratio",
+           "The fraction of the free memory that lies outside its largest contiguous piece."),
+        _M("memory_retiring_bytes", "Memory of removed values that cannot be reused yet."),
+        _M("memory_rooms_bytes",
+           "Memory that clients have reserved to write their next values into."),
+        _M("memory_batch_bytes",
+           "Memory taken by the values of offline jobs, which are clients with `batch` set."),
+        _M("metadata_bytes", "Memory taken by keys and their index."),
+        _M("metadata_limit_bytes", "The most memory that keys and their index may take."),
+    ],
+    "The shared-memory index": [
+        _M("index_slots", "Entries that the index can hold at its present size."),
+        _M("index_objects", "Values that clients on this host can find in the index."),
+        _M("index_refused_objects", "Always 0, because every value is in the index."),
+        _M("index_hits_total", "Keys that clients found in the index, in gets and lookups."),
+        _M("index_misses_total",
+           "Keys that clients did not find in the index, in gets and lookups."),
+        _M("index_torn_total",
+           "Reads from shared memory that a client discarded because the value changed while it "
+           "was being copied."),
+    ],
+    "Buckets": [
+        _M("replication_factor",
+           "The number of copies of each value that the cluster is set to keep."),
+        _M("buckets_owned", "Buckets of which this node is the primary."),
+        _M("buckets_backed_up", "Buckets of which this node is a backup that is in sync."),
+        _M("buckets_served", "Buckets whose requests this node serves now."),
+        _M("buckets_waiting",
+           "Buckets of which this node is the primary, but which it cannot serve yet."),
+        _M("buckets_lacking_copies",
+           "Buckets that this node serves with fewer copies than `replication_factor`."),
+        _M("buckets_copying", "Buckets that this node is copying to other nodes now."),
+        _M("buckets_learning", "Buckets that other nodes are copying to this node now."),
+        _M("buckets_copied_total", "Buckets that this node has finished copying to another node."),
+        _M("buckets_copied_bytes_total",
+           "Value bytes that this node has sent while copying buckets."),
+        _M("buckets_copy_failures_total", "Attempts to copy a bucket to another node that failed."),
+        _M("buckets_promoted_total", "Buckets that this node has taken over as their primary."),
+        _M("buckets_taken_away_total", "Buckets that this node lost without handing them over."),
+        _M("buckets_moved_total",
+           "Planned changes of a bucket's primary that this node has seen in the whole cluster. "
+           "Do not sum over the nodes."),
+        _M("buckets_reset_total",
+           "Buckets that this node has seen start again empty in the whole cluster. Do not sum "
+           "over the nodes."),
+        _M("values_left_behind_total",
+           "Values that the receiving node could not take when this node copied a bucket to it."),
+        _M("drain_values_left_behind",
+           "Values that the current drain could not hand over to other nodes."),
+    ],
+    "Replication": [
+        _M("operations_replicated_total", "Writes that this node has sent to backups."),
+        _M("batches_replicated_total", "Batches of writes that this node has sent to backups."),
+        _M("batches_lost_total", "Batches of writes that did not reach their backup."),
+        _M("replicated_bytes_total", "Value bytes that this node has sent to backups."),
+        _M("values_staged", "Large values that are held outside the replication log now."),
+        _M("staged_bytes_total", "Bytes of large values that arrived outside the replication log."),
+        _M("copies_dropped_total",
+           "Values that this node, as a backup, had no memory for, evicted or found corrupt."),
+        _M("copies_missing", "Values of this primary that a backup is known to lack."),
+        _M("copies_found_missing",
+           "Values of this primary that a backup lacked when their bucket was last compared."),
+        _M("copies_in_use_missing",
+           "Values that were read in the last minute, and that a backup lacks and cannot take. A "
+           "failover would turn them into misses."),
+        _M("copies_uses_told_total",
+           "Uses of values that this primary has reported to its backups, so that they keep "
+           "those values too."),
+        _M("copies_compared_total", "Comparisons of a bucket with its backups (anti-entropy)."),
+        _M("copies_differing_total",
+           "Comparisons that found a difference. Comparisons that involve a disk tier are not "
+           "counted."),
+        _M("copies_stale_total",
+           "Values of which a backup held a different write than the primary."),
+        _M("copies_extra_total",
+           "Values that a backup held and the primary lacked, without a known cause."),
+        _M("copies_resent_total",
+           "Values that this primary has sent to its backups again to repair them."),
+        _M("copies_resent_bytes_total", "Bytes of the values that `copies_resent_total` counts."),
+        _M("copies_restored_total", "Values that this primary has fetched back from a backup."),
+    ],
+    "Load": [
+        _M("load_ratio",
+           "How busy the node was in the last seconds, from 0 to 1: the utilisation of its "
+           "network or of its threads, whichever is higher."),
+        _M("load_mean_ratio", "The mean of `load_ratio` over several rounds of `balance_every_s`."),
+        _M("load_unreported",
+           "1 if etcd refuses this node's load reports, so that its load is not balanced, and 0 "
+           "otherwise."),
+        _M("buckets_balanced_total",
+           "Moves of buckets that this node, as the planner, has ordered to balance the load."),
+        _M("hot_keys",
+           "Keys of this primary that are read so often that they have hot copies on other "
+           "nodes."),
+        _M("hot_recalled_total",
+           "Hot copies that this primary has recalled because their key was written."),
+        _M("hot_copies", "Hot copies that this node holds for other nodes."),
+        _M("hot_copies_bytes", "Memory taken by the hot copies that this node holds."),
+        _M("hot_fetched_bytes_total",
+           "Bytes that this node has fetched from primaries to make hot copies."),
+        _M("hot_reads_total", "Reads that this node has served from hot copies."),
+    ],
+    "etcd and failure detection": [
+        _M("etcd_contact_age_seconds",
+           "Time since etcd last confirmed this node's session, or -1 if it never has."),
+        _M("etcd_lost_seconds_total",
+           "Time that the node has spent without etcd. The first `peer_contact_s` of each outage "
+           "are not counted."),
+        _M("fenced",
+           "1 if the node is fenced, and 0 otherwise. A fenced node has stopped serving because "
+           "it has lost etcd and may have been replaced."),
+        _M("fences_total", "Times that the node became fenced."),
+        _M("fenced_seconds_total", "Time that the node has spent fenced."),
+        _M("heartbeats_sent_total",
+           "Heartbeats by which this node has reported its contact with etcd to other nodes."),
+        _M("members",
+           "Nodes as this node's failure detector sees them: `suspected`, `dead` or `left`. The "
+           "state `seen` counts all that are alive or suspected, including this one.",
+           labels=("state",)),
+        _M("gossip_awareness",
+           "How much the failure detector doubts this node's own health. It is 0 on a healthy "
+           "node; a higher value lengthens the node's probe timeouts."),
+        _M("gossip_away_total",
+           "Times that this node noticed that its own process had been paused."),
+        _M("gossip_refuted_total", "Times that this node refuted a suspicion that it had died."),
+        _M("gossip_sent_total", "Gossip messages that this node has sent."),
+        _M("gossip_dropped_total",
+           "Gossip messages that were dropped because the peer was gone or did not read them."),
+        _M("gossip_refused_total",
+           "Gossip messages that this node refused because they did not belong to its cluster."),
+    ],
+    "Connections": [
+        _M("sessions", "Sessions that clients and other nodes have open with this node."),
+        _M("sessions_reaped_total",
+           "Sessions that the node ended because their client had gone silent."),
+        _M("data_connections", "Data connections that are open."),
+        _M("data_connections_dropped_total",
+           "Data connections that the node closed because they sent malformed data, stalled, or "
+           "were too many."),
+        _M("hidden_from_clients",
+           "1 if the node gives up its buckets because clients cannot connect to it, and 0 "
+           "otherwise. Check the firewall and `advertise`."),
+        _M("read_connections", "Open data connections that have been used for a get or a lookup."),
+        _M("read_connections_dropped_total",
+           "Dropped data connections that had been used for a get or a lookup."),
+        _M("read_requests_total",
+           "Gets and lookups that the native threads (`read_threads`) have handled."),
+        _M("read_values_total", "Values that the native threads have sent for gets."),
+        _M("read_value_bytes_total", "Value bytes that the native threads have sent."),
+        _M("read_flags_total", "Keys that the native threads have found for lookups."),
+        _M("read_misses_total", "Keys that the native threads did not find."),
+        _M("read_asks_total",
+           "Reads that the native threads passed on to the node's Python event loop."),
+    ],
+    "RDMA (UCX)": [
+        _M("ucx_clients", "Clients that are connected by UCX."),
+        _M("ucx_values_held_total",
+           "Values that the node has kept in place for a client to read by UCX."),
+        _M("ucx_values_allocated_total",
+           "Values that the node has allocated for a client to write by UCX."),
+        _M("ucx_pushes_total", "Transfers by which this node wrote into a client's memory."),
+        _M("ucx_pushed_bytes_total", "Bytes that this node wrote into clients' memory."),
+        _M("ucx_push_failures_total", "Transfers into a client's memory that failed."),
+        _M("ucx_quarantine_bytes",
+           "Memory that is kept unused because a late RDMA write of a lost client may still "
+           "reach it."),
+        _M("ucx_quarantine_unproven_bytes",
+           "The part of the quarantined memory that stays unused until the node ends."),
+    ],
+    "The disk tier": [
+        _M("disk_errno", "The error number that switched the disk tier off, or 0 while it works."),
+        _M("disk_limit_bytes",
+           "The most disk space that the tier may take, as set by `disk_limit`."),
+        _M("disk_full",
+           "1 if a drive is out of space, so that the tier holds less than its limit, and 0 "
+           "otherwise."),
+        _M("disk_uring", "1 if the disk tier reads through io_uring, and 0 otherwise."),
+        _M("disk_blocks", "Values on disk, including those that the node holds as a backup."),
+        _M("disk_value_bytes", "Bytes of the values that `disk_blocks` counts."),
+        _M("disk_dormant_blocks",
+           "Values on disk that cannot be read because this node does not hold their bucket now."),
+        _M("disk_index_bytes", "Memory taken by the disk tier's index."),
+        _M("disk_writes_waiting", "Values that are waiting to be written to disk."),
+        _M("disk_over_budget",
+           "1 if writes are waiting because the budget of `disk_writes_per_day` is used up, and "
+           "0 otherwise."),
+        _M("disk_written_total", "Values that were written to disk."),
+        _M("disk_written_bytes_total", "Bytes that were written to disk."),
+        _M("disk_skipped_total", "Values that left memory before they could be written to disk."),
+        _M("disk_too_large_total",
+           "Values that were not written to disk because they are larger than a segment."),
+        _M("disk_syncs_total", "Times that the disk tier was flushed to its drives."),
+        _M("disk_read_queue_bytes", "Bytes of the disk reads that have not finished yet."),
+        _M("disk_reads_total",
+           "Reads that were sent to the drives. Neighbouring values are joined into one read."),
+        _M("disk_read_bytes_total", "Bytes that were read from the drives."),
+        _M("disk_loaded_total", "Values that were loaded from disk into memory."),
+        _M("disk_loaded_bytes_total", "Bytes of the values that `disk_loaded_total` counts."),
+        _M("disk_joined_total",
+           "Loads that were saved because another reader was already loading the same value."),
+        _M("disk_late_total",
+           "Values on disk that were reported as misses because they could not be loaded in "
+           "time."),
+        _M("disk_evicted_total", "Values that were evicted from disk to free space."),
+        _M("disk_voided_total",
+           "Values on disk that were invalidated because their key was changed."),
+        _M("disk_corrupt_total", "Values on disk that did not match their checksum."),
+        _M("disk_recovered_total", "Values on disk that were found valid after a restart."),
+        _M("disk_outdated_total",
+           "Dormant values that were dropped because their bucket had moved on without this "
+           "node."),
+        _M("disk_dirty_buckets_dropped_total",
+           "Buckets whose values on disk were dropped because the host went down before a change "
+           "was flushed."),
+    ],
+}
+"""The metrics by topic, in the order in which the manual lists them."""
+# fmt: on
+
+METRICS = {metric.name: metric for topic in TOPICS.values() for metric in topic}
