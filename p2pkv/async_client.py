@@ -274,7 +274,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         return await self._read_into(hints, keys, targets, timeout)
 
     async def _read_into(
-        self, hints: wire.TimedGet | None, keys: Any, targets: Any, timeout: float | None
+        self, hints: wire.Get | None, keys: Any, targets: Any, timeout: float | None
     ) -> list[int | None]:
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()

@@ -451,7 +451,7 @@ class Client(BaseClient, TensorCalls):
         return self._read_into(hints, keys, targets, timeout)
 
     def _read_into(
-        self, hints: wire.TimedGet | None, keys: Any, targets: Any, timeout: float | None
+        self, hints: wire.Get | None, keys: Any, targets: Any, timeout: float | None
     ) -> list[int | None]:
         done = self._direct.read(GET, keys, targets, timeout, hints)
         if isinstance(done, list):

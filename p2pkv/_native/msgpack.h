@@ -73,6 +73,32 @@ static inline int p2pkv_unpack_same(struct p2pkv_unpacker *in, const void *bytes
     return 1;
 }
 
+/* Skips `count` values of any type. It does not recurse: the items of an array or a map are added
+ * to the count. Each round takes at least one byte, so the input bounds the time. */
+static inline void p2pkv_unpack_skip(struct p2pkv_unpacker *in, uint64_t count) {
+    for (; count > 0 && !in->failed; count--) {
+        uint8_t mark = (uint8_t)p2pkv_unpack_big(in, 1);
+        uint64_t bytes = 0;
+        switch (mark) {
+        case 0x80 ... 0x8f: count += 2 * (mark & 0xf); break;                          /* map */
+        case 0x90 ... 0x9f: count += mark & 0xf; break;                                /* array */
+        case 0xa0 ... 0xbf: bytes = mark & 0x1f; break;                                /* str */
+        case 0xc1: in->failed = 1; break;                                              /* unused */
+        case 0xc4 ... 0xc6: bytes = p2pkv_unpack_wide(in, mark, 0xc4, 0xc6); break;     /* bin */
+        case 0xc7 ... 0xc9: bytes = 1 + p2pkv_unpack_wide(in, mark, 0xc7, 0xc9); break; /* ext */
+        case 0xca ... 0xd3: bytes = 1 << (mark & 3); break;                            /* number */
+        case 0xd4 ... 0xd8: bytes = 1 + (1 << (mark - 0xd4)); break;                   /* ext */
+        case 0xd9 ... 0xdb: bytes = p2pkv_unpack_wide(in, mark, 0xd9, 0xdb); break;     /* str */
+        case 0xdc ... 0xdd: count += p2pkv_unpack_wide(in, mark, 0xdb, 0xdd); break;    /* array */
+        case 0xde ... 0xdf: count += 2 * p2pkv_unpack_wide(in, mark, 0xdd, 0xdf); break; /* map */
+        }
+        if (bytes > (uint64_t)(in->end - in->at))
+            in->failed = 1;
+        else
+            in->at += bytes;
+    }
+}
+
 enum { P2PKV_PACKED_MAX = 9 }; /* bytes of a number, or before an array's items or a string */
 
 static inline uint8_t *p2pkv_pack_big(uint8_t *at, uint8_t mark, uint64_t value, int bytes) {

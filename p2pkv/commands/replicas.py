@@ -83,7 +83,7 @@ def _check_number(wanted: int, view: View) -> None:
 
 
 def _check_nodes(config: ClientConfig, view: View) -> None:
-    """A node that does not know the setting would undo it whenever it is elected to plan."""
+    """Raises Failure unless every node answers."""
     from p2pkv.commands import survey
     from p2pkv.monitoring.observation import control_endpoints
 
@@ -93,5 +93,3 @@ def _check_nodes(config: ClientConfig, view: View) -> None:
         said = answers[place]
         if said.stats is None:
             raise Failure(f"nothing was changed: {member} at {place}: {said.reason}", UNREACHABLE)
-        if "replication_factor" not in said.stats.figures:
-            raise Failure(f"nothing was changed: {member} runs an older version; upgrade it first")

@@ -94,7 +94,6 @@ class DataConnection(Stream):
         self.native = ffi.new(
             "p2pkv_client_connection *", (sock.fileno(), 1, transfers.address, transfers.size)
         )
-        self.native.takes_hints = bool(welcome.limits.get(wire.HINTS))
         self.native.has_disk = bool(welcome.limits.get(wire.DISK))
         self.ready = self.proven = False
         """The node has answered on it and knows the session; it did so once."""

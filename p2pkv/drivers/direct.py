@@ -27,7 +27,7 @@ from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, RoutingTable, known_flags
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Begun, Peer
-from p2pkv.protocol.wire import Checksums, Get, Kind, Lookup, PutOptions, TimedGet
+from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
 
 GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Kind.MATCH)
 
@@ -92,7 +92,7 @@ class Direct:
         keys: Any,
         targets: Any,
         timeout: float | None,
-        hints: TimedGet | Lookup | None = None,
+        hints: Get | Exists | None = None,
     ) -> Outcome:
         """Values, or with ``targets`` their sizes; of EXISTS and MATCH whether each is there."""
         if type(keys) is not list:
@@ -103,7 +103,7 @@ class Direct:
         published = self._published
         reader, packed = published.reader, self._get if kind == GET else b""
         if hints is not None:
-            if isinstance(hints, TimedGet):
+            if isinstance(hints, Get):
                 hints = msgspec.structs.replace(hints, checksums=self._reading)
                 wait_ns = min(wait_ns, hints.within_ms * MILLISECOND_NS)
             elif hints.touch:  # a look into the index marks nothing

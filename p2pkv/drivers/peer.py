@@ -24,7 +24,6 @@ from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, To
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
-from p2pkv.protocol.hints import is_hinted, without_hints
 from p2pkv.protocol.node_limits import for_answers
 from p2pkv.protocol.requests import Answer, Lost, Peer, Reply, Request
 from p2pkv.protocol.wire import Kind
@@ -133,8 +132,6 @@ class NodePeer:
         if call.request.kind == Kind.CANCEL:
             self._cancel = call
         try:
-            if is_hinted(call.request.body) and not self._fit_hints(call.request):
-                return False
             if self._cancel is not None and not self._cancel.ended:  # nothing may overtake it
                 return self._send_control(call)
             if self.connection is None:
@@ -150,15 +147,6 @@ class NodePeer:
             call.error = e if type(e) is ConfigError else None
             call.answer(Lost(str(e)))
             return True
-
-    def _fit_hints(self, request: Request) -> bool:
-        """Take them out for an older node. False: it has yet to say what it is."""
-        if self.connection is None:
-            self.open()
-        welcome = self.link.welcome
-        if welcome is not None and not welcome.limits.get(wire.HINTS):
-            request.body = without_hints(request.kind, request.body)
-        return welcome is not None
 
     @property
     def _waits_for_data(self) -> bool:

@@ -94,10 +94,7 @@ class Poller:
             reason = getattr(answer.body, "message", "an unexpected answer")
             return Said(None, reason, refuses=True, wants_key=wire.is_about_key(answer.body))
         began = clock.monotonic()
-        if "http" in answer.body.labels:
-            second = await self.ask(endpoint, Kind.INSPECT, wire.Inspect(records))
-        else:  # an older version, which would count it as garbage
-            second = await self.ask(endpoint, Kind.PING, wire.Empty())
+        second = await self.ask(endpoint, Kind.INSPECT, wire.Inspect(records))
         round_trip_us = (clock.monotonic() - began) / 1e3
         return Said(answer.body, "", round_trip_us, document(second, NodeReport) or NodeReport())
 

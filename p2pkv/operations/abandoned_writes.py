@@ -8,7 +8,7 @@ before whatever is sent afterwards.
 Drivers send what follows a CANCEL in an exchange behind it on one connection, the control link.
 
 Other nodes are told nothing: where a bucket has a new primary, epochs keep the old one from
-changing it. Nodes from before CANCEL may still run such writes late.
+changing it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from p2pkv.protocol.requests import (
     Request,
     note_lost,
 )
-from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.protocol.wire import Kind
 
 T = TypeVar("T")
 
@@ -74,9 +74,9 @@ class Abandoned(dict[tuple[Peer, bytes, int], None]):
         for cancel, answer in zip(cancels, answers, strict=True):
             if isinstance(answer, Lost):
                 deaf[cancel.to] = answer
-            elif answer.kind == Kind.ERROR and answer.body.fault != Fault.BAD_REQUEST:
+            elif answer.kind == Kind.ERROR:
                 deaf[cancel.to] = Lost(answer.body.message)
-            else:  # a node of an earlier version does not know the message
+            else:
                 body: Any = cancel.body
                 for number in body.requests:
                     self.pop((cancel.to, body.session, number), None)

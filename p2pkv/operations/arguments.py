@@ -19,10 +19,9 @@ from p2pkv.protocol.wire import (
     COST_US_MAX,
     ONCE,
     PLAIN,
-    HintedOptions,
-    Lookup,
+    Exists,
+    Get,
     PutOptions,
-    TimedGet,
     Usage,
 )
 from p2pkv.types import KEY_BYTES_MAX
@@ -285,18 +284,16 @@ def put_options(
         "min_replicas", min_replicas or 0, 0, REPLICAS_MAX, ", 0 for what the cluster asks for"
     )
     flags = bool(if_absent), bool(write_once), bool(soft_pin), bool(hard_pin)
-    if cost is None and not batch:
-        return PutOptions(*flags, ttl_ms, min_replicas)
     cost_us = 0 if cost is None else min(max(1, nanoseconds("cost", cost) // 1000), COST_US_MAX)
-    return HintedOptions(*flags, ttl_ms, min_replicas, bool(batch), cost_us)
+    return PutOptions(*flags, ttl_ms, min_replicas, bool(batch), cost_us)
 
 
-def get_hints(within: float | None) -> TimedGet | None:
+def get_hints(within: float | None) -> Get | None:
     """A body that lacks only its keys; None: the plain one. Raises InvalidArgument."""
-    return None if within is None else TimedGet([], within_ms=milliseconds("within", within))
+    return None if within is None else Get([], within_ms=milliseconds("within", within))
 
 
-def lookup_hints(prefetch: bool, within: float | None) -> Lookup | None:
+def lookup_hints(prefetch: bool, within: float | None) -> Exists | None:
     """As ``get_hints``."""
     within_ms = 0 if within is None else milliseconds("within", within)
-    return Lookup([], bool(prefetch), bool(prefetch), within_ms) if prefetch or within_ms else None
+    return Exists([], bool(prefetch), bool(prefetch), within_ms) if prefetch or within_ms else None

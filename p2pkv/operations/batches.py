@@ -78,7 +78,7 @@ class GetBatch(Keyed):
     def request(self, to: Member, items: Sequence[int]) -> Request:
         body = self.body(items)
         if self.within_ms:
-            body = wire.TimedGet(**msgspec.structs.asdict(body), within_ms=self.within_ms)
+            body = msgspec.structs.replace(body, within_ms=self.within_ms)
         request = Request(to, Kind.GET, body)
         if self.targets is not None:
             request.sink = lambda body: self.sink(items, body)
@@ -121,7 +121,7 @@ class GetBatch(Keyed):
             values = _where_ok(reply.values, body.statuses)
             self.put_results(done, list(values))
         else:
-            views = payloads.placed(reply.frames, body.sizes, body.starts)
+            views = payloads.packed(reply.frames, body.sizes)
             values = _where_ok(views, body.statuses)
             self.take_views(done, values)
         if body.once:
@@ -534,7 +534,7 @@ class MatchBatch(Keyed):
         self,
         keys: Sequence[bytes],
         buckets: Sequence[int],
-        body: Callable[[list[bytes]], wire.Body] = wire.Match,
+        body: Callable[[list[bytes]], wire.Body] = wire.Exists,
     ) -> None:
         super().__init__(keys, buckets)
         self.body = body

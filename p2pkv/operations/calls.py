@@ -71,7 +71,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING
 from p2pkv.protocol.requests import Begun, Exchange, Lost, Operation, Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Copy, Parts
-from p2pkv.protocol.wire import Checksums, Kind, Lookup, PutOptions, TimedGet
+from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
 from p2pkv.settings import config_sources
 from p2pkv.types import Member
 
@@ -173,7 +173,7 @@ class Operations:
         keys: Iterable[Key],
         timeout: float | None = None,
         begun: Begun | None = None,
-        hints: TimedGet | None = None,
+        hints: Get | None = None,
     ) -> Operation[list[bytes | None]]:
         encoded = encode_keys(keys, self.limits)
         return all_of((yield from self._get(encoded, None, timeout, begun, hints)))
@@ -185,7 +185,7 @@ class Operations:
         timeout: float | None = None,
         ranges: Iterable[Any] | None = None,
         begun: Begun | None = None,
-        hints: TimedGet | None = None,
+        hints: Get | None = None,
     ) -> Operation[list[int | None]]:
         encoded, memory = encode_keys(keys, self.limits), self.memory
         views = [encode_target(t, memory) for t in listed("targets", targets)]
@@ -218,7 +218,7 @@ class Operations:
         return all_of((yield from self._run_get(ctx, op, make=make)))
 
     def batch_get_views(
-        self, keys: Iterable[Key], timeout: float | None = None, hints: TimedGet | None = None
+        self, keys: Iterable[Key], timeout: float | None = None, hints: Get | None = None
     ) -> Operation[list[memoryview | None]]:
         """Read-only views of the values, in the memory of nodes on this host as far as may be."""
         if hints is not None:
@@ -246,7 +246,7 @@ class Operations:
         targets: list[Parts] | None,
         timeout: float | None,
         begun: Begun | None,
-        hints: TimedGet | None = None,
+        hints: Get | None = None,
     ) -> Operation[list[Any]]:
         ctx, published = self.context(timeout, begun), self.router.published
         if begun is None and published:
@@ -269,7 +269,7 @@ class Operations:
         targets: list[Parts] | None,
         ranges: Iterable[Any],
         timeout: float | None,
-        hints: TimedGet | None = None,
+        hints: Get | None = None,
     ) -> Operation[list[Any]]:
         starts, lengths = encode_ranges(ranges, len(keys))
         ctx = self.context(timeout)
@@ -448,7 +448,7 @@ class Operations:
         keys: Iterable[Key],
         timeout: float | None = None,
         begun: Begun | None = None,
-        hints: Lookup | None = None,
+        hints: Exists | None = None,
     ) -> Operation[list[bool]]:
         encoded = encode_keys(keys, self.limits)
         return all_of((yield from self._exists(encoded, timeout, begun, hints))) if encoded else []
@@ -466,13 +466,13 @@ class Operations:
         keys: list[bytes],
         timeout: float | None,
         begun: Begun | None,
-        hints: Lookup | None = None,
+        hints: Exists | None = None,
     ) -> Operation[list[Any]]:
         if begun is None and hints is None and (there := self._there(keys)):
             begun = Begun(*known_flags(there))
             if not begun.left:
                 return begun.results
-        body = _body(wire.Exists, hints)
+        body = _body(hints)
         return (yield from self._flags(Kind.EXISTS, keys, body, timeout, begun))
 
     def _there(self, keys: list[bytes]) -> bytes:
@@ -532,7 +532,7 @@ class Operations:
         keys: Iterable[Key],
         timeout: float | None = None,
         begun: Begun | None = None,
-        hints: Lookup | None = None,
+        hints: Exists | None = None,
     ) -> Operation[int]:
         """How many keys from the start are there: one message per owner."""
         encoded, ctx = encode_keys(keys, self.limits), self.context(timeout, begun)
@@ -542,7 +542,7 @@ class Operations:
             begun = Begun(flags, [i for i in left if i < count])
             if not begun.left:
                 return count
-        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(wire.Match, hints))
+        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), _body(hints))
         op.any_copy = self.any_copy
         yield from keyed(ctx, op, begun=begun)
         return op.count()
@@ -628,10 +628,8 @@ class Operations:
         }
 
 
-def _body(
-    plain: Callable[[list[bytes]], wire.Body], hints: Lookup | None
-) -> Callable[[list[bytes]], wire.Body]:
-    return plain if hints is None else lambda keys: replace(hints, keys=keys)
+def _body(hints: Exists | None) -> Callable[[list[bytes]], wire.Body]:
+    return wire.Exists if hints is None else lambda keys: replace(hints, keys=keys)
 
 
 def _run_put(

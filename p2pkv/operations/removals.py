@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest as key_hash
 from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
-from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member
 
 
@@ -31,23 +31,19 @@ class RemovalCursor:
 
     ring: tuple[str, int] | None = None
     positions: dict[Member, int] = field(default_factory=dict)
-    older: set[Member] = field(default_factory=set)
-    """Nodes of versions that do not know the question, and count it as garbage."""
 
     def advance(self, member: Member, answer: Answer) -> list[int] | None:
         """What left this node; None: a gap begins or ends here."""
         if isinstance(answer, Reply) and isinstance(answer.body, wire.Removed):
             self.positions[member] = answer.body.position
             return answer.body.hashes
-        if isinstance(answer, Reply) and getattr(answer.body, "fault", 0) == Fault.BAD_REQUEST:
-            self.older.add(member)
         return [] if self.positions.pop(member, None) is None else None
 
 
 def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
     """What has left since the last call with this cursor."""
     table = yield from ctx.table()
-    members = [m for m in table.reachable() if m not in cursor.older]
+    members = list(table.reachable())
     most = ctx.limits.head_bytes_max // 16  # a hash takes 9 bytes
     requests = [
         Request(table.endpoints[m][0], Kind.REMOVALS, wire.Removals(cursor.positions.get(m), most))
@@ -63,7 +59,6 @@ def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
     told = list(map(cursor.advance, members, answers))
     before, cursor.ring = cursor.ring, (table.fingerprint, table.revision)
     cursor.positions = {m: at for m, at in cursor.positions.items() if m in table.endpoints}
-    cursor.older.intersection_update(table.members)
     hashes = [one for some in told for one in some or ()]
     return RemovedKeys(hashes, before != cursor.ring or None in told)
 

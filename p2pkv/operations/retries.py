@@ -313,7 +313,7 @@ class _Run:
     ) -> dict[int, list[int]]:
         if not ((late or self.lost) and self.op.any_copy and table.backups):
             return table.split(self.op.buckets, items)
-        fit = self.ctx.router.welcomes.able
+        fit = self.ctx.router.welcomes.of
         return table.split_around(self.op.buckets, items, self.lost, late, fit, self.declined)
 
     def is_old(self, table: RoutingTable) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Container
 import msgspec
 
 from p2pkv.config import Limits
-from p2pkv.protocol.wire import HINTS, Welcome
+from p2pkv.protocol.wire import Welcome
 from p2pkv.types import Member
 
 KEPT_TO = ("batch_keys_max", "message_bytes_max")
@@ -19,15 +19,12 @@ class Welcomes:
 
     def __init__(self) -> None:
         self.of: dict[Member, Welcome] = {}
-        self.able: set[Member] = set()
-        """Those that take hints, and as backups may stand in for a late primary."""
         self._last: tuple[object, Limits, Limits] | None = None
 
     def add(self, welcome: Welcome, members: Container[Member]) -> None:
         """Note one, and forget those of nodes that are not among the ``members`` any more."""
         kept = {member: said for member, said in self.of.items() if member in members}
         self.of = kept | {welcome.member: welcome}
-        self.able = {member for member, said in self.of.items() if said.limits.get(HINTS)}
 
     def within(self, own: Limits) -> Limits:
         """A client's limits, lowered to what each node takes."""

@@ -58,38 +58,3 @@ def gathered(frames: Sequence[Buffer], sizes: Sequence[int]) -> list[Parts]:
     if at != end or any(map(len, rest)):
         raise ProtocolError("the payload is longer than the announced values")
     return values
-
-
-def placed(
-    frames: Sequence[Buffer], sizes: Sequence[int], starts: Sequence[int]
-) -> list[memoryview]:
-    """Views of values at ``starts`` (ascending) in the payload. Raises ProtocolError."""
-    if not starts:
-        return packed(frames, sizes)
-    if len(starts) != len(sizes):
-        raise ProtocolError(f"{len(starts)} positions for {len(sizes)} values")
-    if len(frames) == 1:
-        return _placed_in_one(memoryview(frames[0]), sizes, starts)
-    views: list[memoryview] = []
-    rest = iter(frames)
-    view, base, end = memoryview(b""), 0, 0
-    for size, start in zip(sizes, starts, strict=True):
-        while size and start >= end:
-            frame = next(rest, None)
-            if frame is None:
-                raise ProtocolError("a value lies outside of the payload")
-            view, base = memoryview(frame), end
-            end = base + len(view)
-        if size and (start < base or start + size > end):
-            raise ProtocolError("a value spans two payload frames")
-        views.append(view[start - base : start - base + size] if size else view[:0])
-    return views
-
-
-def _placed_in_one(
-    view: memoryview, sizes: Sequence[int], starts: Sequence[int]
-) -> list[memoryview]:
-    views = [view[a : a + n] for a, n in zip(starts, sizes, strict=True)]
-    if min(starts) < 0 or any(len(v) != n for v, n in zip(views, sizes, strict=True)):
-        raise ProtocolError("a value lies outside of the payload")
-    return views

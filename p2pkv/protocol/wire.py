@@ -217,6 +217,15 @@ _NOT_ADMITTED = "no key in common: "
 KEY_REQUIRED = key_refusal("the cluster requires its key; set key_file (P2PKV_KEY_FILE)")
 
 
+def version_refusal(peer: str) -> Error:
+    """Returns the error for a peer of version 0.1, with which this version does not work."""
+    return Error(
+        Fault.VERSION,
+        f"{peer} runs p2pkv 0.1, which does not work with later versions than 0.2: "
+        "upgrade all nodes and clients to 0.2 first",
+    )
+
+
 class Hello(Body, frozen=True):
     """First message of a session. The session's id is the socket's routing id."""
 
@@ -248,8 +257,7 @@ class Welcome(Body, frozen=True):
 
 
 HINTS = "hints"
-"""The node takes TimedGet, Lookup and HintedOptions, which older ones refuse. As a backup it serves
-nothing that its log is about to change."""
+"""Every node since version 0.2 announces this. A node that does not is refused."""
 DISK = "disk"
 """The node has a disk tier, and takes OFFER."""
 HOT = "hot"
@@ -294,7 +302,7 @@ class Attached(Body, frozen=True):
     """Whether the node's hardware answers one-sided reads."""
 
 
-class Get(Body, frozen=True):
+class Get(Body, frozen=True, forbid_unknown_fields=False):
     keys: Keys
     tell_once: bool = False
     """Whether the answer shall tell which objects are write-once (for a near cache)."""
@@ -311,14 +319,14 @@ class Get(Body, frozen=True):
     hold: bool = False
     """With ``locate``: the values stay where they are until the answer's token is released, or
     its time is over."""
-
-
-class TimedGet(Get, frozen=True):
     within_ms: Ttl = 0
     """What the disk would bring later than this is a miss, at once. 0: it is waited for."""
 
 
-class PutOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+COST_US_MAX = (1 << 32) - 1
+
+
+class PutOptions(msgspec.Struct, frozen=True, array_like=True):
     """How a put stores. The same for all keys of one message."""
 
     if_absent: bool = False
@@ -329,12 +337,6 @@ class PutOptions(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """0: for ever."""
     min_replicas: Annotated[int, Limit(ge=0, le=255)] = 0
     """So many members in sync must have it; 0: what the cluster's min_in_sync says."""
-
-
-COST_US_MAX = (1 << 32) - 1
-
-
-class HintedOptions(PutOptions, frozen=True):
     batch: bool = False
     """Of an offline job: such values keep a tenth of the memory while others need it."""
     cost_us: Annotated[int, Limit(ge=0, le=COST_US_MAX)] = 0
@@ -356,23 +358,14 @@ class Put(Body, frozen=True):
     checksums: Sums = []
 
 
-class Exists(Body, frozen=True):
+class Exists(Body, frozen=True, forbid_unknown_fields=False):
     keys: Keys
     touch: bool = False
     """Whether it counts as a use, for eviction."""
-
-
-class Match(Body, frozen=True):
-    keys: Keys
-
-
-class Lookup(Exists, frozen=True):
-    """Of EXISTS or MATCH. The answer never waits for the disk."""
-
     prefetch: bool = False
     """Begin to load what is found on disk."""
     within_ms: Ttl = 0
-    """As of a TimedGet."""
+    """As of a Get."""
 
 
 class Delete(Body, frozen=True):
@@ -528,7 +521,7 @@ class Values(Body, frozen=True):
 
     statuses: bytes
     sizes: Sizes
-    starts: Sizes
+    starts: Annotated[list[Size], Limit(max_length=0)]
     once: bytes = b""
     """With ``tell_once``: 1 for each write-once object. Empty: none is."""
     offsets: Sizes = []
@@ -912,7 +905,7 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.GET: Get,
     Kind.PUT: Put,
     Kind.EXISTS: Exists,
-    Kind.MATCH: Match,
+    Kind.MATCH: Exists,
     Kind.DELETE: Delete,
     Kind.ALLOC: Alloc,
     Kind.WRITE: Write,
@@ -993,19 +986,6 @@ _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {
 _encoder = msgspec.msgpack.Encoder()
 
 
-def _with_hints(put: type[Body]) -> type:
-    return msgspec.defstruct(put.__name__, [("options", HintedOptions)], bases=(put,))
-
-
-HINTED: dict[int, type] = {
-    Kind.GET: TimedGet,
-    Kind.EXISTS: Lookup,
-    Kind.MATCH: Lookup,
-    **{kind: _with_hints(BODIES[kind]) for kind in (Kind.PUT, Kind.ALLOC, Kind.FILLED)},
-}
-"""Longer forms of bodies. They are types of their own, as a struct is sent with all its fields."""
-
-
 class Head(msgspec.Struct, frozen=True, gc=False):
     """A decoded head frame."""
 
@@ -1048,9 +1028,4 @@ def decode(frame: Buffer, head_bytes_max: int) -> Head:
 
 def decode_body(kind: int, body: Buffer | msgspec.Raw) -> Any:
     """Raises msgspec's errors."""
-    try:
-        return _decoders[kind].decode(body)
-    except msgspec.ValidationError:
-        if kind not in HINTED:
-            raise
-        return msgspec.msgpack.decode(body, type=HINTED[kind])
+    return _decoders[kind].decode(body)

@@ -68,8 +68,7 @@ class Allocating:
             return self._admission.refuse(Fault.NOT_READY, "too much memory is in quarantine")
         if self._store.awaits(sum(body.sizes)):
             return self._admission.refuse(Fault.NOT_READY, "memory for it is being taken")
-        flags, ttl_ms = flags_of(body.options), body.options.ttl_ms
-        cost_us = body.options.cost_us if isinstance(body.options, wire.HintedOptions) else 0
+        flags, ttl_ms, cost_us = flags_of(body.options), body.options.ttl_ms, body.options.cost_us
         ids, offsets = [0] * len(body.keys), [0] * len(body.keys)
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:

@@ -128,7 +128,7 @@ class DiskRequests:
         self._tier.loads.ask(sizes, then, now)
 
     def _load(self, kind: int, body: Any, run: Run, now: int) -> Answer:
-        within_ms = body.within_ms if isinstance(body, wire.TimedGet) else 0
+        within_ms = body.within_ms if isinstance(body, wire.Get) else 0
         sizes, given_up = self._on_disk(body.keys, within_ms, now, use=True)
         handler = partial(self._handle_loaded, kind, given_up)
         if not sizes:
@@ -177,7 +177,7 @@ class DiskRequests:
         answer = run(self._handlers[kind], now)
         assert not isinstance(answer, Deferred)
         told, content, _ = answer
-        if not isinstance(body, wire.Lookup) or told == Kind.ERROR:
+        if not (body.prefetch or body.within_ms) or told == Kind.ERROR:
             return answer
         keys = body.keys[: content.count] if kind == Kind.MATCH else body.keys
         sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch)

@@ -26,6 +26,8 @@ from p2pkv.transport.zeromq import new_client_id, new_session
 from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import Member
 
+_TOO_OLD: Response = Kind.ERROR, wire.version_refusal("this process"), ()
+
 
 class Frontend:
     """Decodes requests, finds their session, and takes the answers back the same way.
@@ -50,6 +52,7 @@ class Frontend:
         self._sessions = sessions
         self._cluster_view = cluster_view
         self._server = server
+        server.on_heartbeat = self._on_heartbeat
         abilities = {wire.HINTS: 1, wire.USES: 1, wire.DISK: int(bool(config.disk_path))}
         abilities |= {wire.HOT: int(config.hot_copies), wire.OBSTACLES: 1}
         self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
@@ -129,7 +132,15 @@ class Frontend:
         body = wire.Error(fault, str(error)[:1024])
         self._server.send(session_id, wire.encode(Kind.ERROR, request, 0, body))
 
+    def _on_heartbeat(self, session_id: bytes) -> None:
+        """Refuses a peer of version 0.1. Its HELLO is like ours, but only it sends heartbeats."""
+        if (session := self._sessions.get(session_id)) is not None:
+            self._sessions.end(session)
+        self._answer(session_id, 0, _TOO_OLD)
+
     def _greet(self, session_id: bytes, body: wire.Hello, now: int) -> Response:
+        if self._server.sends_heartbeats(session_id):
+            return _TOO_OLD
         if body.cluster != self._config.cluster:
             return self._handlers.refuse(
                 Fault.CLUSTER, f"this is cluster {self._config.cluster!r}, not {body.cluster!r}"

@@ -89,7 +89,7 @@ class ReadHandlers:
     def _exists(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
         return *self._ask_core(Kind.EXISTS, body, now)[:2], ()
 
-    def _match(self, session: Session, body: wire.Match, frames: Frames, now: int) -> Response:
+    def _match(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
         return *self._ask_core(Kind.MATCH, body, now)[:2], ()
 
     def _removals(

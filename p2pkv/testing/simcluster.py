@@ -200,7 +200,7 @@ class SimMember:
     def _exists(self, body: wire.Exists, frames: Any) -> tuple[Kind, wire.Body, Any]:
         return self._each(body.keys, lambda _, k: 0 if k in self._store(k) else Status.MISS)
 
-    def _match(self, body: wire.Match, frames: Any) -> tuple[Kind, wire.Body, Any]:
+    def _match(self, body: wire.Exists, frames: Any) -> tuple[Kind, wire.Body, Any]:
         for count, key in enumerate(body.keys):
             status = self.status_of(self._bucket(key))
             if status or key not in self._store(key):

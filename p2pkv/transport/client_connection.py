@@ -138,7 +138,7 @@ def _is_one_value(body: wire.Body, size: int) -> bool:
 def _place(head: wire.Head, size: int, sink: Sink | None) -> tuple[Reply, list[memoryview]]:
     """The answer as it is once the payload has come, and where that goes."""
     body = head.body
-    if isinstance(body, wire.Values) and not body.starts:
+    if isinstance(body, wire.Values):
         sizes = inline_sizes(body)
         if sum(sizes) != size:
             raise ProtocolError(f"a payload of {size} bytes for other values")

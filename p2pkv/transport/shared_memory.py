@@ -56,8 +56,6 @@ SHARED_PUT_MIN: int = lib.P2PKV_WAY_ALLOC_MIN
 ON_THIS_HOST = "the node is on this host"
 
 PROOF_BYTES_MIN = 16
-BLOCK_BYTES = 512
-"""The unit of ``st_blocks``."""
 
 _mprotect: Any = ctypes.CDLL(None, use_errno=True).mprotect
 _mprotect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
@@ -286,13 +284,7 @@ def _user(uid: int) -> str:
 
 def _taken(fd: int, size: int) -> int:
     """A node takes the pages of its memory from the start on."""
-    told = os.pread(fd, TAKEN.size, size + PROOF_BYTES)
-    if any(told):
-        return int(TAKEN.unpack(told)[0])
-    # Nodes of version 0.1 do not tell, but have all pages that are behind their memory.
-    status, page = os.fstat(fd), mmap.PAGESIZE
-    behind = -(-status.st_size // page) - size // page
-    return status.st_blocks * BLOCK_BYTES - behind * page
+    return int(TAKEN.unpack(os.pread(fd, TAKEN.size, size + PROOF_BYTES))[0])
 
 
 _mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, int], SharedArena] = (
@@ -393,7 +385,7 @@ class LocatedValues:
         self.nbytes = sum(self._sizes)
         if not all(map(arena.holds, self._places, self._sizes)):
             raise ProtocolError("a value outside of the arena")
-        sent = payloads.placed(reply.frames, inline_sizes(body), body.starts)
+        sent = payloads.packed(reply.frames, inline_sizes(body))
         self._sum = any([body.checksums[i] for i in self._located] if body.checksums else ())
         self._sums: list[int] = []
         """Of the located values."""

@@ -26,7 +26,7 @@ from zmq.utils import z85
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import Limits
-from p2pkv.errors import ConfigError, TooManyOpenFiles
+from p2pkv.errors import ConfigError, ProtocolError, TooManyOpenFiles
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import DESCRIPTORS, ZmqContext
 from p2pkv.protocol import wire
@@ -345,6 +345,8 @@ class ZmqLink:
         return replies
 
     def _take_welcome(self, welcome: wire.Welcome) -> None:
+        if not welcome.limits.get(wire.HINTS):
+            raise ProtocolError(wire.version_refusal(f"the node at {self.endpoint}").message)
         own = self._limits
         self.welcome, self._untold = welcome, None
         self.credit = min(own.inflight_max, limit_of(welcome, "inflight_max", own))

@@ -75,7 +75,6 @@ UNAUTHENTICATED_BYTES = 1024
 """Who has yet to prove a key has so large a buffer; no handshake is longer."""
 IGNORED_MAX = 64 << 10
 """So much is read and thrown away of a peer that was refused."""
-PING_CONTEXT_MAX = 16
 SWEEP_S = 1.0
 STALL_NS = 30 * SECOND_NS
 
@@ -138,6 +137,7 @@ class _Peer(Connection):
     ) -> None:
         self.name = b""
         self.ready = False
+        self.sends_heartbeats = False
         self.began_ns = monotonic()
         self._server = server
         self._last = last
@@ -151,7 +151,6 @@ class _Peer(Connection):
         self._bytes = 0
         self._messages = 0
         """On their way out."""
-        self._pongs = 0
         self._in_turn = False
         super().__init__(sock, loop, OUTGOING_BYTES_MAX)
         self._queue(OutgoingMessage(self._first_words))
@@ -280,9 +279,9 @@ class _Peer(Connection):
         name, body = data[1:end], data[end:]
         if not self.ready:
             self._shake_hands(name, body)
-        elif name == b"PING" and not self._pongs:  # one answer is enough for who does not read
-            self._pongs += 1
-            self._pong(body[2 : 2 + PING_CONTEXT_MAX])
+        elif name == b"PING":
+            self.sends_heartbeats = True
+            self._server.on_heartbeat(self.name)
 
     def _shake_hands(self, name: bytes, body: bytes) -> None:
         if name != b"READY":
@@ -343,15 +342,6 @@ class _Peer(Connection):
         for run in copied:
             run.done()
 
-    def _pong(self, context: bytes) -> None:
-        """It leaves behind the frame that is leaving, before what waits."""
-        outgoing = OutgoingMessage(command(b"PONG", context))
-        outgoing.dones.append(self._pong_left)
-        self._outgoing.insert(1, outgoing)
-        self._outgoing_bytes += outgoing.size
-        self.queued_total += outgoing.size
-        self._leave()
-
     def _leave(self) -> None:
         """Send what is queued; at the end of this turn, if it is this connection's."""
         if self._in_turn or self._writing or self.closed:
@@ -363,9 +353,6 @@ class _Peer(Connection):
 
     def _message_left(self) -> None:
         self._messages -= 1
-
-    def _pong_left(self) -> None:
-        self._pongs -= 1
 
     # -- ending
 
@@ -483,13 +470,6 @@ class _GuardedPeer(_Peer):
             if isinstance(piece, ArenaRun):
                 piece.done()
 
-    def _pong(self, context: bytes) -> None:
-        if self._curve is None:
-            super()._pong(context)
-            return
-        super()._queue_frames([self._curve.seal(b"\x04PONG" + context, command=True)])
-        self._outgoing[-1].dones.append(self._pong_left)
-
     # -- ending
 
     def _broken(self, error: Exception) -> None:
@@ -540,6 +520,8 @@ class ServerSocket:
         """Whether a peer of this name has proved itself, and may send much at once."""
         self.on_close: Callable[[bytes], object] = lambda _: None
         """Is told the name of a peer whose connection has ended, unless its key was retired."""
+        self.on_heartbeat: Callable[[bytes], object] = lambda _: None
+        """Is called with the name of a peer that has sent ZMTP's PING, which gets no PONG."""
         self._on_message: Callable[[bytes, list[wire.Buffer]], object] | None = None
 
     def __len__(self) -> int:
@@ -574,6 +556,10 @@ class ServerSocket:
     def key_of(self, name: bytes) -> Key | None:
         """What a connected peer has proved."""
         return self._named[name].key
+
+    def sends_heartbeats(self, name: bytes) -> bool:
+        """Returns whether a connected peer has sent ZMTP's PING."""
+        return self._named[name].sends_heartbeats
 
     def drop_retired(self) -> None:
         """Close the connections whose key is no longer accepted."""

@@ -75,11 +75,7 @@ def test_a_full_ledger_takes_back_the_tail_of_the_least_recent_chain():
     assert add(ledger, b"a") == [True]
 
 
-def test_a_silent_node_is_one_gap_and_an_older_one_none():
+def test_a_silent_node_is_one_gap():
     cursor, node = RemovalCursor(), Member("n", 1)
     assert cursor.advance(node, Reply(wire.Kind.REMOVED, wire.Removed(0, [7]), ())) == [7]
     assert [cursor.advance(node, Lost("silent")) for _ in range(2)] == [None, []]
-    assert not cursor.older
-    refusal = Reply(wire.Kind.ERROR, wire.Error(wire.Fault.BAD_REQUEST, "unknown kind"), ())
-    assert cursor.advance(node, refusal) == []
-    assert cursor.older == {node}

@@ -83,7 +83,6 @@ class Owner(DataPeer):
 @pytest.fixture
 def a() -> Iterator[Owner]:
     with Owner() as owner:
-        owner.abilities = {wire.HINTS: 1}
         yield owner
 
 
@@ -332,23 +331,27 @@ def test_what_an_index_left_is_merged_by_its_places() -> None:
     assert direct._merged([b"a", None], [1], [b"b"]) == [b"a", b"b"]
 
 
-def test_hints_reach_the_nodes_that_know_them_and_no_others(kv: Any, a: Owner, b: Owner) -> None:
+def test_hints_reach_the_nodes(kv: Any, a: Owner) -> None:
     keys = [A[0], B[0]]
     assert kv.batch_put(dict.fromkeys(keys, b"v"), ttl=1, batch=True, cost=0.5) == [2, 2]
     assert kv.match_prefix(keys, prefetch=True, within=9) == kv.prefetch(keys) == 2
     assert kv.batch_get(keys, within=9) == [b"v", b"v"]
-    assert a.asked[0].body.options == wire.HintedOptions(ttl_ms=1000, batch=True, cost_us=500_000)
+    assert a.asked[0].body.options == wire.PutOptions(ttl_ms=1000, batch=True, cost_us=500_000)
     assert [head.body for head in a.asked[1:]] == [
-        wire.Lookup(A[:1], True, True, 9000),
-        wire.Lookup(A[:1], True, True),
-        wire.TimedGet(A[:1], within_ms=9000),
+        wire.Exists(A[:1], True, True, 9000),
+        wire.Exists(A[:1], True, True),
+        wire.Get(A[:1], within_ms=9000),
     ]
-    assert b.asked[0].body.options == wire.PutOptions(ttl_ms=1000)
-    assert [type(head.body) for head in b.asked[1:]] == [wire.Match, wire.Exists, wire.Get]
+
+
+def test_a_node_of_the_first_version_is_refused_with_the_way_to_upgrade(a: Owner) -> None:
+    a.table, a.abilities = table_of(a.endpoint), {}
+    with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"to 0\.2 first"):
+        kv.get("k", timeout=1)
 
 
 def test_the_first_put_of_a_batch_client_says_so(a: Owner) -> None:
     a.table = table_of(a.endpoint)
     with Client(seeds=a.endpoint, batch=True) as kv:
         kv.put("k", b"v")
-    assert a.asked[0].body.options == wire.HintedOptions(batch=True)
+    assert a.asked[0].body.options == wire.PutOptions(batch=True)

@@ -98,7 +98,7 @@ class DataNode:
 
     def natively(self, kind: Kind) -> int:
         """How many such requests were answered without Python."""
-        return sum(tally.requests for tally in self.server.tallies() if tally.kind == kind)
+        return sum(tally.requests for tally in self.server.request_counters() if tally.kind == kind)
 
     def welcome(self, session: Session) -> wire.Welcome:
         arena = self.store.arena
@@ -218,7 +218,7 @@ class DataPeer(RawPeer):
         self.token = self.token_given = b"t" * 16
         self.arena = arena
         self.refusals = 0
-        self.abilities: dict[str, int] = {}
+        self.abilities = {wire.HINTS: 1}
         self._data_script = data
         self.data = TcpPeer(self._serve, receive_buffer=receive_buffer)
         super().__init__(script, sessions=sessions)

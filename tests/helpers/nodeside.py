@@ -251,7 +251,7 @@ class Host:
     def get(self, *keys: bytes) -> list[bytes | None]:
         response = self.ask(Kind.GET, wire.Get(list(keys)))
         body = answered(response, Kind.VALUES)
-        views = payloads.placed(flat(response[2]), body.sizes, body.starts)
+        views = payloads.packed(flat(response[2]), body.sizes)
         statuses = body.statuses or bytes(len(keys))
         return [None if s else bytes(v) for s, v in zip(statuses, views, strict=True)]
 

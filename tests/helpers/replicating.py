@@ -126,7 +126,7 @@ class Node:
         response = self.ask(Kind.GET, wire.Get(list(keys), any_copy=any_copy))
         assert not isinstance(response, Deferred)
         body = answered(response, Kind.VALUES)
-        views = payloads.placed(flat(response[2]), body.sizes, body.starts)
+        views = payloads.packed(flat(response[2]), body.sizes)
         statuses = body.statuses or bytes(len(keys))
         return [Status(s) if s else bytes(v) for s, v in zip(statuses, views, strict=True)]
 

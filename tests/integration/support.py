@@ -283,12 +283,15 @@ class RawPeer:
         session: bytes = b"",
         hello: bool = True,
         queue_max: int = 1000,
+        heartbeat_ms: int = 0,
     ) -> None:
         self._context: zmq.Context[Any] = zmq.Context()
         self.socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         self.socket.setsockopt(zmq.LINGER, 0)
         self.socket.setsockopt(zmq.IPV6, 1)
         self.socket.setsockopt(zmq.RCVHWM, queue_max)
+        self.socket.setsockopt(zmq.HEARTBEAT_IVL, heartbeat_ms)
+        self.socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, 60_000)
         if session:
             self.socket.setsockopt(zmq.ROUTING_ID, session)
         self.socket.connect(endpoint)

@@ -69,6 +69,20 @@ def peer(endpoint: str, cluster: Cluster) -> Iterator[RawPeer]:
         )
 
 
+def test_a_client_of_the_first_version_is_refused_with_the_way_to_upgrade(
+    endpoint: str, cluster: Cluster
+) -> None:
+    """Only that version makes ZeroMQ send heartbeats."""
+    with RawPeer(endpoint, cluster.name, hello=False, heartbeat_ms=50) as old:
+        refusal = old.receive()[0].body
+        assert refusal.fault == Fault.VERSION
+        assert "to 0.2 first" in refusal.message
+        old.send(wire.encode(Kind.HELLO, 1, 0, wire.Hello(cluster.name)))
+        while (answer := old.receive()[0]).request != 1:
+            pass
+        assert answer.body == refusal
+
+
 def head(kind: int, body: bytes, request: int = 7, version: int = VERSION) -> bytes:
     return PREFIX.pack(version, kind, 0, request, 0) + body
 

@@ -63,15 +63,11 @@ def abandoned() -> Abandoned:
     return made
 
 
-@pytest.mark.parametrize("answer", [PONG, refused(Fault.BAD_REQUEST)])
-def test_the_next_write_to_the_node_follows_the_news_at_once(
-    abandoned: Abandoned, answer: Reply
-) -> None:
-    """A node of an earlier version refuses them, and cannot be told."""
+def test_the_next_write_to_the_node_follows_the_news_at_once(abandoned: Abandoned) -> None:
     operation, sent = begun(abandoned, write(B), write(A))
     assert [(r.to, r.kind) for r in sent] == [(A, Kind.CANCEL), (B, Kind.DELETE), (A, Kind.DELETE)]
     assert sent[0].body == wire.Cancel(SESSION, [7])
-    assert end(operation, answer, DONE, DONE) == [DONE, DONE]
+    assert end(operation, PONG, DONE, DONE) == [DONE, DONE]
     assert not abandoned
 
 

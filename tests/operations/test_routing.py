@@ -467,7 +467,6 @@ def test_nonsense_for_a_write(nonsense: Reply) -> None:
         (reply(wire.Values(b"\0\0", [1], []), b"x"), "2 statuses for 1 keys"),
         (reply(wire.Values(b"", [1], [], b"\0\0"), b"x"), "2 marks for 1 keys"),
         (reply(wire.Values(b"", [2], []), b"x"), "1 bytes for a value of 2"),
-        (reply(wire.Values(b"", [2], [5]), b"x"), "outside of the payload"),
         (values(Status.EXISTS), "unexpected status 5"),
         (reply(wire.Values(bytes([99]), [0], [])), "unexpected status 99"),
     ],

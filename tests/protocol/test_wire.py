@@ -55,8 +55,8 @@ def strategy_of(kind: msgspec.inspect.Type) -> st.SearchStrategy[Any]:
             return st.booleans()
         case msgspec.inspect.NoneType():
             return st.none()
-        case msgspec.inspect.ListType(item_type=item, min_length=low):
-            return st.lists(strategy_of(item), min_size=low or 0, max_size=5)
+        case msgspec.inspect.ListType(item_type=item, min_length=low, max_length=high):
+            return st.lists(strategy_of(item), min_size=low or 0, max_size=0 if high == 0 else 5)
         case msgspec.inspect.VarTupleType(item_type=item):
             return st.lists(strategy_of(item), max_size=3).map(tuple)
         case msgspec.inspect.TupleType(item_types=items):
@@ -168,9 +168,8 @@ def test_a_head_over_its_limit_is_refused_by_its_size_alone() -> None:
         (Kind.PUT, [[b"k"], [1.5], []], "Expected `int`, got `float`"),
         (Kind.PUT, [[b"k"], [1], [0]], "Expected `bool`, got `int`"),
         (Kind.PUT, [[b"k"], [1], [False, False, False, False, -1]], ">= 0"),
-        (Kind.PUT, [[b"k"], [1], [*[False] * 4, 0, 1, False, 1, 1]], "at most length 8"),
         (Kind.VALUES, [b"", [-1], []], ">= 0"),
-        (Kind.VALUES, [b"", [1], [-1]], ">= 0"),
+        (Kind.VALUES, [b"", [1], [0]], "length <= 0"),
         (Kind.SCAN, [[], b"", b"", 1], "length >= 1"),
         (Kind.SCAN, [[65536], b"", b"", 1], "<= 65535"),
         (Kind.SCAN, [[0], b"", bytes(1025), 1], "length <= 1024"),
@@ -282,7 +281,7 @@ def test_a_damaged_frame_is_decoded_to_its_type_or_refused(
             head = decode(damaged, HEAD_MAX)
         except ProtocolError:
             continue
-        assert type(head.body) in (BODIES[Kind(head.kind)], wire.HINTED.get(head.kind))
+        assert type(head.body) is BODIES[Kind(head.kind)]
         assert decode(encode(Kind(head.kind), 1, 1, head.body), HEAD_MAX).body == head.body or (
             head.kind == Kind.NODE_STATS  # a NaN among the figures differs from itself
         )

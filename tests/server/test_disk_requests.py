@@ -86,7 +86,7 @@ def host(request):
 
 async def test_a_prefetch_and_two_readers_cause_one_read(host):
     host.stow({b"k": b"value", b"behind": b"a hole"})
-    match = host.begin(Kind.MATCH, wire.Lookup([b"k", b"none", b"behind"], prefetch=True))
+    match = host.begin(Kind.MATCH, wire.Exists([b"k", b"none", b"behind"], prefetch=True))
     assert match.response[1] == wire.Matched(1, MISS)
     assert host.store.stats().allocated == 1
     gets = [host.begin(Kind.GET, wire.Get([b"k"])) for _ in range(2)]
@@ -157,10 +157,10 @@ async def test_what_would_be_late_is_a_miss_at_once(host, monkeypatch):
     keys = [b"a", b"b"]
     host.stow(dict.fromkeys(keys, bytes(10)))
     monkeypatch.setattr(host.disk, "estimate_ns", lambda size: size * 10**6)
-    assert host.begin(Kind.MATCH, wire.Lookup(keys, within_ms=15)).response[1].count == 1
-    exists = host.begin(Kind.EXISTS, wire.Lookup(keys, within_ms=15))
+    assert host.begin(Kind.MATCH, wire.Exists(keys, within_ms=15)).response[1].count == 1
+    exists = host.begin(Kind.EXISTS, wire.Exists(keys, within_ms=15))
     assert list(exists.response[1].statuses) == [OK, MISS]
-    assert value_of(host.begin(Kind.GET, wire.TimedGet(keys, within_ms=5)).response) == MISS
+    assert value_of(host.begin(Kind.GET, wire.Get(keys, within_ms=5)).response) == MISS
     host.work()
     assert host.find(b"a"), "an idle disk brings it for the next time"
 
@@ -168,7 +168,7 @@ async def test_what_would_be_late_is_a_miss_at_once(host, monkeypatch):
 async def test_a_disk_that_hangs_makes_a_miss(host):
     host.stow({b"k": b"1"})
     answer = asyncio.get_running_loop().create_future()
-    host.begin(Kind.GET, wire.TimedGet([b"k"], within_ms=50)).then(answer.set_result)
+    host.begin(Kind.GET, wire.Get([b"k"], within_ms=50)).then(answer.set_result)
     assert not answer.done()
     assert value_of(await answer) == MISS
 
@@ -178,9 +178,9 @@ async def test_a_get_passes_prefetches_and_gets_that_were_given_up(host):
     for key in keys:
         host.stow({key: bytes(MEMORY // 4)})
     for key in keys[:3]:
-        host.begin(Kind.EXISTS, wire.Lookup([key], prefetch=True))
+        host.begin(Kind.EXISTS, wire.Exists([key], prefetch=True))
     given_up = asyncio.get_running_loop().create_future()
-    host.begin(Kind.GET, wire.TimedGet([keys[3]], within_ms=5)).then(given_up.set_result)
+    host.begin(Kind.GET, wire.Get([keys[3]], within_ms=5)).then(given_up.set_result)
     await given_up
     get = host.begin(Kind.GET, wire.Get([keys[4]]))
     host.work()
@@ -256,7 +256,7 @@ async def test_backups_hear_of_the_batch_pool_but_not_of_what_goes_to_disk(host)
     host.put({b"k": b"1"})
     host.share(*range(host.BUCKETS), now=host.now)
     host.evict()
-    host.ask(Kind.PUT, wire.Put([b"job"], [0], wire.HintedOptions(batch=True)))
+    host.ask(Kind.PUT, wire.Put([b"job"], [0], wire.PutOptions(batch=True)))
     [batch] = batches(host.replicas, host.now)
     assert [(op.key, op.flags) for p in batch.body.prepares for op in p.ops] == [(b"job", BATCH)]
 

@@ -154,7 +154,7 @@ def test_a_get_tells_the_refused_from_the_missing(mixed: Mixed) -> None:
     body = answered(response, Kind.VALUES)
     expected = [OK, *mixed.host.handlers.admission.admit(keys, 1)[1][1:4], MISS]
     assert list(body.statuses) == expected
-    views = payloads.placed(flat(response[2]), body.sizes, body.starts)
+    views = payloads.packed(flat(response[2]), body.sizes)
     assert bytes(views[0]) == b"old"
     assert [v.nbytes for v, s in zip(views, expected, strict=True) if s] == [0] * (
         len(expected) - expected.count(OK)
@@ -189,7 +189,7 @@ def test_a_match_ends_at_the_first_key_that_may_not_be_served(
     keys = [host.keys_in(bucket, 1)[0] for bucket in range(4)]
     host.put(dict.fromkeys(keys, b""))
     host.replicas.served.intersection_update(served)
-    matched = answered(host.ask(Kind.MATCH, wire.Match(keys)), Kind.MATCHED)
+    matched = answered(host.ask(Kind.MATCH, wire.Exists(keys)), Kind.MATCHED)
     assert (matched.count, matched.status) == (count, status)
 
 
@@ -197,17 +197,17 @@ def test_a_match_ends_at_the_first_missing_key(mixed: Mixed) -> None:
     host = mixed.host
     keys = [mixed.keys[0], b"nope", *mixed.keys]
     host.replicas.served.update(range(4))
-    matched = answered(host.ask(Kind.MATCH, wire.Match(keys)), Kind.MATCHED)
+    matched = answered(host.ask(Kind.MATCH, wire.Exists(keys)), Kind.MATCHED)
     assert (matched.count, matched.status) == (1, MISS)
     host.replicas.served -= {1}
     host.fenced = True
-    matched = answered(host.ask(Kind.MATCH, wire.Match(keys)), Kind.MATCHED)
+    matched = answered(host.ask(Kind.MATCH, wire.Exists(keys)), Kind.MATCHED)
     assert (matched.count, matched.status) == (0, Status.STALLED)
 
 
 def test_a_missing_key_ends_a_match_before_one_that_is_refused(mixed: Mixed) -> None:
     keys = [mixed.keys[0], mixed.host.keys_in(0, 1, "absent")[0], mixed.keys[2]]
-    matched = answered(mixed.host.ask(Kind.MATCH, wire.Match(keys)), Kind.MATCHED)
+    matched = answered(mixed.host.ask(Kind.MATCH, wire.Exists(keys)), Kind.MATCHED)
     assert (matched.count, matched.status) == (1, MISS)
 
 
@@ -217,7 +217,7 @@ def test_a_missing_key_ends_a_match_before_one_that_is_refused(mixed: Mixed) -> 
 KEYS_ONLY: dict[Kind, Callable[[list[bytes]], Any]] = {
     **KEYED,
     Kind.GET: wire.Get,
-    Kind.MATCH: wire.Match,
+    Kind.MATCH: wire.Exists,
     Kind.OPEN: wire.Open,
     Kind.ALLOC: lambda keys: wire.Alloc(keys, [3] * len(keys), PLAIN),
 }
@@ -375,7 +375,7 @@ def test_a_get_defers_what_goes_over_a_message_and_points_at_what_never_fits(hos
     response = host.ask(Kind.GET, wire.Get(list(sizes)))
     body = answered(response, Kind.VALUES)
     assert list(body.statuses) == [OK, Status.LARGE, OK, Status.DEFERRED, OK]
-    views = payloads.placed(flat(response[2]), body.sizes, body.starts)
+    views = payloads.packed(flat(response[2]), body.sizes)
     assert bytes(views[0]) == b"\4" * (limit // 2) == bytes(views[2])
     assert [len(v) for v in views] == [limit // 2, 0, limit // 2, 0, 0]
 
@@ -426,7 +426,7 @@ def read(
     if body.statuses:
         assert response[2] == ()
         return Status(body.statuses[0])
-    (view,) = payloads.placed(flat(response[2]), body.sizes, body.starts)
+    (view,) = payloads.packed(flat(response[2]), body.sizes)
     host.store.reap(host.now)
     return bytes(view)
 

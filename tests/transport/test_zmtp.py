@@ -296,23 +296,6 @@ async def test_nonsense_ends_the_connection_of_who_says_it(
     assert len(listener.socket) == 1
 
 
-async def test_pings_are_answered_between_the_frames_of_a_long_message(
-    listener: Listener, raw: Raw
-) -> None:
-    """The released version's clients take a node for dead that does not answer for 5 s."""
-    raw.say(GREETING, INTRODUCTION, message(b"here"))
-    await until(lambda: listener.messages, "the peer")
-    large = [memoryview(bytes(MIB))] * 16
-    assert listener.socket.send(b"raw", HEAD, large)
-    raw.say(command(b"PING", b"\0\0context"), command(b"PING", b"\0\0second") * 100)
-    pong = command(b"PONG", b"context")
-    await until(lambda: raw.look().endswith(bytes(MIB)) and len(raw.got) > 16 * MIB, "all of it")
-    assert 0 < raw.got.index(pong) < len(raw.got) - 8 * MIB
-    assert len(raw.got) < 16 * MIB + 1000, "who does not read is answered once"
-    raw.say(command(b"PING", b"\0\0" + bytes(100)))
-    await until(lambda: raw.look().endswith(command(b"PONG", bytes(16))), "the next answer")
-
-
 async def test_memory_is_not_taken_because_it_was_announced(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:

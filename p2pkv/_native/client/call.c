@@ -38,8 +38,6 @@ static struct subrequest *subrequest_of(struct call *call, const struct item *it
     call->meets_late |= member >= 0 && call->began < routes->rests_until[member];
     if (!connection || connection->busy || (call->kind == CALL_GET && !takes_get(call, connection)))
         return NULL;
-    if (!connection->takes_hints && call_is_hinted(call))
-        return NULL;
     if (connection->subrequest >= call->subrequests ||
         call->subrequest[connection->subrequest].connection != connection) {
         connection->subrequest = (uint32_t)call->subrequests++;

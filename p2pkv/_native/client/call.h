@@ -61,9 +61,8 @@ static inline uint64_t least(uint64_t a, uint64_t b) {
 
 /* -- messages.c: no system calls */
 
-/* Whether a read says more than its keys; whether a call says more than older nodes know. */
+/* Returns whether a read says more than its keys. */
 int call_has_options(const struct call *call);
-int call_is_hinted(const struct call *call);
 /* Bytes that are enough for the head of its request, and of a plain answer. */
 size_t call_buffer_bytes(const struct call *call, const struct subrequest *subrequest);
 void call_write_request(const struct call *call, struct subrequest *subrequest);

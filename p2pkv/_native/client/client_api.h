@@ -20,7 +20,6 @@ typedef struct {
     int64_t used_ns;
     uint32_t vain_spins; /* waits since the last one that polling was enough for */
     uint32_t subrequest;      /* its number in the call under way */
-    int takes_hints;     /* see protocol/hints.py */
     int has_disk;        /* then its index tells no miss */
 } p2pkv_client_connection;
 

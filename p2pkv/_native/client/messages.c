@@ -26,7 +26,7 @@ size_t call_buffer_bytes(const struct call *call, const struct subrequest *subre
 
 /* -- requests */
 
-enum { PLAIN_OPTIONS = 6, PLAIN_GET = 8, NO_KEYS_BYTES = 2, CHECKSUM_BYTES = 9 };
+enum { NO_KEYS_BYTES = 2, CHECKSUM_BYTES = 9 };
 
 /* `tell_once` is false, `locate` true. An answer that lacks a value's bytes is left to Python. */
 static const uint8_t LOCATE[] = {0xc2, 0xc3};
@@ -39,11 +39,6 @@ static size_t fields_of_options(const struct call *call) {
 
 int call_has_options(const struct call *call) {
     return call->options.iov_len > NO_KEYS_BYTES;
-}
-
-int call_is_hinted(const struct call *call) {
-    size_t plain = call->kind == CALL_PUT ? PLAIN_OPTIONS : call->kind == CALL_GET ? PLAIN_GET : 1;
-    return call_has_options(call) && fields_of_options(call) > plain;
 }
 
 static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subrequest *subrequest) {
