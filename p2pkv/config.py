@@ -1,11 +1,14 @@
-"""Configuration: frozen structs, units in the names, limits in the types.
+"""Defines the settings of nodes, clients and engines as frozen structs.
 
-A value is taken from, in this order: an argument or a command's option, the environment
-(``P2PKV_<FIELD>``), the TOML file that ``P2PKV_CONFIG`` names, the default. So it is for
-``NodeConfig()``, ``ClientConfig()`` and ``CacheConfig()`` in a program, for clients, commands and
-engines; one file and one environment serve them all. Where nobody says which etcd, it is that of
-the cluster which ``p2pkv up`` runs here. A wrong value raises ConfigError, which names the field,
-the value, what is allowed, and where the value is from.
+A field's name ends in its unit, and its type carries its limits. The docstring below a field
+becomes its row in docs/configuration.md (``scripts/gen_configuration.py``).
+
+A value is taken from the first of these that has it: an argument or a command's option, the
+environment (``P2PKV_<FIELD>``), the TOML file that ``P2PKV_CONFIG`` names, the default. This holds
+for ``NodeConfig()``, ``ClientConfig()`` and ``CacheConfig()`` in a program as well as for commands
+and engines, so one file and one environment serve them all. If no source names an etcd, the etcd of
+the cluster that ``p2pkv up`` runs on this host is used. A wrong value raises ConfigError, which
+names the field, the value, its source, and what is allowed.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 
 Name = Annotated[str, Limit(pattern=f"^{types.NAME}$")]
 Positive = Annotated[float, Limit(gt=0, lt=1e6)]
-"""Seconds; under 12 days, so that a deadline is always a number of nanoseconds."""
+"""A time in seconds. It stays under 12 days, so that a deadline always fits into nanoseconds."""
 Duration = Annotated[float, Limit(ge=0, lt=1e6)]
 Few = Annotated[int, Limit(ge=0, le=64)]
 Bytes = Annotated[int, Limit(ge=0)]
@@ -45,20 +48,24 @@ FILE_VARIABLE = "P2PKV_CONFIG"
 ETCD_SCHEMES = ("http", "https")
 PORTS = ("control_port", "data_port", "gossip_port", "replication_port")
 TRIAL_MEMORY = "256MiB"
-"""Of a node that is for trying things."""
+"""The memory of a node that is started only to try things out."""
 BY_DEFAULT = "the default"
 RUNS_HERE = "the cluster that `p2pkv up` runs here"
-"""Where the address of etcd is from if nobody gave one."""
+"""The source that is reported for etcd's address when it was taken from a local ``p2pkv up``."""
 
 
 def default_copies(nodes: int) -> int:
-    """The replication_factor of a cluster that is created with so many nodes at once: by
-    ``p2pkv up``, or by its first node."""
+    """Returns the default replication_factor of a cluster that is created with ``nodes`` nodes.
+
+    ``p2pkv up`` creates a cluster with several nodes at once. Any other cluster is created by its
+    first node alone.
+    """
     return min(nodes, 2)
 
 
 class _Composed(msgspec.StructMeta):
-    """What a program does not give comes from the environment, a file, the default."""
+    """Makes a constructor fill in missing fields from the environment, the file and the
+    defaults."""
 
     def __call__(cls, /, **given: Any) -> Any:
         kind: type[Any] = cls
@@ -67,27 +74,28 @@ class _Composed(msgspec.StructMeta):
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
                     dict=True, metaclass=_Composed):  # fmt: skip
-    """``config_sources.origins`` tells where its values are from."""
+    """The base of the configurations. ``config_sources.origins`` returns each value's source."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Limits of the protocol, enforced by both sides before anything is allocated."""
+    """The limits of the protocol. Both sides enforce them before they allocate anything."""
 
     key_bytes_max: Annotated[int, Limit(ge=1, le=KEY_BYTES_MAX)] = KEY_BYTES_MAX
-    """The longest key."""
+    """The length of the longest key that is accepted."""
     value_bytes_max: Annotated[int, Limit(ge=1)] = 1 * GiB
-    """The largest value."""
+    """The size of the largest value that is accepted. To store larger values, raise it on both
+    nodes and clients."""
     batch_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 16384
-    """Keys in one message; a larger batch of the caller's goes out as several."""
+    """The most keys in one message. A client splits a larger batch into several messages."""
     head_bytes_max: Annotated[int, Limit(ge=4 * KiB)] = 32 * MiB
-    """The MessagePack part of a message: at least ``(key_bytes_max + 16)`` for each key of
-    batch_keys_max and scan_keys_max."""
+    """The largest size of a message's MessagePack part, which holds the keys. It must be at least
+    ``key_bytes_max + 16`` times the larger of ``batch_keys_max`` and ``scan_keys_max``."""
     message_bytes_max: Annotated[int, Limit(ge=1 * MiB)] = 64 * MiB
-    """Value bytes in one message; a larger value goes in pieces (alloc, write, commit)."""
+    """The most value bytes in one message. A larger value is sent in pieces."""
     inflight_max: Annotated[int, Limit(ge=1, le=4096)] = 64
-    """Requests that one session may have under way (its credit)."""
+    """The most requests that one session may have in flight."""
     scan_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 4096
-    """Keys in one answer of a scan."""
+    """The most keys in one answer to a scan."""
 
     def __post_init__(self) -> None:
         keys = max(self.batch_keys_max, self.scan_keys_max)
@@ -101,27 +109,34 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class EtcdConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How to reach etcd."""
+    """Says how to reach etcd."""
 
     endpoints: tuple[str, ...] = ("http://127.0.0.1:2379",)
-    """Members of the etcd cluster; if one does not answer, or refuses, the next is asked."""
+    """The URLs of etcd's members. List them all: if one does not answer or refuses, the next is
+    asked."""
     ca_file: str = ""
-    """PEM file of the authority that signed the servers' certificates. This file and the next two
-    may be renewed at any time: they are read again when etcd cannot be reached."""
+    """The PEM file of the authority that signed etcd's certificates, for ``https`` endpoints. This
+    file, ``cert_file`` and ``key_file`` may be renewed at any time, because they are read again
+    whenever etcd cannot be reached."""
     cert_file: str = ""
-    """PEM file of our own certificate, if etcd asks for one; with ``key_file``."""
+    """The PEM file of the client certificate. Set it together with ``etcd.key_file`` if etcd asks
+    for a certificate."""
     key_file: str = ""
-    """PEM file of that certificate's key."""
+    """The PEM file of the client certificate's private key. This is not the cluster's key."""
     user: str = ""
-    """With ``password``, if etcd has authentication switched on."""
+    """The user name. Set it together with ``etcd.password`` if etcd has authentication switched
+    on."""
     password: str = ""
-    """Give it by environment or file: everybody can read a command line."""
+    """The user's password. Give it in the environment or the file, because every user of a host can
+    read a command line."""
     attempt_timeout_s: Positive = 1.0
-    """One try at one endpoint; then the next endpoint is asked."""
+    """How long one attempt at one endpoint may take before the next endpoint is asked. Raise it if
+    etcd is far away or slow."""
     total_timeout_s: Positive = 8.0
-    """After this long, over all tries, an operation gives up."""
+    """How long an operation on etcd may take, over all its attempts, before it fails."""
     session_ttl_s: Annotated[int, Limit(ge=2, le=3600)] = 5
-    """A node that is silent for so long is taken off the list of nodes."""
+    """The time to live of a node's registration. etcd removes a node that has not renewed its
+    registration for this long."""
 
     def __repr__(self) -> str:
         values = (
@@ -131,39 +146,41 @@ class EtcdConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class SwimConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How nodes find out who is alive (SWIM with Lifeguard). 0: as ``preset`` says.
+    """Tunes the failure detector, by which nodes find out who is alive (SWIM with Lifeguard).
 
-    N is the number of members. ``resolved`` has the values of the preset in place of the zeros.
+    A field that is 0 takes its value from ``preset``. N stands for the number of nodes.
     """
 
     preset: Annotated[str, Limit(pattern=r"^(local|lan|wan)\Z")] = "lan"
-    """``local``, ``lan`` or ``wan``; the same on all nodes."""
+    """Chooses the defaults of the other ``swim`` settings: ``local`` for one host, ``lan`` for one
+    data centre, ``wan`` for nodes that are far apart. Use the same preset on all nodes."""
     probe_interval_s: Duration = 0
-    """Between two probes of one member each. local 0.1, lan 1, wan 5."""
+    """The time between two probes. Each probe checks one other node."""
     probe_timeout_s: Duration = 0
-    """For a direct answer; then others are asked to probe, up to the end of the interval.
-    local 0.05, lan 0.5, wan 3."""
+    """How long a node waits for a direct answer to a probe. It then asks other nodes to probe too,
+    until the end of the interval. It must be less than ``swim.probe_interval_s``."""
     indirect_probes: Few = 0
-    """Members that are asked to probe one that did not answer. 3."""
+    """How many other nodes are asked to probe a node that did not answer."""
     gossip_interval_s: Duration = 0
-    """Between two rounds of passing rumors on, while there are any. local 0.02, lan 0.2,
-    wan 0.5."""
+    """The time between two rounds of gossip, while there is news to pass on."""
     gossip_nodes: Few = 0
-    """Members that a round goes to. local and lan 3, wan 4."""
+    """How many nodes each round of gossip goes to."""
     push_pull_interval_s: Duration = 0
-    """Between two exchanges of all states with one member; times ``1 + ceil(log2(N / 32))`` beyond
-    32 members. local 5, lan 30, wan 60."""
+    """The time between two exchanges of the whole member list with one other node. Beyond 32 nodes
+    it is multiplied by ``1 + ceil(log2(N / 32))``."""
     retransmit_mult: Few = 0
-    """A rumor is passed on ``retransmit_mult * ceil(log10(N + 1))`` times. 4."""
+    """Each piece of news is passed on ``retransmit_mult * ceil(log10(N + 1))`` times."""
     suspicion_mult: Few = 0
-    """A suspect has ``suspicion_mult * max(1, log10(N)) * probe_interval_s`` to refute, once two
-    others suspect it too. local 2, lan 4, wan 6."""
+    """A node that three nodes suspect is declared dead unless it refutes that within
+    ``suspicion_mult * max(1, log10(N)) * probe_interval_s``. Raise it if healthy nodes are declared
+    dead."""
     suspicion_max_mult: Few = 0
-    """A suspect has so many times as long while only one accuses it. 6."""
+    """While only one node suspects another, the time to refute is multiplied by this factor."""
     awareness_max: Few = 0
-    """A node that has reason to doubt itself waits up to this many times longer, plus one. 8."""
+    """A node that has reason to doubt its own health multiplies its probe timeouts by up to this
+    number plus one."""
     dead_keep_s: Duration = 0
-    """How long a member that died or left is remembered. local 5, lan 30, wan 60."""
+    """How long the failure detector remembers a node that has died or left."""
 
     def __post_init__(self) -> None:
         real = {name: getattr(self, name) or value for name, value in self._preset().items()}
@@ -172,7 +189,7 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise _error("swim.probe_timeout_s", real["probe_timeout_s"], limit)
 
     def resolved(self) -> SwimConfig:
-        """With a value in each field."""
+        """Returns a copy in which every 0 is replaced with the preset's value."""
         real = {name: getattr(self, name) or value for name, value in self._preset().items()}
         return SwimConfig(preset=self.preset, **real)
 
@@ -197,168 +214,224 @@ _SWIM: dict[str, tuple[Any, Any, Any]] = {
 
 
 class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One node. Sizes in bytes, times in seconds."""
+    """The settings of one node. Sizes are in bytes, and times are in seconds."""
 
     cluster: Name = DEFAULT_CLUSTER
-    """Clusters of different names share one etcd and know nothing of each other."""
+    """The cluster's name. Clusters with different names can share one etcd, and know nothing of
+    each other."""
     node_id: Name = msgspec.field(default_factory=lambda: socket.gethostname()[:64])
-    """Must be kept across restarts, and be different for each node."""
+    """The node's name. It must be unique in the cluster and stay the same across restarts. Set it
+    if a host runs several nodes, or if host names change."""
     etcd: EtcdConfig = EtcdConfig()
     limits: Limits = Limits()
     swim: SwimConfig = SwimConfig()
 
-    # -- network
+    # -- Network
     bind: str = "127.0.0.1"
-    """Address to listen on (IPv4 or IPv6). Beyond loopback set ``key_file`` or ``insecure``."""
+    """The IPv4 or IPv6 address that the node listens on. Set it for a cluster of several hosts. Any
+    address but loopback also needs ``key_file`` or ``insecure``."""
     control_port: Port = 0
-    """For sessions and seeds; 0, here and below: any free port."""
+    """The port on which clients and nodes open sessions, and the one that ``seeds`` name. 0 picks a
+    free port. Set all four ports if a firewall must let them through."""
     data_port: Port = 0
-    """For values from and to clients and other nodes."""
+    """The port for transfers of values, to and from clients and other nodes. 0 picks a free
+    port."""
     gossip_port: Port = 0
-    """Between nodes: who is alive."""
+    """The port on which nodes probe each other to detect failures. 0 picks a free port."""
     replication_port: Port = 0
-    """Between nodes: heartbeats and read leases."""
+    """The port on which nodes exchange heartbeats and read leases. 0 picks a free port."""
     http_address: str = "127.0.0.1:0"
-    """``ADDRESS:PORT`` for metrics, health checks and the status page, or ``off``."""
+    """The ``ADDRESS:PORT`` that serves metrics, health checks and the status page, or ``off``. Set
+    it to ``0.0.0.0:7405``, for example, so that Prometheus on another host can reach it."""
     advertise: str = ""
-    """Address that others connect to, if it is not ``bind`` (required with a wildcard bind)."""
+    """The IP address that clients and other nodes connect to, if it differs from ``bind``. It is
+    required if ``bind`` is ``0.0.0.0`` or ``::``."""
     key_file: str = ""
-    """The cluster's key, from ``p2pkv keys``: only who has it is served."""
+    """The file with the cluster's key, which ``p2pkv keys new`` creates. The node then serves only
+    clients and nodes that have the same key."""
     insecure: bool = False
-    """Listen beyond loopback although no key is required."""
+    """Allows the node to listen beyond loopback without requiring a key. Anybody who can reach its
+    ports can then read, change and delete all values."""
 
-    # -- placement
+    # -- Placement
     weight: Annotated[float, Limit(ge=0, le=1000)] = 1.0
-    """Share of the buckets, relative to the other nodes; 0: none."""
+    """The node's share of the buckets, relative to the other nodes. Give a node with twice the
+    memory twice the weight. A node with weight 0 gets no buckets."""
     host: str = msgspec.field(default_factory=socket.gethostname)
-    """The machine; copies of a bucket go to different ones."""
+    """The name of the machine that the node runs on. The copies of a bucket are placed on different
+    hosts. Set it if the host name is that of a container."""
     zone: str = ""
-    """The rack, room or zone; copies of a bucket go to different ones."""
+    """The name of the node's rack, room or availability zone. The copies of a bucket are placed in
+    different zones. Set it so that values survive the loss of a whole zone."""
 
-    # -- fixed at the cluster's creation
+    # -- Set when the cluster is created
     bucket_count: BucketCount = 1024
-    """A power of two, at least 64 for each node that the cluster will ever have. A node with
-    another count than the cluster's is refused."""
+    """The number of buckets that the keys are hashed into. Choose a power of two, with at least 64
+    for each node that the cluster will ever have. It can never be changed, and a node with a
+    different count is refused."""
 
     replication_factor: Copies = default_copies(nodes=1)
-    """Copies of each bucket, on different hosts where there are enough. Counts when the cluster is
-    created; ``p2pkv replicas`` changes it later."""
+    """How many copies of each value the cluster keeps, on different hosts if there are enough.
+    **Set it to 2 before you start the first node:** with 1, a node that dies takes its values with
+    it. (``p2pkv up`` uses 2 for two or more nodes.) Later nodes cannot change it, but ``p2pkv
+    replicas`` can."""
     min_in_sync: Copies = 1
-    """With fewer copies in sync, writes are refused. In force is what the cluster was created
-    with. 1: writes go on as long as any copy lives."""
+    """A bucket refuses writes while fewer than this many of its copies are in sync, which means
+    that they receive every write. With 1, writes go on as long as any copy lives. It can never be
+    changed after the cluster is created."""
 
-    # -- memory
+    # -- Memory
     memory_limit_bytes: Annotated[int, Limit(ge=1 * MiB)] = 1 * GiB
-    """Shared memory for values. The node takes it ahead of use, and holds less where the host has
-    less."""
+    """How much shared memory (in /dev/shm) the node uses for values. The node takes it gradually, a
+    little ahead of use. If the host has less to give, the node holds less."""
     metadata_limit_bytes: Bytes = 0
-    """Bound for keys and 128 bytes an object; 0: 1/8 of memory_limit_bytes, at least 16 MiB."""
+    """The most memory for keys and their index, where a value counts as its key plus 128 bytes. 0
+    means 1/8 of ``memory_limit_bytes``, and at least 16 MiB. Raise it if the values are very small.
+    """
     hard_pin_quota: Annotated[float, Limit(ge=0, le=1)] = 0.25
-    """Share of memory_limit_bytes that hard-pinned objects may take."""
+    """The fraction of ``memory_limit_bytes`` that hard-pinned values, which are never evicted, may
+    take."""
     huge_pages: bool = False
-    """Ask the kernel for huge pages. It gives them to shared memory once ``advise`` is written to
-    /sys/kernel/mm/transparent_hugepage/shmem_enabled; else a warning says so, and the pages are
-    small."""
+    """Asks the kernel to back the node's memory with huge pages. This works only after ``advise``
+    has been written to /sys/kernel/mm/transparent_hugepage/shmem_enabled. Otherwise the node logs a
+    warning and uses ordinary pages."""
     prefault: bool = False
-    """Take all memory at the start instead of ahead of use."""
+    """Takes all of ``memory_limit_bytes`` at the start instead of gradually. Set it to claim the
+    memory before other processes can; the node then takes longer to start."""
     ucx: Annotated[str, Limit(pattern=r"^(auto|on|off)\Z")] = "auto"
-    """Whether other hosts may reach the memory by UCX, which pins it: ``auto``, ``on``, ``off``.
-    ``auto``: where there is an RDMA device that UCX can use. ``on``: by any transport, so also by
-    TCP, which is for tests only: a client that dies may end the node. The node does not start
-    without."""
+    """Controls whether clients on other hosts may access the node's memory through UCX, which pins
+    that memory. ``auto`` allows it if the host has an RDMA device that UCX can use, and ``off``
+    never does. ``on`` allows any transport of UCX, and the node refuses to start without UCX.
+    Without RDMA, use ``on`` only in tests, because a client that dies may crash the node."""
     ucx_quarantine_s: Positive = 30.0
-    """How long memory rests that a lost client may still write to by UCX."""
+    """How long the node leaves memory unused after a client has abandoned an RDMA write to it,
+    because the write may still arrive. Raise it if your network can delay a write for longer."""
 
     published_index: bool = True
-    """Let clients on this host find and read values in shared memory without asking the node."""
+    """Lets clients on this host find and read values in shared memory without asking the node. If
+    it is off, every read costs a round trip to the node."""
     index_limit_bytes: Bytes = 0
-    """Shared memory that the index takes at once; it grows up to metadata_limit_bytes. 0: 1/128 of
-    memory_limit_bytes, at least 1 MiB, at most 1 GiB."""
+    """The shared memory that the index takes at the start. The index grows when needed, up to
+    ``metadata_limit_bytes``. 0 means 1/128 of ``memory_limit_bytes``, at least 1 MiB and at most 1
+    GiB."""
 
     read_threads: Annotated[int, Limit(ge=0, le=64)] = 1
-    """Native threads that answer reads and writes on data connections. 0: the node's event loop
-    answers everything."""
+    """The number of native threads that answer reads and writes on data connections. Raise it if
+    the node is saturated while its network is not. With 0, the node's event loop answers
+    everything."""
 
-    # -- disk
+    # -- Disk
     disk_path: tuple[str, ...] = ()
-    """Folders for the disk tier, one on each drive; none: memory alone."""
+    """The directories of the disk tier, one on each drive. Set it to keep values that no longer fit
+    into memory, and to keep values across restarts. Without it, the node uses only memory."""
     disk_limit: Bytes = 0
-    """What the disk tier may take in all of them together; required with ``disk_path``."""
+    """The most space that the disk tier may take in all its directories together. It is required
+    with ``disk_path``."""
     disk_admission: Annotated[str, Limit(pattern=r"^(all|second_use)\Z")] = "all"
-    """Which values go to disk: ``all``, or to spare the drive those in their ``second_use``."""
+    """Chooses the values that are written to disk. ``all`` writes every value. ``second_use``
+    writes a value once it has been read or put again, which wears the drive less."""
     disk_write_bytes_per_s: Annotated[int, Limit(ge=1)] = 1 * GiB
-    """At most so much is written to each drive."""
+    """The highest rate at which the node writes to each drive. Lower it if writes slow down the
+    drive's other work."""
     disk_writes_per_day: Annotated[float, Limit(ge=0, le=1e6)] = 3.0
-    """How often disk_limit may be written in a day, as drives are rated; 0: without a bound."""
+    """How many times ``disk_limit`` may be written in a day. Set it from the drive's endurance
+    rating (DWPD). 0 means no limit."""
     disk_index_limit_bytes: Bytes = 0
-    """Memory for the disk's index, at 48 bytes a block; 0: disk_limit / 1024, at least 128 MiB."""
+    """The most memory for the disk tier's index, which takes 48 bytes for each value. 0 means
+    1/1024 of ``disk_limit``, and at least 128 MiB. Raise it if values are smaller than 48 KiB on
+    average."""
     disk_wipe: bool = False
-    """Whether to empty a disk tier whose blocks cannot be kept, such as another cluster's."""
+    """Lets the node erase a disk tier that it cannot use, such as that of another cluster. Without
+    it, the node refuses to start in that case."""
 
-    # -- sessions
+    # -- Sessions
     session_ttl_s: Positive = 30.0
-    """A session that sends nothing for so long ends: its allocations and tokens go."""
+    """The node ends a session whose client has sent nothing for this long, and frees the memory
+    that the session held."""
     alloc_deadline_s: Positive = 30.0
-    """An allocation that is neither written nor committed for so long is taken back."""
+    """The node frees memory that a client has allocated for a value, but has neither written nor
+    committed for this long."""
     read_deadline_s: Positive = 30.0
-    """A transfer token that is not used for so long is taken back."""
+    """The node cancels a read that a client has opened but has not continued for this long, so that
+    the value can be evicted again."""
     sessions_max: Annotated[int, Limit(ge=1)] = 4096
-    """Clients, and threads of clients, at the same time."""
+    """The most sessions that the node accepts at the same time. A client needs one for each of its
+    threads that call at the same time."""
 
     view_quota_bytes: Bytes = 0
-    """What one connection may hold as ``zero_copy`` views; a client has one for each of its threads
-    that call at once. 0: 1/4 of memory_limit_bytes."""
+    """The most bytes that one connection may hold as ``zero_copy`` views. A client has one
+    connection for each of its threads that call at the same time. 0 means 1/4 of
+    ``memory_limit_bytes``."""
 
-    # -- checksums
+    # -- Checksums
     checksums: Policy = "demand"
-    """Which values are verified: ``always``; ``remote``, not through shared memory; on ``demand``,
-    by ``p2pkv scrub``; ``never``. The default spares each transfer a second pass over its bytes."""
+    """Chooses when values are verified against their checksums: ``always``; ``remote`` (except in
+    transfers through shared memory); on ``demand`` (only by ``p2pkv scrub``); or ``never``. Choose
+    ``always`` or ``remote``, on clients too, if you distrust the memory or the network. That costs
+    each transfer a second pass over its bytes."""
 
-    # -- moving buckets
+    # -- Moving buckets
     moves_max: Annotated[int, Limit(ge=1, le=64)] = 2
-    """Buckets that one node hands over at the same time."""
+    """The most buckets that the node hands over to other nodes at the same time."""
     move_bytes_per_s: Annotated[int, Limit(ge=1)] = 512 * MiB
-    """At most so much goes out to nodes that take over buckets."""
+    """The highest rate at which the node sends buckets to other nodes. Raise it for faster drains
+    and rebuilds, or lower it to leave more of the network to clients."""
     drain_timeout_s: Positive = 120.0
-    """How long SIGTERM waits for the buckets to be handed over."""
+    """How long the node may spend handing its buckets over after SIGTERM. At the default
+    ``move_bytes_per_s``, allow 4 s for each GiB of memory and disk."""
     balance_every_s: Duration = 5.0
-    """Between two looks at the load, which buckets follow; 0: they go by ``weight`` alone. The same
-    on all nodes."""
+    """The time between two rounds of load balancing, which moves buckets away from busy nodes. 0
+    switches it off, so that only ``weight`` places buckets. Use the same value on all nodes."""
     network_bytes_per_s: Bytes = 0
-    """What this node's network carries each way; 0: the speed of the host's fastest link."""
+    """The bandwidth of the node's network in each direction, from which the node computes its load.
+    0 means the speed of the host's fastest link. Set it if the node gets less than that, as in a
+    pod without host networking."""
     hot_copies: bool = True
-    """Whether this node copies ``write_once`` values to other hosts while many read them, and keeps
-    such copies for others."""
+    """Lets the node copy ``write_once`` values to other hosts while many clients read them, and
+    hold such copies for other nodes. This spreads the reads of a popular prompt over several hosts.
+    """
 
-    # -- copies
+    # -- Replication and failover
     beacon_s: Positive = 0.125
-    """Between a primary's heartbeats to its backups."""
+    """The time between two beacons, the messages by which a primary renews its read lease with its
+    backups."""
     lease_s: Positive = 0.5
-    """How long a primary's read lease lasts, and about how long a failover takes. At
-    least 3 * beacon_s."""
+    """How long a primary's read lease lasts, which is also about how long a failover takes. It must
+    be at least 3 times ``beacon_s``. Raise it if round trips between nodes come close to it,
+    because reads stall then."""
     slow_s: Positive = 2.0
-    """A copy that acknowledges nothing for so long is no longer in sync."""
+    """A backup that acknowledges nothing for this long stops counting as in sync, so that writes no
+    longer wait for it."""
     rebuild_delay_s: Positive = 10.0
-    """So long after a node was lost its copies are made anew elsewhere, if it is not back."""
+    """How long the cluster waits for a lost node to return before it rebuilds that node's copies
+    elsewhere. Raise it if restarts take longer and nodes keep their values on disk."""
     compare_every_s: Annotated[float, Limit(ge=0, lt=1e6)] = 1.0
-    """Between two rounds of anti-entropy; 0: none. Each compares one bucket with its copies, and
-    up to three more that are in doubt."""
+    """The time between two rounds of anti-entropy, which finds and repairs differences between a
+    primary and its backups. A round compares one bucket, and up to three more that are suspected to
+    differ. 0 switches it off."""
 
-    # -- trouble with etcd (membership/fencing.py)
+    # -- Outages of etcd
     fence_after_s: Positive = 10.0
-    """Without etcd for so long, a node serves only while it is sure not to be replaced."""
+    """After this long without etcd, the node serves only while a majority of the nodes confirm that
+    they have lost etcd too, so that nobody can replace it. Otherwise it is fenced, which means that
+    it stops serving."""
     peer_contact_s: Positive = 5.0
-    """How recent a heartbeat, and a peer's contact to etcd, must be to count."""
+    """How recent a peer's heartbeat, and the contact with etcd that it reports, must be to count in
+    the decision about fencing."""
     reset_after_s: Positive = 20.0
-    """Until a lost node's buckets start again empty. Must exceed fence_after_s, so that the node
-    has stopped serving by then."""
+    """How long the cluster waits before buckets that have lost all their copies start again empty.
+    It must exceed ``fence_after_s``, so that a node that is only cut off has stopped serving by
+    then. Raise it if restarts take longer and nodes keep their values on disk."""
     heartbeat_s: Positive = 0.5
-    """Between two heartbeats to every other node, while this node needs their word on etcd."""
+    """The time between two heartbeats to every other node. A node sends them only while it needs
+    to know which others can reach etcd: when it has lost etcd itself, or another node is lost."""
     etcd_loss: Annotated[str, Limit(pattern=r"^(serve|fence)\Z")] = "serve"
-    """``fence``: without etcd for fence_after_s, always stop serving."""
+    """Chooses what the node does after ``fence_after_s`` without etcd. With ``serve`` it goes on
+    serving as long as that is safe. With ``fence`` it always stops."""
 
     def __post_init__(self) -> None:
-        if not re.fullmatch(types.NAME, self.node_id):  # given ones are checked by their type
+        # The type checks an id that was given, but not the default.
+        if not re.fullmatch(types.NAME, self.node_id):
             allowed = f"{types.NAME_IN_WORDS}; it is this host's name, so set node_id"
             raise _error("node_id", self.node_id, allowed)
         if self.bucket_count & (self.bucket_count - 1):
@@ -378,7 +451,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         if self.disk_path and not self.disk_limit:
             raise _error("disk_limit", 0, "a size such as 500GiB, since disk_path is set")
         if self.disk_limit and not (self.disk_path and all(self.disk_path)):
-            raise _error("disk_path", self.disk_path, "a folder, since disk_limit is set")
+            raise _error("disk_path", self.disk_path, "a directory, since disk_limit is set")
 
     def _check_listening(self) -> None:
         taken: dict[int, str] = {}
@@ -397,18 +470,20 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     @property
     def needs_key(self) -> bool:
+        """Returns true if the node listens beyond loopback and ``insecure`` is not set."""
         return bool(self.exposed) and not self.insecure
 
     @property
     def exposed(self) -> str:
-        """The first field by which the node listens beyond loopback; empty if none."""
+        """Returns the first field that makes the node listen beyond loopback, or "" if none
+        does."""
         places = {"bind": self.bind} | ({"http_address": self.http[0]} if self.http else {})
         beyond = [name for name, place in places.items() if not _address(name, place).is_loopback]
         return beyond[0] if beyond else ""
 
     @property
     def http(self) -> tuple[str, int] | None:
-        """Address and port; None: off."""
+        """Returns the address and port of the HTTP server, or None if it is off."""
         if self.http_address == "off":
             return None
         found = re.fullmatch(r"(?:([\d.]+)|\[(.+)\]):(\d{1,5})", self.http_address)
@@ -431,46 +506,53 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One client. Give ``etcd`` or ``seeds``."""
+    """The settings of one client. Give either ``etcd`` or ``seeds``."""
 
     cluster: Name = DEFAULT_CLUSTER
-    """The cluster's name."""
+    """The name of the cluster to connect to."""
     etcd: EtcdConfig | None = None
-    """Where the nodes are found."""
+    """The etcd in which the client finds the nodes."""
     seeds: tuple[str, ...] = ()
-    """Control endpoints of some nodes, e.g. ``tcp://10.0.0.7:4711``."""
+    """The control endpoints of some nodes, such as ``tcp://10.0.0.7:4711``. Set it instead of
+    ``etcd.endpoints`` if the client should not talk to etcd."""
     key_file: str = ""
-    """The cluster's key, if it has one."""
+    """The file with the cluster's key. Set it if the nodes require a key."""
     timeout_s: Positive = 5.0
-    """Deadline of a call that does not give its own."""
+    """The timeout of every call that is not given its own."""
     limits: Limits = Limits()
     path: Annotated[str, Limit(pattern=r"^(auto|tcp|zmq|ucx)\Z")] = "auto"
-    """How bytes travel: ``auto``, ``tcp``, ``zmq`` or ``ucx``.
-    ``auto``: through shared memory on the node's host, else by UCX where both
-    sides have RDMA, else over a data connection, else over ZeroMQ. ``tcp``: neither shared memory
-    nor UCX. ``zmq``: no data connection either. ``ucx``: by UCX on whatever transport it finds;
-    without RDMA for tests only: a node that dies may end the client."""
+    """Chooses the transport for values. ``auto`` takes the first that works of shared memory (on
+    the node's host), UCX (if both sides have RDMA), a TCP data connection, and ZeroMQ. ``tcp``
+    skips shared memory and UCX, and ``zmq`` uses only ZeroMQ. ``ucx`` uses UCX on any transport
+    that it finds. Without RDMA, use ``ucx`` only in tests, because a node that dies may crash the
+    client."""
     ucx_reads: Annotated[str, Limit(pattern=r"^(auto|read|write)\Z")] = "auto"
-    """Who moves the bytes of a get by UCX. ``read``: the client, by one-sided reads. ``write``: the
-    node, into the client's memory. ``auto``: the client, where its hardware can."""
+    """Chooses who moves the bytes of a get over UCX. With ``read``, the client reads the node's
+    memory. With ``write``, the node writes into the client's memory. ``auto`` means ``read`` if the
+    client's hardware supports one-sided reads."""
     read: Annotated[str, Limit(pattern=r"^(any|primary)\Z")] = "any"
-    """Who may answer a get when a bucket's primary is late or silent: ``any`` of its copies, with
-    what was put ``write_once``, whose content cannot differ; or nobody but the ``primary``."""
+    """Chooses who may answer a get when a bucket's primary is slow or silent. With ``any``, a
+    backup may answer for ``write_once`` values, whose content cannot differ between copies. With
+    ``primary``, the client always waits for the primary."""
     checksums: Policy = "demand"
-    """``always``: puts give checksums, reads of whole values compare them. ``remote``: those
-    through shared memory compare nothing. ``demand``, ``never``: neither; the nodes make and
-    compare checksums when they are asked to (``p2pkv scrub``)."""
+    """Chooses when the client uses checksums. With ``always``, puts send a checksum and reads of
+    whole values verify it. ``remote`` does not verify reads through shared memory. With ``demand``
+    or ``never`` the client does neither, which leaves checksums to the nodes and ``p2pkv scrub``.
+    """
     connections_max: Annotated[int, Limit(ge=1, le=1024)] = 64
-    """Threads that may use one Client at the same time; more wait, in no order. They wait sooner
-    if the process is short of descriptors."""
+    """The most threads that may call one Client at the same time. Further threads wait, in no
+    particular order. The limit is lower while the process is short of file descriptors."""
     lanes: Annotated[int, Limit(ge=1, le=16)] = 1
-    """Connections by which a Client receives one ``batch_get_into`` from another host, 4 MiB or
-    more by each. More than one pays where a single connection does not fill the network and the
-    nodes have as many ``read_threads``. Each counts among ``connections_max``."""
+    """The number of parallel streams over which a Client receives one ``batch_get_into`` from
+    another host. Each stream carries at least 4 MiB, and counts towards ``connections_max``. Raise
+    it if one connection does not fill the network, and give the nodes as many ``read_threads``."""
     batch: bool = False
-    """Its puts are an offline job's: they keep to a tenth of the memory while others need it."""
+    """Marks the client as an offline job. Its values are limited to a tenth of a node's memory
+    while other clients need the rest. Set it so that a bulk job does not evict interactive traffic.
+    """
     near_cache_s: Positive = 60.0
-    """So long the near cache may serve a value that another client deleted, or that expired."""
+    """How long the client's near cache may go on serving a value that has expired or that another
+    client has deleted."""
 
     def __post_init__(self) -> None:
         if (self.etcd is None) == (not self.seeds):
@@ -482,42 +564,52 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How patient an engine's cache is. Times in seconds, sizes in bytes."""
+    """The timeouts and queues of an engine's cache. Times are in seconds, and sizes are in
+    bytes."""
 
     lookup_timeout_s: Positive = 0.1
-    """For the answer whether keys are there."""
+    """How long the engine waits to learn which keys are in the store. Keys without an answer by
+    then count as misses. Raise it if the nodes are far away."""
     transfer_timeout_s: Positive = 1.0
-    """For loads and stores, on top of the time that their bytes take at the rate below."""
+    """The timeout of a load or a store. The time that its bytes take at
+    ``transfer_bytes_per_s_min`` is added to it."""
     unsized_timeout_s: Positive = 5.0
-    """For loads of which nobody knows beforehand how large they are."""
+    """The timeout of a load whose size is not known beforehand."""
     transfer_bytes_per_s_min: Annotated[int, Limit(ge=1)] = 64 << 20
-    """A transfer that is slower fails."""
+    """The slowest rate that a transfer's timeout allows for. Lower it on a slow network."""
     failures_max: Annotated[int, Limit(ge=1, le=1000)] = 2
-    """Failures in a row after which a peer is not asked."""
+    """After this many failures in a row, a node's circuit breaker opens, and the engine stops
+    asking that node."""
     open_first_s: Positive = 0.5
-    """Until it is probed; doubled each time, with jitter."""
+    """How long an open circuit breaker waits before it first probes its node. The wait doubles
+    after each failed probe, with jitter."""
     open_last_s: Positive = 10.0
-    """At most so long between two probes."""
+    """The longest wait of an open circuit breaker between two probes."""
     probe_timeout_s: Positive = 1.0
+    """The timeout of a circuit breaker's probe."""
     jobs_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 1024
-    """Stores, and as many loads, that wait or are under way; more are dropped."""
+    """The most stores that may be queued or running. Loads have a limit of the same size. Further
+    ones are dropped."""
     jobs_bytes_max: Annotated[int, Limit(ge=1)] = 1 << 30
-    """Bytes of them."""
+    """The most bytes of the stores that are queued or running. Loads have a limit of the same size.
+    Raise it if bursts of stores are dropped."""
     job_age_max_s: Positive = 30.0
-    """What waited longer is dropped."""
+    """A store or load that has been queued for longer than this is dropped."""
     threads: Annotated[int, Limit(ge=1, le=64)] = 2
-    """For stores, and as many each for loads, lookups and prefetches."""
+    """The number of threads for stores. Loads, lookups and prefetches each get as many."""
     history_keys_max: Annotated[int, Limit(ge=0)] = 32768
-    """Keys that ``why_miss`` knows something of."""
+    """The number of recent keys whose history is kept, so that ``why_miss`` can explain a miss."""
     requests_max: Annotated[int, Limit(ge=1)] = 8192
-    """Requests whose hits are known to be counted."""
+    """The number of recent requests that are remembered, so that the hits of each are counted only
+    once."""
     compute_bytes_per_s: Bytes | None = None
-    """How fast the engine computes its cache; hits that would come slower are misses. None:
-    measured; 0: always load."""
+    """How fast the engine computes KV cache. A hit that would load more slowly than this is
+    recomputed instead. If it is not set, the rate is measured. With 0, hits are always loaded."""
     retain_bytes_max: Bytes = 4 << 30
-    """The ``kv_hints`` of all requests together pin at most so much. 0: they pin nothing."""
+    """The most bytes that the ``kv_hints`` of all requests together may pin. With 0, hints pin
+    nothing."""
     retain_ttl_max_s: Annotated[float, Limit(gt=0, le=86400)] = 3600.0
-    """A hint pins its blocks for at most so long."""
+    """The longest time for which a hint may pin its blocks."""
 
 
 def _error(field: str, value: object, allowed: str) -> ConfigError:
@@ -532,11 +624,12 @@ def _address(field: str, value: str) -> ipaddress.IPv4Address | ipaddress.IPv6Ad
 
 
 def check_addresses(field: str, urls: Sequence[str], schemes: Sequence[str]) -> None:
-    """There is one at least, and each is ``scheme://host:port``. Raises ConfigError."""
+    """Raises ConfigError unless there is at least one URL and each is ``scheme://host:port``."""
     form = " or ".join(f"{scheme}://host:port" for scheme in schemes)
     if not urls:
         raise refusal(field, (), f"must have at least one URL, {form}")
-    if any("@" in url for url in urls):  # shown as one: a comma may have split a password
+    # The URLs are shown as one, because a comma may have split a password.
+    if any("@" in url for url in urls):
         raise _error(field, ",".join(urls), f"{form}; a login goes in etcd.user and etcd.password")
     for url in urls:
         if config_syntax.scheme_of_address(url) not in schemes:
@@ -556,12 +649,12 @@ def load(
     environ: Mapping[str, str] | None = None,
     defaults: Mapping[str, Any] | None = None,
 ) -> S:
-    """Compose a configuration from flags, the environment and a TOML file (strongest first).
+    """Builds a configuration from flags, the environment and a TOML file, in this precedence.
 
-    ``flags`` may have dotted names (``etcd.endpoints``); None means "not given". The environment
-    has ``P2PKV_`` names with ``__`` for the dot (``P2PKV_ETCD__ENDPOINTS=http://a:1,http://b:1``);
-    ``P2PKV_CONFIG`` is the file, unless ``file`` is. ``defaults`` stand in for those of the fields.
-    Raises ConfigError.
+    ``flags`` may have dotted names (``etcd.endpoints``), and None means "not given". Environment
+    variables begin with ``P2PKV_`` and have ``__`` for the dot
+    (``P2PKV_ETCD__ENDPOINTS=http://a:1,http://b:1``). If ``file`` is None, ``P2PKV_CONFIG`` names
+    the file. ``defaults`` replace the fields' own defaults. Raises ConfigError.
     """
     given = {name: value for name, value in flags.items() if value is not None}
     return _compose(kind, given, defaults or {}, file, os.environ if environ is None else environ)
@@ -582,7 +675,7 @@ def _compose(
     sources.append(config_sources.from_tree(kind, preset))
     fields = config_sources.fields(kind)
     if "seeds" in fields:
-        sources = _one_way(sources)
+        sources = _seeds_or_etcd(sources)
     merged: Source = {}
     for source in reversed(sources):
         merged |= source
@@ -591,11 +684,12 @@ def _compose(
     return config_sources.convert(kind, merged)
 
 
-def _one_way(sources: Sequence[Source]) -> list[Source]:
-    """A client has either seeds or an etcd: what is said first is the way that is taken.
+def _seeds_or_etcd(sources: Sequence[Source]) -> list[Source]:
+    """Keeps either the seeds or the etcd settings, whichever the strongest source names.
 
-    A file or an environment that names both serves nodes, too, which need etcd; clients take the
-    seeds. Arguments that name both are refused as the configuration is made.
+    A file or an environment may name both, because it also serves nodes, which need etcd. Clients
+    then take the seeds. Arguments that name both are refused later, when the configuration is
+    built.
     """
     kept: list[Source] = []
     way = ""
@@ -611,6 +705,7 @@ def _one_way(sources: Sequence[Source]) -> list[Source]:
 
 
 def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> GivenValue:
+    """Returns the etcd of a local ``p2pkv up`` if one runs, and otherwise the default endpoint."""
     cluster = merged["cluster"].value if "cluster" in merged else DEFAULT_CLUSTER
     found = local_state.endpoints(cluster, environ) if isinstance(cluster, str) else ()
     return GivenValue(found, RUNS_HERE) if found else GivenValue(EtcdConfig().endpoints, BY_DEFAULT)
@@ -618,19 +713,21 @@ def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> GivenValue:
 
 @cache
 def _known() -> frozenset[str]:
-    """The names of all fields that a file, or the environment, may hold."""
+    """Returns the names of all fields that a file or the environment may set."""
     kinds = (NodeConfig, ClientConfig, CacheConfig)
     return frozenset(name for kind in kinds for name in config_sources.fields(kind))
 
 
 def build(kind: type[S], tree: Mapping[str, Any]) -> S:
-    """Validate a tree of plain values (or of configurations), and nothing else: neither environment
-    nor file are looked at. Raises ConfigError."""
+    """Builds a configuration from ``tree`` alone, ignoring the environment and the file.
+
+    The tree holds plain values or configurations. Raises ConfigError.
+    """
     return config_sources.convert(kind, config_sources.from_tree(kind, tree))
 
 
 def replace(config: S, **changes: Any) -> S:
-    """A copy with other values, validated."""
+    """Returns a validated copy of ``config`` with the given fields changed."""
     kind = type(config)
     return config_sources.convert(
         kind, config_sources.given(config) | config_sources.from_tree(kind, changes)
@@ -638,7 +735,7 @@ def replace(config: S, **changes: Any) -> S:
 
 
 def default(kind: type[msgspec.Struct], name: str) -> Any:
-    """What a field has where nobody sets it."""
+    """Returns the default value of the field ``name``."""
     return _defaults(kind)[name]
 
 
@@ -648,25 +745,25 @@ def _defaults(kind: Any) -> dict[str, Any]:
 
 
 def parse_size(text: str, field: str = "size") -> int:
-    """Bytes from ``4096``, ``64MiB``, ``512Mi``, ``1.5g``; units are powers of 1,024.
+    """Returns the bytes in a size such as ``4096``, ``64MiB``, ``512Mi`` or ``1.5g``.
 
-    Raises ConfigError.
+    Units are powers of 1,024. Raises ConfigError.
     """
     return config_sources.bytes_in(field, text)
 
 
 def local(**changes: Any) -> NodeConfig:
-    """A node for trying things out on one machine."""
+    """Returns the settings of a small node for trying things out on one machine."""
     return _preset("local", changes, {"memory_limit_bytes": TRIAL_MEMORY})
 
 
 def lan(**changes: Any) -> NodeConfig:
-    """A node of a cluster in one data centre."""
+    """Returns the settings of a node whose cluster lies in one data centre."""
     return _preset("lan", changes)
 
 
 def wan(**changes: Any) -> NodeConfig:
-    """A node of a cluster whose nodes are far apart, or slow to reach."""
+    """Returns the settings of a node whose peers are far away or slow to reach."""
     return _preset("wan", changes)
 
 

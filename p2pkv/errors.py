@@ -1,4 +1,4 @@
-"""What can go wrong, each under its own name.
+"""Defines the exceptions that p2pkv raises.
 
 ::
 
@@ -7,15 +7,15 @@
     │   ├── TooLarge                  a key, value, batch or message over its limit
     │   ├── OutOfRange (IndexError)   a byte range reaches beyond the value; ``size`` is the value's
     │   ├── TensorMismatch            what is stored is not the tensor that was asked for
-    │   └── ConfigError               a configuration field; names field, value and what is allowed
+    │   └── ConfigError               a setting has a value that is not allowed
     ├── Miss (KeyError)               the key is not there (pin, unpin, expire, kv[key])
     ├── Unreachable (ConnectionError) no owner could be asked, or no cluster was found
     ├── DeadlineExceeded (TimeoutError)  no answer in time; a read, or a write that cannot have run
     ├── Indeterminate                 a write that may or may not have run
     ├── NotEnoughReplicas             fewer copies in sync than asked for; it may be written
     ├── Stalled                       the owner is there but may not serve now (fenced, lost bucket)
-    ├── OutOfMemory (MemoryError)     nothing evictable could make room
-    │   └── QuotaExceeded             the quota of pinned bytes
+    ├── OutOfMemory (MemoryError)     eviction could not free enough memory
+    │   └── QuotaExceeded             the quota of hard-pinned bytes is used up
     ├── CorruptValue                  bytes differ from what was written
     ├── Conflict                      an alloc, token or session that is no longer there;
     │                                 ``kv[key] = value`` on a key that was put write_once
@@ -28,8 +28,8 @@
     └── BatchError                    some keys of a batch failed; ``results`` has each outcome
 
 ``may_have_taken_effect`` says whether the operation may have changed the store. Only Indeterminate
-and NotEnoughReplicas (and a BatchError that holds one) have it set: all others promise that nothing
-was changed.
+and NotEnoughReplicas (and a BatchError that holds one) have it set. All others guarantee that
+nothing was changed.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from typing import Any, ClassVar
 
 
 class P2PKVError(Exception):
-    """Base of everything that p2pkv raises on purpose."""
+    """The base class of every exception that p2pkv raises on purpose."""
 
     may_have_taken_effect: ClassVar[bool] = False
 
@@ -65,13 +65,13 @@ class OutOfRange(InvalidArgument, IndexError):
 
 
 class TensorMismatch(InvalidArgument):
-    """The stored value is no tensor, or has another dtype or shape; the message names both."""
+    """The stored value is not a tensor, or has another dtype or shape. The message names both."""
 
 
 class ConfigError(InvalidArgument):
     """A configuration field has a value that is not allowed.
 
-    ``field``: its dotted name, if one field is to blame.
+    ``field`` is the field's dotted name, or "" if no single field is to blame.
     """
 
     def __init__(self, *args: Any) -> None:
@@ -84,32 +84,32 @@ class Miss(P2PKVError, KeyError):
 
 
 class Unreachable(P2PKVError, ConnectionError):
-    """The owner, or the whole cluster, could not be reached; the message says why."""
+    """The key's primary, or the whole cluster, could not be reached. The message says why."""
 
 
 class DeadlineExceeded(P2PKVError, TimeoutError):
-    """No answer before the deadline; nothing was changed."""
+    """No answer came before the deadline. Nothing was changed."""
 
 
 class Indeterminate(P2PKVError):
-    """The write was sent and no answer came: it may have taken effect, once, or may not have."""
+    """The write was sent, but no answer came. It has taken effect either once or not at all."""
 
     may_have_taken_effect = True
 
 
 class NotEnoughReplicas(P2PKVError):
-    """Fewer members in sync have the write, or could, than the cluster's ``min_in_sync`` or the
-    call's ``min_replicas`` ask for. It may be written on those that are there."""
+    """Fewer copies are in sync than the cluster's ``min_in_sync`` or the call's ``min_replicas``
+    requires. The write may still have been applied on the copies that are in sync."""
 
     may_have_taken_effect = True
 
 
 class Stalled(P2PKVError):
-    """The bucket's owner may not serve at the moment (fenced, lost, or being moved)."""
+    """The bucket cannot be served now: its primary is fenced or lost, or it is being moved."""
 
 
 class OutOfMemory(P2PKVError, MemoryError):
-    """No room, and nothing that could be evicted for it."""
+    """The node has no free memory for the value, and could not free enough by eviction."""
 
 
 class QuotaExceeded(OutOfMemory):
@@ -117,10 +117,11 @@ class QuotaExceeded(OutOfMemory):
 
 
 class CorruptValue(P2PKVError):
-    """The bytes are not those that were written. None of them are returned; what is left in a
-    buffer of the caller's is not the value.
+    """The bytes that were read differ from those that were written.
 
-    ``key``, and ``place``: the node with bucket and offset in its arena, or the way from it.
+    The call returns none of them, and whatever is left in the caller's buffer is not the value.
+    ``key`` is the value's key. ``place`` names where the damage was found: either the node, with
+    the bucket and the offset in its memory, or the transfer from that node.
     """
 
     def __init__(self, *args: Any) -> None:
@@ -130,8 +131,10 @@ class CorruptValue(P2PKVError):
 
 
 class Conflict(P2PKVError):
-    """An allocation, token or session is not (or no longer) there; or ``kv[key] = value`` stored
-    nothing, as the key was put ``write_once``."""
+    """An allocation, transfer token or session does not exist, or no longer exists.
+
+    ``kv[key] = value`` also raises it if nothing was stored because the key was put ``write_once``.
+    """
 
 
 class ProtocolError(P2PKVError):
@@ -147,8 +150,10 @@ class AuthorityUnavailable(P2PKVError):
 
 
 class TooManyOpenFiles(P2PKVError, OSError):
-    """This process has too few free descriptors for what was asked; nothing was sent. The message
-    names the limit and what is in use."""
+    """This process has too few free file descriptors for the call, so nothing was sent.
+
+    The message names the limit and how many are in use.
+    """
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -156,7 +161,7 @@ class TooManyOpenFiles(P2PKVError, OSError):
 
 
 class DeviceError(P2PKVError, RuntimeError):
-    """The GPU's driver refused; the message has its reason."""
+    """The GPU's driver refused an operation. The message gives the driver's reason."""
 
 
 class ForkedClient(P2PKVError, RuntimeError):
@@ -170,8 +175,9 @@ class ClosedClient(P2PKVError, RuntimeError):
 class BatchError(P2PKVError):
     """Some keys of a batch failed.
 
-    ``results`` has one entry for each key in the order of the call: what the call would have
-    returned for it, or the exception. The message tells how many failed, and the first reason.
+    ``results`` has one entry for each key, in the order of the call: either what the call would
+    have returned for that key, or its exception. The message says how many keys failed, and gives
+    the first reason.
     """
 
     def __init__(self, results: Sequence[Any]) -> None:
@@ -186,5 +192,5 @@ class BatchError(P2PKVError):
 
     @property
     def indeterminate(self) -> bool:
-        """Whether any key's write may or may not have taken effect."""
+        """Returns true if the write of any failed key may have taken effect."""
         return any(f.may_have_taken_effect for f in self.failures)
