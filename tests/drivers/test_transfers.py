@@ -139,7 +139,7 @@ def test_a_client_that_got_no_room_does_not_ask_with_every_put(
     kv: Any, sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(wire, "Lease", lambda _, lease=wire.Reserve: lease(2 * MEMORY))
+        patch.setattr(wire, "Reserve", lambda _, lease=wire.Reserve: lease(2 * MEMORY))
         for _ in range(lib.P2PKV_WAY_PASSES):
             assert kv.put("k", bytes(4 * KIB)) == 1
     assert sent.take() == "LEASE PUT"

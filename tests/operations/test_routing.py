@@ -48,6 +48,7 @@ from p2pkv.operations.routing import Location, Router, RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere, Pause, Rediscover, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
+from p2pkv.types import Member
 
 PLAIN = PutOptions()
 K0, K1, K2 = key_in(0), key_in(1), key_in(2)
@@ -180,7 +181,7 @@ def test_who_refused_is_asked_first_for_the_ring_and_who_was_silent_last() -> No
 
 
 def test_three_members_are_asked_for_the_ring_then_the_seeds() -> None:
-    members = [A, B, C, wire.Member("d", 1), wire.Member("e", 1)]  # type: ignore[arg-type]
+    members = [A, B, C, Member("d", 1), Member("e", 1)]  # type: ignore[arg-type]
     desk = Desk(table(members=members))
     script = desk.start(desk.ops.batch_get([K0])).answer(BROKEN).pause()
     script.answer(BROKEN).answer(BROKEN).answer(BROKEN).found("tcp://seed:1").routes()

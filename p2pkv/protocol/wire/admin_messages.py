@@ -1,0 +1,95 @@
+"""Messages with which operators and monitors inspect, check and drain nodes. Pure."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta as Limit
+
+from p2pkv.protocol.wire.fields import Body, Count, Key, Keys, Name, Size, Sizes
+from p2pkv.types import Member
+
+
+class NodeStats(Body, frozen=True):
+    """Answers STATS with a node's labels and metrics. The name of a metric ends in its unit."""
+
+    member: Member
+    labels: dict[str, str]
+    figures: dict[str, float]
+
+
+class Inspect(Body, frozen=True):
+    """Asks for a node's report. It is addressed to an endpoint. The answer is DOCUMENT."""
+
+    records: bool = False
+    """If True, the report includes the node's copy of the records in etcd."""
+
+
+class Trace(Body, frozen=True):
+    """Asks what a node knows of a key, whether or not it serves the key. The answer is DOCUMENT."""
+
+    key: Key
+
+
+class Document(Body, frozen=True):
+    """Answers INSPECT and TRACE with one of ``monitoring.reports``, encoded as MessagePack."""
+
+    content: bytes
+
+
+USAGE = tuple(
+    f"{outcome}_{unit}"
+    for unit in ("keys", "tokens")
+    for outcome in ("found", "missed", "loaded", "saved", "dropped")
+)
+
+
+class Usage(Body, frozen=True):
+    """Reports what an engine has done since its last report. The answer is PONG."""
+
+    fingerprint: Name
+    model: Name
+    counts: Annotated[dict[Name, Size], Limit(max_length=64)]
+    """Holds the counters that USAGE names. The node ignores other names."""
+
+
+class Check(Body, frozen=True):
+    """Compares values with their checksums, and drops those that differ. The answer is CHECKED."""
+
+    keys: Keys
+
+
+class Checked(Body, frozen=True):
+    """Has the status CORRUPT for each value that was dropped."""
+
+    statuses: bytes
+    offsets: Sizes
+    """Holds the offset that each value had in the arena, or 0 if it was not there."""
+
+
+class Scrub(Body, frozen=True):
+    """Starts a check of all the node's values, unless one is running. The answer is SCRUBBED."""
+
+    bytes_per_s: Annotated[int, Limit(ge=0, lt=1 << 62)] = 0
+    """With 0, the node starts nothing and only reports its progress."""
+
+
+class Scrubbed(Body, frozen=True):
+    """Describes the running scrub, or else the last one. ``runs`` is 0 if there was none."""
+
+    runs: Count
+    running: bool
+    objects: Count
+    """The number of objects to check, as counted when the scrub began."""
+    checked: Count
+    checked_bytes: Count
+    without: Count
+    """The number of objects that had no checksum."""
+    corrupt: Count
+    """The number of objects that were dropped."""
+
+
+class Drain(Body, frozen=True):
+    """Makes a node hand over all its buckets, or accept buckets again. The answer is PONG."""
+
+    draining: bool = True

@@ -1,0 +1,387 @@
+"""Requests with which clients read and write values, and their answers. Pure."""
+
+# msgspec gives each instance its own copy of a default list.
+# ruff: noqa: RUF012
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta as Limit
+
+from p2pkv.protocol.replica_messages import TTL_MS_MAX, Ttl
+from p2pkv.protocol.wire.fields import (
+    Body,
+    Buckets,
+    Code,
+    Count,
+    Ids,
+    Key,
+    Keys,
+    Lengths,
+    Prefix,
+    Size,
+    Sizes,
+    Stamp,
+    Sums,
+)
+from p2pkv.protocol.wire.kinds import Checksums
+from p2pkv.types import BATCH_KEYS_MAX, Member
+
+# -- reads
+
+
+class Get(Body, frozen=True, forbid_unknown_fields=False):
+    """Reads values, or ranges of them. The answer is VALUES."""
+
+    keys: Keys
+    tell_once: bool = False
+    """If True, the answer says which values are write-once, which a near cache needs to know."""
+    locate: bool = False
+    """If True, the client can reach the arena, so the node only says where large values lie."""
+    starts: Sizes = []
+    """The first byte that is wanted of each value. An empty list asks for whole values."""
+    lengths: Lengths = []
+    """The number of bytes that are wanted from each of the ``starts``."""
+    any_copy: bool = False
+    """If True, a backup may answer with its copies of write-once values."""
+    checksums: Code = Checksums.NONE
+    """A ``Checksums`` that selects the checksums in the answer. Ranges have no checksums."""
+    hold: bool = False
+    """If True, located values stay in place until the answer's token is released or expires."""
+    within_ms: Ttl = 0
+    """A value that the disk would deliver later than this is a miss at once. With 0, the node waits
+    for the disk."""
+
+
+HOT_LEASED = 2
+"""Marks a key with hot copies in ``Values.once``, even without ``tell_once``. A node that sends
+this mark accepts HOLDERS."""
+
+
+class Values(Body, frozen=True):
+    """Answers GET and READ. The values lie back to back in the payload."""
+
+    statuses: bytes
+    """Holds one ``Status`` for each key. It is empty if all are OK."""
+    sizes: Sizes
+    starts: Annotated[list[Size], Limit(max_length=0)]
+    """This list is always empty. It keeps later fields where version 0.2 expects them."""
+    once: bytes = b""
+    """With ``tell_once``, holds 1 for each write-once value. It is empty if there is none."""
+    offsets: Sizes = []
+    """With ``locate``, holds each value's offset in the arena, or 0 if it is in the payload."""
+    versions: Sizes = []
+    """With ``locate``, holds the version that each value's header shows until the value changes."""
+    totals: Sizes = []
+    """For ranges, holds the size of each whole value, while ``sizes`` holds those of the ranges."""
+    checksums: Sums = []
+    """Holds the checksums that ``Get.checksums`` asked for."""
+    token: int = 0
+    """With ``hold``, the token keeps the located values in place. It lists them in the order of
+    keys."""
+
+
+class Exists(Body, frozen=True, forbid_unknown_fields=False):
+    """Asks which keys are present, and never waits for the disk.
+
+    EXISTS is answered by STATUSES. MATCH has the same body, and is answered by MATCHED.
+    """
+
+    keys: Keys
+    touch: bool = False
+    """If True, eviction counts the lookup as a use."""
+    prefetch: bool = False
+    """If True, the node begins to load the values that it finds on disk."""
+    within_ms: Ttl = 0
+    """This field has the meaning of ``Get.within_ms``."""
+
+
+class Matched(Body, frozen=True):
+    """Says that the first ``count`` keys are present. ``status`` is that of the next key."""
+
+    count: Count
+    status: Code
+
+
+class Open(Body, frozen=True):
+    """Keeps values in place, so that they can be read in pieces. The answer is OPENED."""
+
+    keys: Keys
+    view: bool = False
+    """If True, the client has mapped the arena and uses the values there until it releases them."""
+
+
+class Opened(Body, frozen=True):
+    """Gives a token and the size for each value that was opened."""
+
+    statuses: bytes
+    tokens: Ids
+    sizes: Sizes
+    checksums: Sums = []
+    offsets: Sizes = []
+    """For views, holds each value's offset in the arena."""
+
+
+class Read(Body, frozen=True):
+    """Reads a piece of an opened value. The answer is VALUES."""
+
+    token: int
+    offset: Size
+    length: Size
+
+
+class Release(Body, frozen=True):
+    """Gives up tokens, so that their values may be moved or freed again."""
+
+    tokens: Ids
+
+
+class Push(Body, frozen=True):
+    """Asks the node to write the values of ``token`` into the client's memory.
+
+    It works on data connections only. For each piece, the lists give the index of the token's
+    object, the start within that object (0 is its header), the size, and the target offset in the
+    region that the client has attached. The answer is STATUSES.
+    """
+
+    token: int
+    items: Sizes
+    starts: Sizes
+    sizes: Sizes
+    targets: Sizes
+
+
+class Shares(Body, frozen=True):
+    """Answers HOLDERS. For each hot key of a primary, it says which share of reads each node
+    serves."""
+
+    shares: dict[Key, list[tuple[Member, Annotated[float, Limit(gt=0, le=1)]]]]
+
+
+# -- writes
+
+COST_US_MAX = (1 << 32) - 1
+
+
+class PutOptions(msgspec.Struct, frozen=True, array_like=True):
+    """Says how a put stores its values. The options apply to all keys of one message."""
+
+    if_absent: bool = False
+    write_once: bool = False
+    soft_pin: bool = False
+    hard_pin: bool = False
+    ttl_ms: Ttl = 0
+    """The values expire after this time. With 0, they never expire."""
+    min_replicas: Annotated[int, Limit(ge=0, le=255)] = 0
+    """This many in-sync replicas must have each value. With 0, the cluster's ``min_in_sync``
+    applies."""
+    batch: bool = False
+    """True for values of an offline job, which keep only a tenth of the memory while others need
+    it."""
+    cost_us: Annotated[int, Limit(ge=0, le=COST_US_MAX)] = 0
+    """The time that each value took to compute, or 0 if it is unknown."""
+
+
+PLAIN = PutOptions()
+"""The options of a put that sets none."""
+ONCE = PutOptions(write_once=True)
+"""The options with which inference engines put their blocks."""
+
+
+class Put(Body, frozen=True):
+    """Stores the values that lie back to back in the payload. The answer is STATUSES."""
+
+    keys: Keys
+    sizes: Sizes
+    options: PutOptions
+    checksums: Sums = []
+
+
+class Statuses(Body, frozen=True):
+    """Answers with one ``Status`` for each key. ``statuses`` is empty if all are OK."""
+
+    statuses: bytes
+    copies: bytes = b""
+    """After a put, holds the number of in-sync replicas of each value. It is empty if each stored
+    value has one."""
+    room: tuple[Size, Size] = (0, 0)
+    """After RESERVE and FILLED, holds the offset and size of the client's reservation in the
+    arena."""
+
+
+class Alloc(Body, frozen=True):
+    """Allocates memory for values that the client fills and commits later. The answer is
+    ALLOCATED."""
+
+    keys: Keys
+    sizes: Sizes
+    options: PutOptions
+    shared: bool = False
+    """If True, the client has mapped the arena and fills the extents itself. This works on data
+    connections only. However long the client is paused, the extents are not reused until they are
+    committed or aborted, or the connection closes."""
+    remote: bool = False
+    """If True, the client fills the ``shared`` extents from another host by one-sided writes, some
+    of which may still be under way when the connection closes."""
+
+
+class Allocated(Body, frozen=True):
+    """Gives the id of each allocation, and its offset in the arena.
+
+    The id is 0 where the status is not OK. It is also 0 where a write-once value exists already,
+    and then the offset holds that value's number of copies.
+    """
+
+    statuses: bytes
+    ids: Ids
+    offsets: Sizes
+
+
+class Write(Body, frozen=True):
+    """Writes the payload into allocation ``id``, from ``offset`` on. The answer is STATUSES."""
+
+    id: int
+    offset: Size
+
+
+class Commit(Body, frozen=True):
+    """Makes filled allocations visible as values. The answer is STATUSES."""
+
+    ids: Ids
+    filled: bool = False
+    """True if the client wrote the bytes into the arena itself."""
+    checksums: Sums = []
+
+
+class Abort(Body, frozen=True):
+    """Frees allocations without committing them. The answer is STATUSES."""
+
+    ids: Ids
+    late: bool = False
+    """True if the client gave up its writes to these allocations, so that they may still arrive."""
+
+
+class Reserve(Body, frozen=True):
+    """Asks for a reservation: memory in the arena that the client fills with its next puts.
+
+    It works on data connections only. Each connection has at most one reservation, so the node
+    takes the previous one back. The answer is STATUSES.
+    """
+
+    size: Size
+    """The number of bytes, including each value's header and padding."""
+
+
+class Filled(Body, frozen=True):
+    """Stores values that lie one after the other in this connection's reservation.
+
+    Each value has a header of 64 bytes before it, and begins at a multiple of 64. The answer is
+    STATUSES.
+    """
+
+    keys: Keys
+    sizes: Sizes
+    options: PutOptions
+    start: Size
+    """The offset at which the reservation begins, on which both sides must agree."""
+    next: Size
+    """The size of the reservation that the client wants for its next put, or 0 for none."""
+    checksums: Sums = []
+
+
+class Delete(Body, frozen=True):
+    """Removes keys. The answer is STATUSES."""
+
+    keys: Keys
+
+
+class Pin(Body, frozen=True):
+    """Protects keys from eviction for ``ttl_ms``, but no longer than the session lives."""
+
+    keys: Keys
+    ttl_ms: Annotated[int, Limit(ge=1, le=TTL_MS_MAX)]
+
+
+class Unpin(Body, frozen=True):
+    """Ends the client's pins of these keys."""
+
+    keys: Keys
+
+
+class Expire(Body, frozen=True):
+    """Gives keys a new time to live."""
+
+    keys: Keys
+    ttl_ms: Ttl
+
+
+class NoRoom(Body, frozen=True):
+    """Asks a node with OBSTACLES why it has no space for such a value. The answer is EXPLAINED."""
+
+    key: Key
+    size: Size
+
+
+class Explained(Body, frozen=True):
+    """Answers OBSTACLE."""
+
+    cause: Annotated[str, Limit(max_length=1024)]
+    """Names the obstacle, the limit and the remedy, for the user's error message."""
+
+
+# -- ranges of keys
+
+
+class Scan(Body, frozen=True):
+    """Lists the keys with ``prefix`` in these buckets, bucket by bucket and in the order of keys.
+
+    In the first bucket, the list begins behind the key ``after``. The answer is PAGE.
+    """
+
+    buckets: Buckets
+    after: Prefix
+    prefix: Prefix
+    limit: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)]
+
+
+class Page(Body, frozen=True):
+    """Answers SCAN. The first ``finished`` buckets are done, and ``status`` is that of the next."""
+
+    keys: Keys
+    sizes: Sizes
+    finished: Count
+    status: Code
+
+
+class DeleteRange(Body, frozen=True):
+    """Removes up to ``limit`` keys with ``prefix`` from these buckets. The answer is DELETED."""
+
+    buckets: Buckets
+    prefix: Prefix
+    limit: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)]
+
+
+class Deleted(Body, frozen=True):
+    """Says that ``count`` keys were removed. The other fields are those of a ``Page``."""
+
+    count: Count
+    finished: Count
+    status: Code
+
+
+class Removals(Body, frozen=True):
+    """Asks which keys have left a node. It is addressed to an endpoint. The answer is REMOVED."""
+
+    since: Size | None
+    """The ``position`` of the last answer, or None in the first request."""
+    most: Size
+
+
+class Removed(Body, frozen=True):
+    """Lists the hashes of the keys that have left a node."""
+
+    position: Size
+    hashes: Annotated[list[Stamp], Limit(max_length=BATCH_KEYS_MAX)] | None
+    """This field is None if the node does not know all of them, or if they are too many."""

@@ -1,0 +1,163 @@
+"""Encodes and decodes the head frames of messages. Pure.
+
+A message is one *head* frame and any number of *payload* frames::
+
+    head     version u8 · kind u8 · flags u16 · request id u64 · ring revision u64 · MessagePack
+    payload  the bytes of values, back to back
+
+In an answer, no value spans two payload frames. In a put it may, because its parts are sent from
+where they lie in the client's memory. ``protocol.payloads`` finds the values in these frames.
+
+The prefix and the body share one frame, because each frame costs a small message about two
+microseconds. The ring revision in a reply tells the client that its table is old, so that no body
+needs a field for that.
+
+Nothing is allocated because of an announced size. Types and lengths are checked while a body is
+decoded.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Any
+
+import msgspec
+
+from p2pkv.errors import ProtocolError
+from p2pkv.protocol.wire import admin_messages as admin
+from p2pkv.protocol.wire import client_messages as client
+from p2pkv.protocol.wire import peer_messages as peer
+from p2pkv.protocol.wire import session_messages as session
+from p2pkv.protocol.wire.fields import Body, Buffer, Empty
+from p2pkv.protocol.wire.kinds import VERSION, Kind
+
+PREFIX = Struct("<BBHQQ")
+PREFIX_BYTES = PREFIX.size
+BODIES: dict[Kind, type[Body]] = {
+    Kind.ERROR: session.Error,
+    Kind.HELLO: session.Hello,
+    Kind.WELCOME: session.Welcome,
+    Kind.BYE: Empty,
+    Kind.PING: Empty,
+    Kind.PONG: Empty,
+    Kind.GET: client.Get,
+    Kind.PUT: client.Put,
+    Kind.EXISTS: client.Exists,
+    Kind.MATCH: client.Exists,
+    Kind.DELETE: client.Delete,
+    Kind.ALLOC: client.Alloc,
+    Kind.WRITE: client.Write,
+    Kind.COMMIT: client.Commit,
+    Kind.RESERVE: client.Reserve,
+    Kind.FILLED: client.Filled,
+    Kind.ABORT: client.Abort,
+    Kind.OPEN: client.Open,
+    Kind.READ: client.Read,
+    Kind.RELEASE: client.Release,
+    Kind.PUSH: client.Push,
+    Kind.SCAN: client.Scan,
+    Kind.DELETE_RANGE: client.DeleteRange,
+    Kind.PIN: client.Pin,
+    Kind.UNPIN: client.Unpin,
+    Kind.EXPIRE: client.Expire,
+    Kind.STATS: Empty,
+    Kind.ROUTES: session.Routes,
+    Kind.DRAIN: admin.Drain,
+    Kind.CHECK: admin.Check,
+    Kind.SCRUB: admin.Scrub,
+    Kind.ATTACH: session.Attach,
+    Kind.CANCEL: session.Cancel,
+    Kind.UNREACHED: session.Unreached,
+    Kind.INSPECT: admin.Inspect,
+    Kind.TRACE: admin.Trace,
+    Kind.USAGE: admin.Usage,
+    Kind.REMOVALS: client.Removals,
+    Kind.VALUES: client.Values,
+    Kind.STATUSES: client.Statuses,
+    Kind.MATCHED: client.Matched,
+    Kind.ALLOCATED: client.Allocated,
+    Kind.OPENED: client.Opened,
+    Kind.PAGE: client.Page,
+    Kind.DELETED: client.Deleted,
+    Kind.NODE_STATS: admin.NodeStats,
+    Kind.TABLE: session.Table,
+    Kind.CHECKED: admin.Checked,
+    Kind.SCRUBBED: admin.Scrubbed,
+    Kind.ATTACHED: session.Attached,
+    Kind.DOCUMENT: admin.Document,
+    Kind.REMOVED: client.Removed,
+    Kind.SNAPSHOT: peer.Snapshot,
+    Kind.SNAPSHOT_ACK: peer.SnapshotAck,
+    Kind.REPLICATE: peer.Replicate,
+    Kind.REPLICATED: peer.Replicated,
+    Kind.COMPARE: peer.Compare,
+    Kind.COMPARED: peer.Compared,
+    Kind.FETCH: peer.Fetch,
+    Kind.FETCHED: peer.Fetched,
+    Kind.DROPPED: peer.DroppedCopies,
+    Kind.STAGE: peer.Stage,
+    Kind.STAGED: peer.Staged,
+    Kind.OFFER: peer.Offer,
+    Kind.HOLDERS: Empty,
+    Kind.SHARES: client.Shares,
+    Kind.OFFER_HOT: peer.OfferHot,
+    Kind.SPARE: peer.Spare,
+    Kind.RENEW_HOT: peer.RenewHot,
+    Kind.HOT_LEASES: peer.HotLeaseList,
+    Kind.USED: peer.Used,
+    Kind.KEPT: peer.Kept,
+    Kind.OBSTACLE: client.NoRoom,
+    Kind.EXPLAINED: client.Explained,
+}
+_decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {
+    int(kind): msgspec.msgpack.Decoder(body) for kind, body in BODIES.items()
+}
+_encoder = msgspec.msgpack.Encoder()
+
+
+class Head(msgspec.Struct, frozen=True, gc=False):
+    """A decoded head frame."""
+
+    kind: int
+    request: int
+    revision: int
+    body: Any
+
+
+def encode(kind: int, request: int, revision: int, body: Body) -> bytes:
+    """Returns the head frame of a message."""
+    return PREFIX.pack(VERSION, kind, 0, request, revision) + _encoder.encode(body)
+
+
+def peek(frame: Buffer) -> tuple[int, int, int]:
+    """Returns the version, kind and request id of a head frame of any version.
+
+    Raises ProtocolError if the frame is too short.
+    """
+    if len(frame) < PREFIX_BYTES:
+        raise ProtocolError(f"a head of {len(frame)} bytes is shorter than {PREFIX_BYTES}")
+    version, kind, _, request, _ = PREFIX.unpack_from(frame)
+    return version, kind, request
+
+
+def decode(frame: Buffer, head_bytes_max: int) -> Head:
+    """Checks and decodes a head frame. Raises ProtocolError."""
+    if len(frame) > head_bytes_max:
+        raise ProtocolError(f"a head of {len(frame)} bytes is over {head_bytes_max}")
+    if len(frame) < PREFIX_BYTES:
+        raise ProtocolError(f"a head of {len(frame)} bytes is shorter than {PREFIX_BYTES}")
+    version, kind, _, request, revision = PREFIX.unpack_from(frame)
+    if version != VERSION:
+        raise ProtocolError(f"protocol version {version}; this is version {VERSION}")
+    if kind not in _decoders:
+        raise ProtocolError(f"unknown message kind {kind}")
+    try:
+        body = decode_body(kind, memoryview(frame)[PREFIX_BYTES:])
+    except (msgspec.MsgspecError, RecursionError) as e:
+        raise ProtocolError(f"{Kind(kind).name}: {e}") from None
+    return Head(kind, request, revision, body)
+
+
+def decode_body(kind: int, body: Buffer | msgspec.Raw) -> Any:
+    """Decodes a body of this kind. Raises msgspec's errors."""
+    return _decoders[kind].decode(body)

@@ -1,0 +1,155 @@
+"""The numbers on the wire: kinds of messages, statuses and faults. Pure.
+
+``_native/wire_api.h`` has the numbers that C uses, and a test compares the two.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+VERSION = 1
+
+
+class Kind(IntEnum):
+    """The type of a message. ``codec.BODIES`` gives the body of each kind.
+
+    Any request may be answered by ERROR. The docstring of a body names its regular answer.
+    """
+
+    ERROR = 0
+    HELLO = 1
+    WELCOME = 2
+    BYE = 3
+    PING = 4
+    PONG = 5
+    GET = 10
+    PUT = 11
+    EXISTS = 12
+    MATCH = 13
+    DELETE = 14
+    ALLOC = 20
+    WRITE = 21
+    COMMIT = 22
+    ABORT = 23
+    OPEN = 24
+    READ = 25
+    RELEASE = 26
+    PUSH = 27
+    RESERVE = 28
+    FILLED = 29
+    SCAN = 30
+    DELETE_RANGE = 31
+    PIN = 32
+    UNPIN = 33
+    EXPIRE = 34
+    STATS = 35
+    ROUTES = 36
+    DRAIN = 37
+    CHECK = 38
+    SCRUB = 39
+    ATTACH = 40
+    CANCEL = 41
+    UNREACHED = 42
+    INSPECT = 43
+    TRACE = 44
+    USAGE = 45
+    REMOVALS = 46
+    HOLDERS = 47
+    OBSTACLE = 48
+    VALUES = 50
+    STATUSES = 51
+    MATCHED = 52
+    ALLOCATED = 53
+    OPENED = 54
+    PAGE = 55
+    DELETED = 56
+    NODE_STATS = 57
+    TABLE = 58
+    CHECKED = 59
+    SCRUBBED = 60
+    ATTACHED = 61
+    DOCUMENT = 62
+    REMOVED = 63
+    SHARES = 64
+    EXPLAINED = 65
+    SNAPSHOT = 70
+    SNAPSHOT_ACK = 71
+    REPLICATE = 72
+    REPLICATED = 73
+    COMPARE = 74
+    COMPARED = 75
+    FETCH = 76
+    FETCHED = 77
+    DROPPED = 78
+    STAGE = 79
+    HEARTBEAT = 80
+    STAGED = 81
+    OFFER = 82
+    OFFER_HOT = 83
+    SPARE = 84
+    RENEW_HOT = 85
+    HOT_LEASES = 86
+    USED = 87
+    KEPT = 88
+
+
+MUTATING = frozenset(
+    {
+        Kind.PUT, Kind.FILLED, Kind.DELETE, Kind.COMMIT, Kind.DELETE_RANGE, Kind.PIN, Kind.UNPIN,
+        Kind.EXPIRE,
+    }
+)  # fmt: skip
+"""These requests must not run twice, so the node keeps their answers for a retry."""
+
+
+class Status(IntEnum):
+    """The outcome of an operation for one key."""
+
+    OK = 0
+    MISS = 1
+    NOT_PRIMARY = 2
+    """The node does not own the key's bucket. The client fetches the ring and asks the owner."""
+    MOVING = 3
+    """The bucket is being handed over. The client asks again in a moment."""
+    STALLED = 4
+    """The owner may not serve at the moment."""
+    EXISTS = 5
+    OUT_OF_MEMORY = 6
+    QUOTA = 7
+    TOO_LARGE = 8
+    CONFLICT = 9
+    CORRUPT = 10
+    INVALID = 11
+    INDETERMINATE = 12
+    DEFERRED = 13
+    """The value did not fit into this answer. The client asks for it again."""
+    LARGE = 14
+    """The value is larger than a message. The client opens it and reads it in pieces."""
+    RANGE = 15
+    """The range reaches beyond the value."""
+    NOT_ENOUGH_REPLICAS = 16
+    """Fewer in-sync replicas have the value, or could have it, than the cluster or the caller
+    requires."""
+
+
+class Fault(IntEnum):
+    """The reason why a whole request was refused."""
+
+    NO_SESSION = 1
+    BAD_REQUEST = 2
+    VERSION = 3
+    CLUSTER = 4
+    SESSIONS_MAX = 5
+    NOT_READY = 6
+    INTERNAL = 7
+    FORGOTTEN = 8
+    """The write is a repeat whose first answer is no longer kept. It may or may not have run."""
+
+
+class Checksums(IntEnum):
+    """Selects the values whose checksums are sent and compared."""
+
+    NONE = 0
+    SENT = 1
+    """Only values whose bytes are sent are checked, not those that are read in shared memory."""
+    ALL = 2

@@ -1,0 +1,242 @@
+"""Messages between nodes: snapshots, replication, anti-entropy and hot copies. Pure.
+
+The operations that they carry are defined in ``protocol.replica_messages``.
+"""
+
+# msgspec gives each instance its own copy of a default list.
+# ruff: noqa: RUF012
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta as Limit
+
+from p2pkv.protocol.replica_messages import Op, Prepare, PrepareAck, SyncSession, Ttl
+from p2pkv.protocol.wire.fields import (
+    Body,
+    Bucket,
+    Code,
+    Count,
+    Key,
+    Keys,
+    Name,
+    Size,
+    Sizes,
+    Stamp,
+)
+from p2pkv.types import BATCH_KEYS_MAX
+
+# -- snapshots
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Describes one object in a snapshot or a repair. A ``size`` of -1 means that the key is
+    gone."""
+
+    key: Key
+    size: Annotated[int, Limit(ge=-1, lt=1 << 62)]
+    ttl_ms: Ttl = 0
+    flags: Annotated[int, Limit(ge=0)] = 0
+    checksum: Annotated[int, Limit(ge=0)] = 0
+    start: Size = 0
+    """The position of this piece within a value that is larger than one message."""
+    piece: Annotated[int, Limit(ge=-1, lt=1 << 62)] = -1
+    """The number of the value's bytes in this message, or -1 for all of them."""
+    stamp: Stamp = 0
+
+
+class Snapshot(Body, frozen=True):
+    """Carries a part of a bucket from its primary to a learner. The payload holds the values."""
+
+    bucket: Bucket
+    epoch: Size
+    nonce: Size
+    seq: Size
+    entries: Annotated[list[Entry], Limit(max_length=BATCH_KEYS_MAX)]
+    last: bool = False
+    base: Annotated[int, Limit(ge=0, lt=1 << 62)] = 0
+    """In the ``last`` part, the number of the operation up to which the objects are current."""
+
+
+class SnapshotAck(Body, frozen=True):
+    """Acknowledges one part of a snapshot."""
+
+    bucket: Bucket
+    nonce: int
+    seq: int
+    status: Code
+    dropped: int = 0
+    """The number of objects for which the learner had no space."""
+
+
+class Offer(Body, frozen=True):
+    """Asks a node with DISK whether it has these writes. The answer is STATUSES, with OK or MISS.
+
+    A learner whose disk is full appends OUT_OF_MEMORY to the statuses, which version 0.2 ignores.
+    """
+
+    bucket: Bucket
+    stamps: Annotated[dict[Key, Stamp], Limit(max_length=BATCH_KEYS_MAX)]
+    session: SyncSession | None = None
+    """Names the snapshot, if there is one. Its learner may keep the offered writes that it has."""
+
+
+# -- replication
+
+
+class Replicate(Body, frozen=True):
+    """Carries operations of several buckets from their primary. The answer is REPLICATED.
+
+    The payload holds the values of the puts back to back, except for those that have an offset.
+    """
+
+    prepares: Annotated[list[Prepare], Limit(max_length=BATCH_KEYS_MAX)]
+    source: tuple[Name, Size, Annotated[bytes, Limit(max_length=64)]] | None = None
+    """The file, size and proof of the sender's memory, for a peer on the same host."""
+    offsets: Sizes = []
+    """With ``source``, holds the offset of each put's value there, or 0 if it is in the payload."""
+    versions: Sizes = []
+    """Holds the version that each value's header shows until the value changes."""
+    staged: bool = False
+    """True if the message holds one put, whose value was staged before."""
+
+
+class Replicated(Body, frozen=True):
+    """Says how far the receiver has prepared each bucket's log."""
+
+    acks: Annotated[list[PrepareAck], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class Stage(Body, frozen=True):
+    """Sends a piece of a value that is too large for one message, before its put is prepared.
+
+    The payload holds the bytes from ``start`` on. Without a payload, the message only asks for
+    memory. The answer is STAGED.
+    """
+
+    bucket: Bucket
+    epoch: Annotated[int, Limit(ge=0, lt=1 << 62)]
+    seq: Annotated[int, Limit(ge=0, lt=1 << 62)]
+    op: Op
+    start: Size = 0
+
+
+class Staged(Body, frozen=True):
+    """Says how many bytes of a staged value have arrived.
+
+    The status is OUT_OF_MEMORY if there is no space, and CONFLICT if the operation does not follow
+    the receiver's last one.
+    """
+
+    status: Code
+    filled: Size = 0
+
+
+# -- anti-entropy
+
+
+class Compare(Body, frozen=True):
+    """Asks a replica for the digest that it noted at a position of the bucket's log."""
+
+    bucket: Bucket
+    position: Stamp
+
+
+class Compared(Body, frozen=True):
+    """Answers COMPARE. For a slice, the payload holds the key hash and stamp of each object in it.
+
+    The status is MOVING if the replica has not reached that position, or has forgotten it.
+    """
+
+    status: Code
+    objects: Count = 0
+    digest: Stamp = 0
+    room: Size = 0
+    """The number of bytes that the replica can still store without evicting anything."""
+    largest: Size = 0
+    """The size of the replica's largest free extent."""
+
+
+class Fetch(Body, frozen=True):
+    """Asks a replica for the objects whose keys have these hashes. The answer is FETCHED."""
+
+    bucket: Bucket
+    hashes: Annotated[list[Stamp], Limit(max_length=BATCH_KEYS_MAX)]
+    values: bool = False
+    """If True, the answer includes the values, as far as they fit into one message."""
+    start: Size = 0
+    """If one value is fetched, the answer begins at this byte of it."""
+
+
+class Fetched(Body, frozen=True):
+    """Lists the objects that were found. Values that were asked for lie back to back in the
+    payload."""
+
+    entries: Annotated[list[Entry], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class DroppedCopies(Body, frozen=True):
+    """Tells a primary how many copies this node had to drop from each bucket."""
+
+    copies: Annotated[dict[Bucket, Count], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class Used(Body, frozen=True):
+    """Tells a backup with USES which values were used at their primary. The answer is KEPT."""
+
+    places: Annotated[list[tuple[Bucket, Key]], Limit(max_length=BATCH_KEYS_MAX)]
+
+
+class Kept(Body, frozen=True):
+    """Says which of the values in use a backup has."""
+
+    statuses: bytes
+    """Holds one status for each value, or none if all are OK. MISS means that the backup lacks the
+    value. After any other status, the primary asks again."""
+    room: Size
+    """If the backup lacks a value, the number of bytes that it can store without evicting one in
+    use."""
+
+
+# -- hot copies
+
+
+class OfferHot(Body, frozen=True):
+    """Lets a busy primary ask what a peer can spare. The answer is SPARE."""
+
+    offers: bool
+    """If True, the peer begins to ask the primary for hot-copy leases."""
+
+
+class Spare(Body, frozen=True):
+    """Gives a peer's load, and the number of bytes that it has for hot copies."""
+
+    load: Annotated[float, Limit(ge=0, le=1)]
+    room: Size
+
+
+class RenewHot(Body, frozen=True):
+    """Lets a holder of hot copies ask their primary for its leases. The answer is HOT_LEASES."""
+
+    reads: Annotated[dict[Key, Size], Limit(max_length=BATCH_KEYS_MAX)]
+    """Counts the reads of each copy since the holder last asked."""
+    refused: Keys
+
+
+class HotLease(Body, frozen=True):
+    """Allows a holder to serve one value for a while."""
+
+    key: Key
+    stamp: Stamp
+    size: Size
+    checksum: Stamp
+    lease_ns: Size
+    """The lease lasts this long, counted from when the holder asked."""
+
+
+class HotLeaseList(Body, frozen=True):
+    """Lists all hot copies that the holder is to have."""
+
+    hot_leases: Annotated[list[HotLease], Limit(max_length=BATCH_KEYS_MAX)]
