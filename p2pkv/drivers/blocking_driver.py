@@ -236,7 +236,7 @@ class SocketDriver:
             except IndexError:
                 return
             try:
-                checkout.thing.leave_strangers(self._config.seeds)
+                checkout.thing.leave_non_members(self._config.seeds)
             except BaseException:
                 self._channels.discard(checkout)
                 raise

@@ -1,4 +1,4 @@
-"""Requests while they are under way."""
+"""The state of requests that are under way, and the rule for giving up on a silent peer."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from p2pkv.protocol.requests import Answer, Exchange, Lost, Peer, Request
 
 T = TypeVar("T")
 Steps = Generator["Request | Future[Any]", Any, T]
-"""Yields a message, and is sent its reply; or yields a future, and goes on when that is done. It is
-closed where it waits for a reply that will not come, or that nobody wants any more."""
+"""A generator of the steps of a request that takes several messages.
+
+It yields a message and is sent the reply, or yields a future and resumes when that is done. It is
+closed if its reply will not come, or is no longer wanted.
+"""
 
 LATE = Lost("no answer", deadline=True)
 CLOSED = Lost("the client was closed")
@@ -23,44 +26,46 @@ LOOKS_PER_SILENCE = 8
 
 
 class Call:
-    """A request on its way. ``told`` is called once, with what came of it."""
+    """A request under way. ``on_answer`` is called once, with its outcome."""
 
-    __slots__ = ("_told", "awaits", "copying", "deadline_ns", "delivered", "ended", "error", "flow",
-                 "message", "moved_ns", "outcome", "queued_until", "request", "start",
+    __slots__ = ("_on_answer", "awaits", "copying", "deadline_ns", "delivered", "ended", "error",
+                 "flow", "message", "moved_ns", "outcome", "queued_until", "request", "start",
                  "steps")  # fmt: skip
 
     def __init__(
-        self, request: Request, told: Callable[[Answer], object], deadline_ns: int = 0
+        self, request: Request, on_answer: Callable[[Answer], object], deadline_ns: int = 0
     ) -> None:
         self.request = request
         self.deadline_ns = deadline_ns
-        """0: it was posted, and has none."""
+        """The deadline, or 0 for a request whose answer nobody awaits."""
         self.ended = False
         self.outcome: Answer = LATE
         self.error: P2PKVError | None = None
-        """Why it makes no sense to ask again."""
+        """An error after which it makes no sense to ask again."""
         self.steps: Steps[Answer] | None = None
-        """What is left to do, where that is more than one message."""
+        """The remaining steps, if the request takes more than one message."""
         self.message = request
-        """The last one that was sent for it."""
+        """The last message that was sent for the request."""
         self.queued_until: int | None = None
-        """Where that message ends in its connection's outgoing bytes, until it has arrived."""
+        """The end of that message in its connection's outgoing bytes, until it has arrived."""
         self.delivered: int | None = None
-        """How many of these bytes had arrived at the last look."""
+        """The number of those bytes that had arrived at the last check."""
         self.moved_ns = 0
-        """When a look last found that bytes had moved for it."""
+        """The time at which a check last found that the request's bytes had moved."""
         self.awaits: Future[Any] | None = None
         self.copying = False
-        """Whether what it ``awaits`` uses its caller's memory."""
+        """True if the future in ``awaits`` uses the caller's memory."""
         self.start: tuple[int, int] | None = None
-        """Of a get over TCP: how many bytes its connection had brought as it began, and when."""
+        """For a get over TCP, the bytes that its connection had received at the start, and that
+        time.
+        """
         self.flow: ResponseProgress | None = None
-        self._told = told
+        self._on_answer = on_answer
 
     def answer(self, answer: Answer) -> None:
         if not self.ended:
             self.ended, self.outcome = True, answer
-            self._told(answer)
+            self._on_answer(answer)
 
     def stop_steps(self) -> None:
         steps, self.steps = self.steps, None
@@ -77,7 +82,7 @@ class Timeouts:
         self.exchange = exchange
         self._began_ns = now
         self.first_ns = self._next_ns = exchange.given_up_ns(now)
-        """When a peer that is silent from the start is given up."""
+        """The time at which a peer that is silent from the start is given up."""
 
     def next_look(self, now: int) -> int:
         """Returns when ``expired`` is to be asked next."""
@@ -114,7 +119,7 @@ class Countdown:
 
 
 def outcomes(calls: list[Call]) -> list[Answer]:
-    """What came of each. Raises the error of one that has any."""
+    """Returns the outcome of each call. Raises the first ``error`` among them."""
     for call in calls:
         if call.error is not None:
             raise call.error

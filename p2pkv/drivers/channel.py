@@ -45,11 +45,14 @@ from p2pkv.ucx_transfer import UcxConfig, UcxEngine
 
 SLOTS, BLOCKING_SLOTS = 8, 4
 NOTES_EVERY = 128
-"""Direct calls after which hedging hears of them, at the latest."""
+"""Hedging is updated after at most this many native calls."""
 
 
 class Shared:
-    """What all channels of a client have in common. ``member``, ``engine``: of a node."""
+    """The state that all channels of a client share.
+
+    Only a node passes ``member`` and ``engine``.
+    """
 
     def __init__(
         self,
@@ -80,10 +83,11 @@ class Shared:
 
 
 class Channel:
-    """``threads`` do what would hold up an event loop; a blocking client has none.
+    """Holds a session and connections for each node, and sends calls over them on one loop.
 
-    ``former``: the closed one whose place it takes. Nodes may still be busy with its connections,
-    so the sessions are others; the numbers go on.
+    ``threads`` run the work that would hold up an event loop; a blocking client has none.
+    ``former`` is the closed channel that this one replaces. Nodes may still be busy with its
+    connections, so the sessions are new, but the request numbers go on.
     """
 
     def __init__(
@@ -100,7 +104,8 @@ class Channel:
         self.peers: dict[Peer, NodePeer] = {}
         self.session: ClientSession = former.session.anew() if former else ClientSession(shared.id)
         self._seed_session = ClientSession(shared.id)
-        """A node may be asked as a seed and as a member: one link must not take over the other."""
+        """Seeds get a session of their own, lest a seed's link take over that of the same member.
+        """
         self._shared = shared
         self.router = shared.router
         self._table = shared.router.table
@@ -110,16 +115,17 @@ class Channel:
         self._hedges = False
         self._overdue: set[Peer] = set()
         self._ending: set[Peer] = set()
-        """Nodes of this host whose connection is lost, and whose index is looked at again soon."""
+        """The nodes of this host whose connection is lost, and whose index is checked again soon.
+        """
 
     # -- calls
 
     def call_directly(
         self, kind: int, keys: list[Any], buffers: list[Any] | None, options: bytes, wait_ns: int
     ) -> Outcome:
-        """See ``direct``. After an exception the channel is to be closed."""
+        """Tries a native call (see ``direct``). After an exception the channel must be closed."""
         routes, hot = self._routes, self.router.hot
-        if hot.told and kind == GET and hot.meets(keys, monotonic()):
+        if hot.lists and kind == GET and hot.meets(keys, monotonic()):
             return None
         if self._hedges and kind == GET and len(keys) > 1 and self._hedging.watches(monotonic()):
             return None
@@ -137,13 +143,13 @@ class Channel:
         return routes.adopt(number, *outcome) if type(outcome) is tuple else outcome
 
     def poll_again(self) -> None:
-        """Let direct calls find out anew whether answers come soon enough to be polled for."""
+        """Lets native calls find out anew whether answers come soon enough to be polled for."""
         for peer in self.peers.values():
             if peer.connection is not None:
                 peer.connection.native.vain_spins = 0
 
     def submit(self, calls: Sequence[Call]) -> None:
-        """Send them, credit permitting. Raises TooManyOpenFiles, and then nothing was sent."""
+        """Sends the calls as credit permits. If it raises TooManyOpenFiles, nothing was sent."""
         if self._table is not self.router.table:
             self._follow_ring()
         if self._overdue:
@@ -157,23 +163,23 @@ class Channel:
                 self.peers[call.request.to].submit(call)
 
     def give_up(self, calls: Sequence[Call], why: Lost = LATE) -> None:
-        """End those that have no answer."""
+        """Ends those of the calls that have no answer yet."""
         for to in {call.request.to for call in calls if not call.ended} & self.peers.keys():
             self.peers[to].give_up([c for c in calls if c.request.to == to and not c.ended], why)
         for call in calls:
             call.answer(LATE)
 
-    # -- late nodes
+    # -- slow nodes
 
     def next_look(self, timeouts: Timeouts) -> int:
-        """When an exchange is to ``look`` at its calls."""
+        """Returns the time at which an exchange is to call ``look`` next."""
         now = monotonic()
         if timeouts.exchange.hedge is None:
             return timeouts.next_look(now)
         return min(now + self._hedging.delay_ns // 3, timeouts.next_look(now))
 
     def look(self, calls: Sequence[Call], timeouts: Timeouts) -> None:
-        """End the calls whose time is up, and all of them if they are late and hedged."""
+        """Ends the calls whose time is up, or all of them if they are overdue and can be hedged."""
         now, moved_ns = monotonic(), dict[Peer, int]()
         for call in calls:
             if not call.ended:
@@ -194,13 +200,13 @@ class Channel:
             self.give_up(left, OVERDUE)
 
     def compare(self, calls: Sequence[Call], hedge: Hedge | None) -> None:
-        """At the end of an exchange."""
+        """Lets hedging compare how fast the nodes answered in a finished exchange."""
         if hedge is not None and len(calls) > 1:
             flows = {call.request.to: call.flow for call in calls if call.flow}
             self._hedging.compare(flows, monotonic())
 
     def _follow_overdue(self, more: Iterable[Peer] = ()) -> None:
-        """Tell hedging for how long nodes are silent, also once nobody waits for them."""
+        """Tells hedging for how long nodes have been silent, also once nobody waits for them."""
         hedging, now = self._hedging, monotonic()
         peers, self._overdue, delay_ns = self._overdue.union(more), set(), hedging.delay_ns
         for to in peers & self.peers.keys():
@@ -214,7 +220,9 @@ class Channel:
     # -- peers
 
     def _open(self, call: Call, calls: Sequence[Call]) -> None:
-        """Have a link to its peer; or it has its answer."""
+        """Opens the link to the call's peer, or answers the call with the reason why that
+        failed.
+        """
         to = call.request.to
         try:
             peer = self.peers.get(to) or self._new_peer(to, {c.request.to for c in calls})
@@ -230,7 +238,7 @@ class Channel:
         endpoint, shared = self.router.endpoint(to), self._shared
         if endpoint is None:
             raise Unreachable(f"no address of {to} is known")
-        self.leave_strangers(needed)
+        self.leave_non_members(needed)
         session = self._seed_session if isinstance(to, str) else self.session
         hello = wire.Hello(self.config.cluster, shared.member)
         link = ZmqLink(
@@ -240,8 +248,8 @@ class Channel:
         peer = self.peers[to] = NodePeer(to, link, self)
         return peer
 
-    def leave_strangers(self, needed: Collection[Peer] = ()) -> None:
-        """End the sessions with idle peers that the ring does not name."""
+    def leave_non_members(self, needed: Collection[Peer] = ()) -> None:
+        """Ends the sessions with idle peers that the ring does not name."""
         table = self.router.table
         for other in self.peers.keys() - needed:
             if (table is None or other not in table.endpoints) and self.peers[other].idle:
@@ -273,8 +281,11 @@ class Channel:
             self._shared.published.add(to, connection.transfers.arena)
 
     def _unmap_when_ended(self, to: Peer) -> None:
-        """A node that stops in order closes its connections before its index says that it has
-        ended, so an event loop looks again. A blocking client's ``Upkeep`` does the same."""
+        """Unmaps a node's memory once the node has ended.
+
+        A node that stops in order closes its connections before its index says that it has ended,
+        so an event loop checks again later. A blocking client's ``Upkeep`` does the same.
+        """
         published, peer = self._shared.published, self.peers.get(to)
         published.prune()
         if self.blocking or to in self._ending or published.memory_of(to) is None:
@@ -325,11 +336,14 @@ class Channel:
             peer.close()
 
     def close(self) -> None:
-        self._close_ucx()  # before the nodes hear of the end
+        self._close_ucx()  # UCX must have stopped before the nodes hear of the end.
         self._leave_peers()
 
     async def drain(self) -> None:
-        """Before ``close``: wait until UCX has let go of all memory, while the loop goes on."""
+        """Waits until UCX has let go of all memory, without blocking the loop.
+
+        Call ``close`` next.
+        """
         self._leave_peers()
         if self._slots is not None and self._slots.engine is not self._shared.engine:
             await self._slots.engine.close()

@@ -34,21 +34,25 @@ from p2pkv.transport.zeromq import ClientSession
 
 CONNECT_TIMEOUT_S = 1.0
 SILENCE_NS = 5 * SECOND_NS
-"""A node that was asked and has sent nothing for so long is given up when a call ends in vain."""
+"""When a call times out, the connection is closed if its node has been silent for this long."""
 RESCUE_BYTES_MAX = 1 << 20
-"""So much of an ended call's payload is copied to be sent to its end; for more the connection is
-given up."""
+"""Up to this much of an ended call's unsent payload is copied and sent to its end.
+
+If more is left, the connection is closed instead.
+"""
 STAY_NS = 20 * MILLISECOND_NS
-"""So long a blocking caller stays in native code for a long payload: each time that it comes back
-it may have to wait for the GIL."""
+"""A blocking caller stays in native code for up to this long while a large payload moves.
+
+Each time that it comes back it may have to wait for the GIL.
+"""
 STAY_BRIEFLY_NS = 2 * MILLISECOND_NS
-"""The same where all links are to be kept busy: one that is not read for long stands still."""
+"""Replaces STAY_NS where all links are to be kept busy, since an unread link stands still."""
 
 _CHANGE_RESERVATION = frozenset({Kind.RESERVE, Kind.FILLED})
 
 
 class Owner(Protocol):
-    """Who uses a connection."""
+    """The callbacks of whoever uses a connection."""
 
     router: Router
 
@@ -60,7 +64,7 @@ class Owner(Protocol):
 
 
 class _Message(OutgoingMessage):
-    """A request with a payload: it counts as sent once its first bytes have left."""
+    """A request with a payload. It counts as sent once its first bytes have left."""
 
     __slots__ = ("request",)
 
@@ -73,7 +77,10 @@ class _Message(OutgoingMessage):
 
 
 class DataConnection(Stream):
-    """Raises OSError, ValueError if there is no way to the node's data endpoint."""
+    """Carries the calls to one node.
+
+    Making it raises OSError or ValueError if it cannot connect.
+    """
 
     def __init__(
         self,
@@ -96,32 +103,38 @@ class DataConnection(Stream):
         )
         self.native.has_disk = bool(welcome.limits.get(wire.DISK))
         self.ready = self.proven = False
-        """The node has answered on it and knows the session; it did so once."""
+        """``ready``: the node answers and knows the session.
+
+        ``proven``: that was true at some time.
+        """
         self.unreachable = False
-        """It did not come about."""
+        """True if the connection was never established."""
         self.refused: list[tuple[Call, Reply]] = []
-        """Calls that have not run, as the node has forgotten the session."""
+        """The calls that have not run, since the node has forgotten the session."""
         self.heard_ns = self._asked_ns = self._received = 0
         self._worked_ns = 0
-        """When a copy or a transfer by UCX last ended."""
+        """The time at which a copy or a transfer by UCX last ended."""
         self._arrived = self._backlog_moved_ns = 0
-        """See ``_look_at_backlog``."""
+        """The bytes that have reached the node, and when that number last grew
+        (``_look_at_backlog``).
+        """
         self._endpoint = welcome.data[0]
         self._owner = owner
         self._blocking = blocking
         self._protocol = ClientConnection(limits)
         self._calls: dict[int, Call] = {}
         self._working = 0
-        """Calls that wait for a thread or for UCX, which may be using the node's memory."""
+        """The number of calls that wait for a thread or UCX, which may be using the node's memory.
+        """
         self._flush: Handle | None = None
         super().__init__(sock, loop)
         self._timer = loop.call_later(CONNECT_TIMEOUT_S, self._too_late)
         self._introduce(preface)
 
-    def _introduce(self, words: bytes) -> None:
-        self._queue(OutgoingMessage(words))
+    def _introduce(self, preface: bytes) -> None:
+        self._queue(OutgoingMessage(preface))
         if self._prover is None:
-            self.tell(Kind.PING, wire.Empty())  # a wrong token is not refused in words
+            self.tell(Kind.PING, wire.Empty())  # A wrong token gets no error, only a hang-up.
         else:
             self._send()
 
@@ -134,8 +147,10 @@ class DataConnection(Stream):
         return len(self._protocol.awaited) + self._working
 
     def silence_ns(self, now: int) -> int:
-        """How long the node has owed an answer and sent nothing. That this process was too busy
-        to look is not held against it."""
+        """Returns how long the node has owed an answer and sent nothing.
+
+        The result is 0 while bytes wait unread, so that a busy client does not blame the node.
+        """
         if not self._protocol.awaited:
             return 0
         unread = select.poll()
@@ -144,7 +159,7 @@ class DataConnection(Stream):
 
     @property
     def in_mid_answer(self) -> bool:
-        """Whether a part of an answer's payload has come, and the rest has not."""
+        """Returns True if a part of an answer's payload has come, and the rest has not."""
         return self._protocol.arriving is not None
 
     def moved_ns(self, call: Call, now: int) -> int:
@@ -166,7 +181,7 @@ class DataConnection(Stream):
 
     @property
     def hung_up(self) -> bool:
-        """Whether the node has closed it. Any thread may ask."""
+        """Returns True if the node has closed the connection. Any thread may ask."""
         ended = select.poll()
         ended.register(self._fd, select.POLLRDHUP)
         return not self.closed and bool(ended.poll(0))
@@ -196,7 +211,7 @@ class DataConnection(Stream):
             self._go_on(call, None)
 
     def adopt(self, id: int, unsent: bytes, unread: bytes, began_ns: int) -> None:
-        """Go on with the request of a direct call. Its answer is nobody's until it is claimed."""
+        """Takes over a request that a native call has begun. Its answer waits for ``claim``."""
         self._asked_ns = monotonic() if unsent or unread else began_ns
         self._protocol.adopt(id, unread)
         if unsent:
@@ -206,16 +221,18 @@ class DataConnection(Stream):
             self._read_soon()
 
     def claim(self, call: Call) -> bool:
-        """Whether its request is under way here already: then that answer is waited for."""
+        """Attaches the call to its request if that is already under way here, and returns True."""
         id, protocol = call.request.id, self._protocol
         if id not in protocol.awaited or (protocol.arriving and protocol.arriving[0] == id):
             return False
         protocol.awaited[id], self._calls[id] = call.request.sink, call
         self.native.unanswered, call.queued_until = 0, self.queued_total
-        if not self._blocking:  # else its answer may have piled up while another was read
+        # A blocking client's answer may have piled up while it read another.
+        if not self._blocking:
             self._start_flow(call)
         if self.transfers.address and isinstance(call.request.body, wire.Get):
-            call.steps = self.transfers.steps(self, call)  # which read what the answer locates
+            # These steps read the values that the answer locates.
+            call.steps = self.transfers.steps(self, call)
             assert call.steps is not None
             next(call.steps)
         return True
@@ -255,14 +272,14 @@ class DataConnection(Stream):
         self._settle()
 
     def _settle(self) -> None:
-        """Something is no longer under way."""
+        """Updates the state of the connection after a request or a copy has ended."""
         if self.closed:
             if not self._working:
                 self.let_go()
         elif self.ready:
             self.native.busy = bool(self._working or self._outgoing) or not self._protocol.idle
             self._owner.connection_freed()
-        elif self.refused and not self.under_way:  # so none of those sent before can still run
+        elif self.refused and not self.under_way:  # No earlier request can still run.
             self.lose("the node has forgotten the session")
 
     # -- sending
@@ -302,7 +319,7 @@ class DataConnection(Stream):
             return
         if first or at_once:
             self._send()
-        elif self._flush is None:  # the others of this moment leave together
+        elif self._flush is None:  # Requests of this loop iteration leave together.
             self._flush = self._loop.call_soon(self._send)
 
     def _send(self) -> None:
@@ -320,7 +337,10 @@ class DataConnection(Stream):
         super()._writable()
 
     def _stay(self, move: Any, views: list[memoryview]) -> int:
-        """Bytes that were moved. A connection that has failed says so again when it is used."""
+        """Sends or receives in native code for a while, and returns the bytes moved.
+
+        A failure is not reported here: the socket reports it again at its next use.
+        """
         now = monotonic()
         stay_ns = STAY_BRIEFLY_NS if self._owner.router.hedging.reads_evenly(now) else STAY_NS
         count: int = move(self._fd, views, now + stay_ns)[0]
@@ -363,8 +383,8 @@ class DataConnection(Stream):
 
     def _take(self, id: int, reply: Reply) -> None:
         if id == self.native.room.request:
-            room = reply.body.room if reply.kind == Kind.STATUSES else (0, 0)
-            lib.p2pkv_client_set_reservation(self.native, *room)
+            reservation = reply.body.room if reply.kind == Kind.STATUSES else (0, 0)
+            lib.p2pkv_client_set_reservation(self.native, *reservation)
         call = self._calls.pop(id, None)
         if call is None:
             self._take_unwanted(reply)
@@ -375,7 +395,7 @@ class DataConnection(Stream):
             self._go_on(call, reply)
 
     def _take_unwanted(self, reply: Reply) -> None:
-        # Else who always turns from a late primary would never hear that its backup is out.
+        # Otherwise a client that always bypasses a slow primary would never see a newer ring.
         self._owner.router.hear(reply.revision)
         if not self.proven:
             if reply.kind != Kind.PONG:
@@ -393,7 +413,7 @@ class DataConnection(Stream):
     # -- ending
 
     def give_up(self, call: Call) -> None:
-        """It has ended without its answer, and its memory is its caller's again."""
+        """Abandons a call that has ended without its answer. Its memory is its caller's again."""
         message = call.message
         # The answer to a PUSH tells that a slot is free again, and touches nothing of the caller's.
         if self._calls.get(message.id) is call and message.kind != Kind.PUSH:
@@ -405,7 +425,7 @@ class DataConnection(Stream):
             self.lose(f"the node has sent nothing for {SILENCE_NS // SECOND_NS} s")
 
     def _silent(self, now: int) -> bool:
-        """Whether the node has said nothing for long, although it has what it was sent."""
+        """Returns True if the node has long said nothing, although it has all that it was sent."""
         self._look_at_backlog(now)
         return now - max(self.heard_ns, self._asked_ns, self._backlog_moved_ns) > SILENCE_NS
 
@@ -438,7 +458,7 @@ class DataConnection(Stream):
         self.lose(f"data connection to {self._endpoint} lost: {error}")
 
     def lose(self, reason: str) -> None:
-        """Close it; what waits has no answer."""
+        """Closes the connection. All calls on it end without an answer."""
         if self.closed:
             return
         self._stop()
@@ -454,7 +474,10 @@ class DataConnection(Stream):
         self._owner.connection_lost(self)
 
     def let_go(self) -> None:
-        """Of one that is lost, once nothing uses the node's memory: the node takes that back."""
+        """Closes the socket of a lost connection, once nothing uses the node's memory any more.
+
+        The node takes its reservations back when it sees the socket close.
+        """
         self._sock.close()
 
 

@@ -1,4 +1,4 @@
-"""Large batches from other hosts over several connections at once: *lanes*.
+"""Reads large batches from other hosts over several parallel streams (the setting ``lanes``).
 
 What one TCP connection carries is limited by one core at either end, which may be less than the
 network takes. Where the caller gives the buffers, the bytes of a batch are known before it is asked
@@ -24,14 +24,16 @@ from p2pkv.protocol.scatter_gather import sizes_of
 Read = Callable[[Any, Any, float | None], list[Any]]
 
 TIMEOUT_MIN_S: Final = 0.001
-"""So much time has a part at least: it says why there is no answer."""
+"""Each part gets at least this much time, so that it can say why there is no answer."""
 LANE_BYTES_MIN: Final = 4 << 20
-"""For fewer bytes another lane takes longer to set off than it saves."""
+"""For fewer bytes, another stream takes longer to start than it saves."""
 
 
 def cut(sizes: Sequence[int], lanes: int, least: int = LANE_BYTES_MIN) -> list[range]:
-    """Numbers of consecutive items of about as many bytes: ``lanes`` parts, or fewer, so that each
-    but the last has ``least`` bytes; all in one if there is not enough for two."""
+    """Cuts the items into at most ``lanes`` ranges with about equally many bytes.
+
+    Each range but the last has at least ``least`` bytes, so a small batch stays whole.
+    """
     rest = sum(sizes)
     left = max(1, min(lanes, rest // least))
     parts: list[range] = []
@@ -45,7 +47,7 @@ def cut(sizes: Sequence[int], lanes: int, least: int = LANE_BYTES_MIN) -> list[r
 
 
 class Lanes:
-    """``batch_get_into`` by up to ``lanes`` connections to each owner."""
+    """Runs ``batch_get_into`` over up to ``lanes`` connections to each primary."""
 
     def __init__(self, ops: Operations) -> None:
         self._ops = ops
@@ -57,7 +59,9 @@ class Lanes:
         self._threads.shutdown()
 
     def read(self, read: Read, keys: Any, targets: Any, timeout: float | None) -> list[Any]:
-        """What ``read`` gives, which is called for each part."""
+        """Calls ``read`` for each part of the batch, each on its own thread, and joins
+        the results.
+        """
         parts = self._parts(keys, targets) if os.getpid() == self._pid else []
         if len(parts) < 2:
             return read(keys, targets, timeout)
@@ -80,7 +84,7 @@ class Lanes:
             others = [self._threads.submit(read_aside, part) for part in parts[1:]]
             results = read_part(parts[0])
             return all_of(results + [result for other in others for result in other.result()])
-        finally:  # an interrupt may come anywhere above, and the buffers are the caller's again
+        finally:  # No thread may write to a buffer after the call, even after an interrupt.
             ended = True
             for lock in writing.values():
                 with lock:

@@ -1,4 +1,4 @@
-"""One node as a client has it: by which path requests go, and when a path is given up.
+"""A client's view of one node: it chooses the path for requests, and gives broken paths up.
 
 A session begins over the control link, which also serves as long as there is no data connection,
 or where none can be had. That is made once the node has welcomed us, with the best way for values
@@ -35,7 +35,7 @@ from p2pkv.transport.zeromq import Waiter, ZmqLink
 log = logging.getLogger("p2pkv.client")
 
 NO_DATA_NS = 5 * SECOND_NS
-"""After a data connection could not be made, so long everything goes over the control link."""
+"""After a data connection has failed, all requests take the control link for this long."""
 
 
 class Home(Protocol):
@@ -45,17 +45,21 @@ class Home(Protocol):
     router: Router
     loop: AbstractEventLoop
     blocking: bool
-    """Whether the loop runs only while a call waits, so that nothing is done in the background."""
+    """True if the loop runs only while a call waits, so that nothing is done in the background."""
     threads: Executor | None
 
     def slots(self) -> Slots:
-        """Raises P2PKVError where there is no UCX."""
+        """Returns the channel's memory for UCX. Raises P2PKVError if there is no UCX."""
 
     def connection_changed(self, to: Peer, connection: DataConnection | None) -> None: ...
 
 
 class NodePeer:
-    """``waiting`` for an answer on the control link; ``backlog``: for credit, or for a path."""
+    """Sends calls to one node, over its data connection or its control link.
+
+    ``waiting`` has the calls that await an answer on the control link, and ``backlog`` those that
+    wait for credit or for a path.
+    """
 
     def __init__(self, to: Peer, link: ZmqLink, home: Home) -> None:
         self.link = link
@@ -82,13 +86,13 @@ class NodePeer:
 
     @property
     def path(self) -> str:
-        """How values travel now: shm, ucx, tcp, or zmq."""
+        """Returns how values travel now: shm, ucx, tcp or zmq."""
         connection = self.connection
         return connection.transfers.name if connection and connection.ready else "zmq"
 
     @property
     def path_broken(self) -> bool:
-        """Whether making a data connection failed, and will be tried again."""
+        """Returns True if making a data connection failed, and will be tried again."""
         return self.connection is None and self._no_data_before > 0
 
     def moved_ns(self, call: Call, now: int) -> int:
@@ -102,7 +106,7 @@ class NodePeer:
     # -- sending
 
     def submit(self, call: Call) -> None:
-        """Send it, now or in its turn."""
+        """Sends the call now, or queues it behind the others."""
         request = call.request
         begun, request.begun = request.begun, False
         if request.id and self.connection is not None and self.connection.claim(call):
@@ -113,7 +117,7 @@ class NodePeer:
             self.backlog.append(call)
 
     def _send_backlog(self) -> None:
-        if self._sending:  # whatever a call sets off may come back here
+        if self._sending:  # A call's callbacks may come back here.
             return
         self._sending = True
         try:
@@ -126,7 +130,7 @@ class NodePeer:
             self._sending = False
 
     def _send(self, call: Call) -> bool:
-        """False: it has to wait."""
+        """Sends the call. Returns False if it has to wait."""
         if self._under_way >= self.link.credit:
             return False
         if call.request.kind == Kind.CANCEL:
@@ -150,14 +154,17 @@ class NodePeer:
 
     @property
     def _waits_for_data(self) -> bool:
-        """With a key, large values on the control link would keep the node busy with CURVE."""
+        """Returns True if calls wait for the data connection instead of taking the control link.
+
+        With a key, large values on the control link would keep the node busy with CURVE.
+        """
         keyed = bool(self._home.config.key_file) and self.link.session.of_client
         return self._home.blocking or keyed or self._wanted == "ucx"
 
     # -- the control link
 
     def open(self) -> None:
-        """Connect it, if it is not. Raises TooManyOpenFiles."""
+        """Connects the control link if it is closed. Raises TooManyOpenFiles."""
         if self.link.closed:
             self._unwatch()
             self.link.open()
@@ -168,7 +175,8 @@ class NodePeer:
             call.answer(lost)
             return True
         self.open()
-        if self._wanted == "ucx" and self.link.welcome is None:  # which tells whether it can be had
+        # The WELCOME tells if the node has UCX.
+        if self._wanted == "ucx" and self.link.welcome is None:
             return False
         sent = self.link.send(call.request)
         if sent:
@@ -214,7 +222,7 @@ class NodePeer:
             self.connection.lose(lost.reason)
 
     def _offer_next_key(self) -> None:
-        """No call has been sent yet."""
+        """Reconnects with the next key of the key file. No call has been sent yet."""
         self._unwatch()
         self.link.close()
         try:
@@ -241,15 +249,21 @@ class NodePeer:
         return other_cluster and not isinstance(self._to, str)
 
     def _lose_address(self, error: wire.Error) -> None:
-        """The member is gone, as if nothing listened there. What was just sent has not run."""
+        """Treats the member as gone, as if nothing listened there.
+
+        What was just sent has not run.
+        """
         for call in self.waiting.values():
             call.request.sent = call.request.unsure
         why = f"another node has the address {self.link.endpoint}: {error.message}"
         self._lose_link(Lost(why, unconnected=True))
 
     def _renewed(self, id: int) -> bool:
-        """The node has forgotten the session. True: that is dealt with."""
-        if id not in self.waiting:  # of a request that was sent again under another number
+        """Starts a new session after the node has forgotten the old one.
+
+        Returns True if the request with this id needs no further answer.
+        """
+        if id not in self.waiting:  # The request was already sent again under another number.
             return True
         if self.waiting[id].request.unsure:
             return False
@@ -271,7 +285,7 @@ class NodePeer:
             call.answer(answer)
 
     def _lose_link(self, lost: Answer) -> None:
-        """The next request that needs it connects anew."""
+        """Closes the control link and ends its calls. The next request that needs it reconnects."""
         self._unwatch()
         self.link.close()
         self._end_all(lost)
@@ -279,12 +293,17 @@ class NodePeer:
     # -- the data connection
 
     def _connect_ahead(self) -> None:
-        """Where nobody has to wait for it, and nothing can be wrong that a call must be told."""
+        """Makes the data connection in the background, unless a call must wait for it or see its
+        error.
+        """
         if self.connection is None and not self._home.blocking and self._wanted != "ucx":
             self._connect()
 
     def _connect(self) -> None:
-        """Begin to make one, if it is time. Where the path must be UCX, raises why it is not."""
+        """Starts making the data connection, if that is due.
+
+        Raises if UCX is required and missing.
+        """
         welcome, home, wanted, now = self.link.welcome, self._home, self._wanted, monotonic()
         if wanted == "zmq" or welcome is None or self.link.closed:
             return
@@ -342,8 +361,11 @@ class NodePeer:
         self._send_backlog()
 
     def _begin_again(self) -> bool:
-        """The node does not know the session, or not the token that we have."""
-        if self.link.closed:  # it greets when it is opened
+        """Greets the node again, since it knows neither session nor token.
+
+        Returns True if it could.
+        """
+        if self.link.closed:  # A closed link greets when it is opened.
             return True
         self._poke()
         return self.link.begin_again()
@@ -351,7 +373,7 @@ class NodePeer:
     # -- UCX
 
     def _attach(self, welcome: wire.Welcome) -> None:
-        """Exchange addresses and keys over the control link; then the connection is made."""
+        """Exchanges UCX addresses and keys over the control link, and then makes the connection."""
         try:
             slots = self._home.slots()
         except P2PKVError as e:
@@ -362,7 +384,7 @@ class NodePeer:
 
     def _attached(self, welcome: wire.Welcome, slots: Slots, answer: Answer) -> None:
         self._attaching = False
-        if isinstance(answer, Lost):  # with the link, and all that waited
+        if isinstance(answer, Lost):  # The link is lost, and all waiting calls have ended with it.
             return
         try:
             if answer.kind != Kind.ATTACHED:
@@ -385,7 +407,7 @@ class NodePeer:
     # -- ending
 
     def give_up(self, calls: list[Call], why: Lost = LATE) -> None:
-        """They end without their answers, and their memory is their callers' again."""
+        """Ends the calls without their answers. Their memory is their callers' again."""
         sent = [call for call in calls if self.waiting.get(call.request.id) is call]
         by_link = bool(sent) or self.connection is None
         silence = self.link.silence() if by_link and why is LATE else why
@@ -395,7 +417,7 @@ class NodePeer:
         for call in calls:
             call.answer(silence)
         self.backlog = deque(call for call in self.backlog if not call.ended)
-        # Nobody takes what comes late to a blocking client; after a hedge its next call does.
+        # Nobody reads a late answer to a blocking client, except its next call after a hedge.
         blocking = self._home.blocking and why is LATE
         if any(call.request.payload for call in sent) or (blocking and by_link):
             self._lose_link(Lost("a request with a payload ended early"))
@@ -408,7 +430,7 @@ class NodePeer:
 
     def close(self) -> None:
         self._closed = True
-        if self.connection is not None:  # first: so the node knows that its memory is let alone
+        if self.connection is not None:  # This tells the node that its memory is no longer used.
             self.connection.lose(CLOSED.reason)
         self._unwatch()
         self.link.leave()

@@ -1,4 +1,4 @@
-"""Things that one thread at a time uses, kept for the next one.
+"""A pool of objects, such as connections, that one thread at a time checks out.
 
 An interrupt may come between any two steps, also of the code that handles one. So nothing is
 counted in or out: a thing is in use for as long as somebody has its ``Checkout``. ``Condition`` is
@@ -21,24 +21,27 @@ from p2pkv.host.interrupts import raise_if_interrupt
 T = TypeVar("T")
 
 LOOK_S: Final = 0.1
-"""So often who waits looks by itself: nobody wakes it for a loan that is dropped."""
+"""A waiting thread checks this often by itself, since a dropped checkout wakes nobody."""
 
 
 class Checkout(Generic[T]):
-    """The right to use a thing. If this is dropped, the thing is closed and its place is free."""
+    """The right to use a pooled object.
+
+    If it is dropped, the object is closed and its place freed.
+    """
 
     __slots__ = ("__weakref__", "key", "thing", "used")
 
     def __init__(self, thing: T, dropped: Callable[[ref[Checkout[T]]], object]) -> None:
         self.thing = thing
         self.used = True
-        """Whether it was given back since ``Pool.close_unused`` last ran."""
+        """True if the object was given back since ``Pool.close_unused`` last ran."""
         self.key = ref(self, dropped)
-        hash(self.key)  # which cannot be had for the first time once this is gone
+        hash(self.key)  # A dead weak reference cannot be hashed for the first time.
 
 
 class Pool(Generic[T]):
-    """At most so many of them, made as they are needed.
+    """Keeps at most ``most`` objects, and makes them as they are needed.
 
     To take one, or to give it back, is an operation on ``idle``, a list, and needs no lock. Whoever
     gives one back looks afterwards whether anybody waits: so somebody who begins to wait sees what
@@ -53,14 +56,15 @@ class Pool(Generic[T]):
         end: Callable[[], None],
         shortage: Callable[[Collection[T]], str] = lambda _: "",
     ) -> None:
-        """``close`` is called for each, again if it was interrupted; ``end`` after the last.
+        """``close`` is called for each object, again if it was interrupted, and ``end`` after the
+        last.
 
-        ``shortage`` is given those that there are, and returns why no other is to be made now. The
+        ``shortage`` is given the existing objects, and returns why no other may be made now. The
         first is always made.
         """
         self.idle: list[Checkout[T]] = []
         self.lost: set[ref[Checkout[T]]] = set()
-        """Those that the next ``take`` closes."""
+        """The checkouts that were dropped or discarded. The next ``take`` closes their objects."""
         self.waiting = 0
         self.closed = False
         self._made: dict[ref[Checkout[T]], T] = {}
@@ -74,11 +78,11 @@ class Pool(Generic[T]):
 
     @property
     def count(self) -> int:
-        """How many there are, idle or in use."""
+        """Returns the number of objects, idle or in use."""
         return len(self._made)
 
     def take(self, timeout_s: float) -> Checkout[T]:
-        """Raises ClosedClient, DeadlineExceeded."""
+        """Checks out an object, waiting if need be. Raises ClosedClient or DeadlineExceeded."""
         if not self.lost:
             try:
                 return self.idle.pop()
@@ -93,7 +97,7 @@ class Pool(Generic[T]):
             self._attend()
 
     def take_if_idle(self, checkout: Checkout[T]) -> bool:
-        """Takes this very one, unless somebody else has it. Returns whether it did."""
+        """Checks out this very object, and returns False if somebody else has it."""
         try:
             self.idle.remove(checkout)
         except ValueError as e:
@@ -102,7 +106,7 @@ class Pool(Generic[T]):
         return True
 
     def close_unused(self) -> None:
-        """Closes those that nobody has used since the last call, but never the only one."""
+        """Closes the objects that nobody has used since the last call, but never the only one."""
         for checkout in self.idle[:]:
             if checkout.used:
                 checkout.used = False
@@ -110,12 +114,12 @@ class Pool(Generic[T]):
                 self.discard(checkout)
 
     def discard(self, checkout: Checkout[T]) -> None:
-        """Close it now, instead of giving it back."""
+        """Closes the object now, instead of giving it back."""
         self.lost.add(checkout.key)
         self._attend()
 
     def close(self) -> None:
-        """Close what nobody uses, and the rest as it comes back."""
+        """Closes the idle objects now, and the others as they come back."""
         self.closed = True
         self._attend()
 
@@ -139,7 +143,7 @@ class Pool(Generic[T]):
             self.waiting -= 1
 
     def _try(self) -> Checkout[T] | str:
-        """Returns one, or why there is none."""
+        """Returns a checkout, or the reason why there is none."""
         with self._lock:
             self._tidy()
             if self.closed:

@@ -1,4 +1,4 @@
-"""Who waits for a blocking client: the little of an event loop that connections use.
+"""A minimal event loop, on which a blocking client waits for its connections.
 
 It runs in the thread of a call, and only as long as that waits. Unlike asyncio's it has no
 descriptors, may run inside another loop's task, and lets every exception through.
@@ -16,17 +16,17 @@ from typing import Any
 from p2pkv.clock import MILLISECOND_NS, monotonic, seconds
 
 SPIN_NS = 100_000
-"""So long it polls before it sleeps, which spares the wake-up of an idle core."""
+"""The reactor polls for this long before it sleeps, which spares the wake-up of an idle core."""
 SPIN_HOPE = 8
 SPIN_RETRY = 64
-"""Once that was in vain SPIN_HOPE times in a row, it is tried once in so many waits."""
+"""After SPIN_HOPE fruitless spins in a row, the reactor spins only once in this many waits."""
 
 Callback = Callable[..., object]
 _NEVER = 1 << 62
 
 
 class Handle:
-    """Something that is to be done."""
+    """A scheduled callback, which can be cancelled."""
 
     __slots__ = ("act", "due_ns")
 
@@ -39,7 +39,7 @@ class Handle:
 
 
 class Reactor:
-    """For one thread at a time. Methods mean what those of ``asyncio``'s loops do."""
+    """The loop of one thread at a time. Its methods mean what those of ``asyncio``'s loops do."""
 
     def __init__(self) -> None:
         self._poll = select.poll()
@@ -83,7 +83,9 @@ class Reactor:
         return False
 
     def turn(self, until_ns: int = 0) -> None:
-        """Wait until something is to be done, but not past ``until_ns``, and do it."""
+        """Runs one loop iteration: waits for events, but not past ``until_ns``, and
+        handles them.
+        """
         if self._timers:
             until_ns = min(until_ns, self._next_timer())
         for fd, events in self._wait(0 if self._ready else until_ns):
@@ -96,7 +98,7 @@ class Reactor:
                 act()
 
     def _next_timer(self) -> int:
-        """When it is due. Those that are due now are made ready."""
+        """Moves the due timers to the ready queue, and returns when the next one is due."""
         now = monotonic()
         self._ready += [timer for timer in self._timers if timer.due_ns <= now]
         self._timers = [timer for timer in self._timers if timer.act and timer.due_ns > now]

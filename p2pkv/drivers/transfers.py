@@ -1,11 +1,11 @@
-"""How the values of a request travel on each path, step by step.
+"""The steps by which the values of a request travel on each path.
 
-A put leaves in one of two ways: its bytes follow the message; or memory of the node is reserved,
-filled and committed. That memory is the connection's room, reserved ahead (LEASE, FILLED), or
+A put leaves in one of two ways: its bytes follow the message, or memory of the node is reserved,
+filled and committed. That memory is the connection's reservation, made ahead (RESERVE, FILLED), or
 extents for this put alone (ALLOC, COMMIT). ``_native/client/ways.c`` chooses.
 
-The message that makes the values visible has the number of the put itself, given as late as can
-be: the node knows a repeated write by it, and forgets old numbers.
+The message that makes the values visible has the number of the put itself. It is given as late as
+possible, since the node recognizes a repeated write by it, and forgets old numbers.
 """
 
 from __future__ import annotations
@@ -33,50 +33,52 @@ from p2pkv.transport.zeromq import ClientSession
 T = TypeVar("T")
 
 OFF_LOOP_MIN = 4 << 20
-"""Copies from here on leave an event loop for a thread. That costs some 100 microseconds more, and
-pays where the loop would stand still for about as long."""
+"""Copies of at least this size leave an event loop for a thread.
+
+That costs some 100 microseconds more, and pays where the loop would stand still for as long.
+"""
 
 _BEING_FILLED = (1 << 64) - 1
-"""In the place of the request that has the room, until that has a number."""
+"""Stands for the number of the request that owns the reservation, until that has one."""
 
 
 class Carrier(Protocol):
     """What transfers need of their data connection."""
 
     native: Any
-    """Its ``p2pkv_client_connection``."""
+    """The connection's ``p2pkv_client_connection``."""
     session: ClientSession
     closed: bool
 
     def tell(self, kind: Kind, body: wire.Body) -> None:
-        """Send a request whose answer nobody wants."""
+        """Sends a request whose answer nobody wants."""
 
     def hold_open(self) -> socket.socket:
-        """The node does not see the connection end before this is closed, too."""
+        """Returns a duplicate of the socket. The node sees no end before that is closed too."""
 
 
 class Transfers:
-    """Over TCP: all bytes follow their messages."""
+    """Transfers over TCP, where all bytes follow their messages. The other paths extend it."""
 
     name = "tcp"
     address = size = 0
-    """Of the node's memory: where it is mapped, and its bytes if it is within reach."""
+    """Where the node's memory is mapped, and its size. Both are 0 if it cannot be reached."""
 
     def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
-        """None: the request is sent as it is."""
+        """Returns the steps for a call, or None if its request is sent as it is."""
         request = call.request
         body = request.body
         if type(body) is wire.Open and body.view:
             return self._view(carrier, call, body.keys)
         if self.size and isinstance(body, wire.Get):
             return self._get(carrier, call, body)
-        # One that may have run is repeated as it is: the node would reserve memory in vain.
+        # A put that may have run is repeated as it is, or the node would reserve memory in vain.
         if self.size and type(body) is wire.Put and not request.unsure:
             return self._put(carrier, call, body)
         return None
 
     def stop(self) -> None:
-        """The connection is lost."""
+        """Frees what the transfers hold, since their connection is lost."""
 
     def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[Answer]:
         return self._get(carrier, call, wire.Get(keys))
@@ -85,14 +87,14 @@ class Transfers:
         return ask(in_place_of(call.request, carrier, Kind.GET, get))
 
     def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[Answer]:
-        """Into extents of its own, where that pays."""
+        """Puts the values by ALLOC and COMMIT where that pays, and otherwise sends them."""
         request = call.request
         if lib.p2pkv_client_way(carrier.native, sum(put.sizes), 0) == lib.P2PKV_WAY_SEND:
             return (yield from ask(request))
         alloc = wire.Alloc(put.keys, put.sizes, put.options, shared=True, remote=not self.address)
         reply = yield from ask(Request(request.to, Kind.ALLOC, alloc))
         if reply.kind == Kind.ERROR and reply.body.fault == Fault.NOT_READY:
-            return (yield from ask(request))  # it reserves nothing for other hosts at the moment
+            return (yield from ask(request))  # The node reserves nothing for other hosts now.
         if reply.kind != Kind.ALLOCATED:
             return reply
         filled = yield from self._fill(carrier, call, reply.body)
@@ -107,12 +109,18 @@ class Transfers:
         return filled.reply(reply) if reply.kind == Kind.STATUSES else reply
 
     def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
-        """Write the values there. None: that failed, and the call has its answer."""
+        """Writes the values into the extents.
+
+        Returns None if that failed; the call is then answered.
+        """
         raise NotImplementedError
 
 
 class SharedTransfers(Transfers):
-    """Through the memory of a node on this host. Without ``threads`` the caller does all itself."""
+    """Transfers through the memory of a node on this host.
+
+    Without ``threads`` the caller copies.
+    """
 
     name = "shm"
 
@@ -130,7 +138,7 @@ class SharedTransfers(Transfers):
         self._loop = loop
         self._threads = threads
         self._view_thread = threads and ThreadPoolExecutor(1, "p2pkv-views")
-        """A node that does not answer holds up this one only."""
+        """Views have a thread for each node, so that a silent node holds up no other."""
 
     def stop(self) -> None:
         if self._lessor is not None:
@@ -146,7 +154,8 @@ class SharedTransfers(Transfers):
         return running.result()
 
     def _copy(self, call: Call, job: Callable[[], T], size: int) -> Steps[T]:
-        call.copying = size >= OFF_LOOP_MIN or call.request.source is not None  # waits for a GPU
+        # A ``source`` makes the copy wait for a GPU.
+        call.copying = size >= OFF_LOOP_MIN or call.request.source is not None
         return self._run(self._threads if call.copying else None, job)
 
     def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[Answer]:
@@ -171,7 +180,7 @@ class SharedTransfers(Transfers):
         way = lib.p2pkv_client_way(native, size, needed)
         wanted = lib.p2pkv_client_note_put(native, size, needed)
         if way == lib.P2PKV_WAY_LEASE:
-            self.arena.allow_writes()  # direct calls fill the room, too
+            self.arena.allow_writes()  # Native calls fill the reservation too.
             yield Request(request.to, Kind.RESERVE, wire.Reserve(wanted))
             way = lib.p2pkv_client_way(native, size, needed)
             if wanted and way != lib.P2PKV_WAY_FILL:
@@ -197,13 +206,13 @@ class SharedTransfers(Transfers):
 
 
 def ask(message: Request) -> Steps[Reply]:
-    """Send it, and wait for its reply."""
+    """Sends the message, and waits for its reply."""
     reply: Reply = yield message
     return reply
 
 
 def in_place_of(request: Request, carrier: Carrier, kind: Kind, body: wire.Body) -> Request:
-    """The request as another message, with its number but without its payload."""
+    """Returns another message that has the request's number and sink, but not its payload."""
     message = Request(request.to, kind, body)
     message.id = request.id = request.id or carrier.session.next_number()
     message.sink = request.sink

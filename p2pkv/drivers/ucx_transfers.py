@@ -43,28 +43,33 @@ log = logging.getLogger("p2pkv.client")
 SLOT_BYTES: Final = 4 << 20
 FAILURES_MAX: Final = 3
 NO_UCX_NS: Final = 30 * SECOND_NS
-"""After so many failures in a row, so long bytes follow their messages, if the path is free."""
+"""After FAILURES_MAX failures in a row, values take TCP for this long, unless UCX is required."""
 
 
 class Slots:
-    """An engine and its registered memory. Raises what ``UcxEngine.register`` raises."""
+    """A UCX engine with its slots of registered memory.
+
+    Raises what ``UcxEngine.register`` raises.
+    """
 
     def __init__(self, engine: UcxEngine, count: int, loop: AbstractEventLoop) -> None:
         self.engine = engine
         self.left = count
-        """Those that are not lost for good."""
+        """The number of slots that were not lost to a failed transfer."""
         self.sockets: list[socket.socket] = []
-        """Connections whose end would say that we write no more: kept open until that is so."""
+        """Connections that stay open while a write may be under way, since closing says that it is
+        over.
+        """
         self._loop = loop
         self._staging = StagingSlots(count, SLOT_BYTES)
         self.region = engine.register((self._staging.address, self._staging.size, "host"))
         self._free = list(self._staging.slots)
-        self._lent: dict[Slot, str] = {}
-        """For which node each is."""
+        self._checked_out: dict[Slot, str] = {}
+        """The slots that are checked out, each with the node that it is used for."""
         self._wanted: list[tuple[str, Future[Slot | None]]] = []
 
     def check_out(self, node: str) -> Steps[Slot]:
-        """One, now or when one is free. Raises Unreachable."""
+        """Returns a slot, and waits if none is free. Raises Unreachable if all are lost."""
         slot = self._take(node)
         if slot is None and self.left:
             wanted: Future[Slot | None] = Future(loop=self._loop)
@@ -76,15 +81,18 @@ class Slots:
         return slot
 
     def _take(self, node: str) -> Slot | None:
-        """The last is not for a node that has one: a silent node would hold up all others."""
-        if not self._free or (len(self._free) == 1 and node in self._lent.values()):
+        """Returns a free slot or None. A node that has a slot does not get the last one.
+
+        Otherwise a silent node could hold up all others.
+        """
+        if not self._free or (len(self._free) == 1 and node in self._checked_out.values()):
             return None
         slot = self._free.pop()
-        self._lent[slot] = node
+        self._checked_out[slot] = node
         return slot
 
     def give_back(self, slot: Slot) -> None:
-        del self._lent[slot]
+        del self._checked_out[slot]
         if slot.in_use:
             self.left -= 1
         else:
@@ -97,7 +105,7 @@ class Slots:
                 self._wanted.append((node, wanted))
 
     def close(self) -> None:
-        """Memory that is in use goes with its engine."""
+        """Frees the memory. Memory that is still in use is freed with its engine."""
         with suppress(Conflict):
             self.region.close()
             self._staging.close()
@@ -106,16 +114,16 @@ class Slots:
 
 
 class UcxTransfers(Transfers):
-    """With one node. Raises ProtocolError, TooLarge."""
+    """Transfers to and from one node by UCX. Making it raises ProtocolError or TooLarge."""
 
     name = "ucx"
 
     def __init__(self, slots: Slots, node: str, body: wire.Attached, config: ClientConfig) -> None:
         self._slots = slots
         self._optional = config.path != "ucx"
-        self._failures = self._rests_until = 0
-        self._room = ROUND_MIN_BYTES
-        """The size of the next batch's rounds."""
+        self._failures = self._suspended_until = 0
+        self._round_bytes = ROUND_MIN_BYTES
+        """The bytes for each round of the next batch."""
         self._peer = slots.engine.connect(body.address, node)
         try:
             self._remote = self._peer.attach(body.region)
@@ -127,7 +135,7 @@ class UcxTransfers(Transfers):
         self._place = RemotePlace(self.size, body.hold_ms * MILLISECOND_NS, pull)
 
     def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
-        if monotonic() < self._rests_until:
+        if monotonic() < self._suspended_until:
             return Transfers().steps(carrier, call)
         return super().steps(carrier, call)
 
@@ -141,7 +149,7 @@ class UcxTransfers(Transfers):
         reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, get))
         if reply.kind != Kind.VALUES or not reply.body.offsets:
             return reply
-        values = RemoteValues(self._place, call.request, reply, self._room)
+        values = RemoteValues(self._place, call.request, reply, self._round_bytes)
         slot = yield from self._slots.check_out(self._peer.name)
         try:
             for moves in values.rounds:
@@ -150,7 +158,9 @@ class UcxTransfers(Transfers):
                     lost = yield from self._move(False, slot, moves)
                 else:
                     lost = yield from self._have_pushed(slot, values.pushes(moves, slot))
-                self._room = next_room(self._room, moves, monotonic() - began, SLOT_BYTES)
+                self._round_bytes = next_room(
+                    self._round_bytes, moves, monotonic() - began, SLOT_BYTES
+                )
                 if lost is None and monotonic() > held_until:
                     lost = Lost("the values were not held for so long")
                 if self._failed(lost) or call.ended:
@@ -162,7 +172,10 @@ class UcxTransfers(Transfers):
             carrier.tell(Kind.RELEASE, wire.Release([values.token]))
 
     def _have_pushed(self, slot: Slot, push: wire.Push) -> Steps[Lost | None]:
-        """A node that has begun, and does not say that it is done, may still be writing."""
+        """Asks the node to write values into the slot. Returns None, or why that failed.
+
+        The slot stays in use unless the node says that it is done, since it may still be writing.
+        """
         slot.in_use = True
         reply = yield from ask(Request("", Kind.PUSH, push))
         if reply.kind != Kind.STATUSES or Status.CONFLICT in reply.body.statuses[:1]:
@@ -172,7 +185,7 @@ class UcxTransfers(Transfers):
         return Lost("the node could not write the values to here") if slot.in_use else None
 
     def _fill(self, carrier: Carrier, call: Call, made: wire.Allocated) -> Steps[SharedPut | None]:
-        put = RemotePut(self._place, call.request, made, self._room)
+        put = RemotePut(self._place, call.request, made, self._round_bytes)
         slot = yield from self._slots.check_out(self._peer.name)
         lost = None
         for moves in put.rounds:
@@ -181,13 +194,13 @@ class UcxTransfers(Transfers):
             put.load(moves, slot)
             began = monotonic()
             lost = yield from self._move(True, slot, moves)
-            self._room = next_room(self._room, moves, monotonic() - began, SLOT_BYTES)
+            self._round_bytes = next_room(self._round_bytes, moves, monotonic() - began, SLOT_BYTES)
             if self._failed(lost):
                 break
         self._slots.give_back(slot)
         if lost is None:
             return put
-        if slot.in_use:  # nothing is said, and the connection stays: both would mean it is over
+        if slot.in_use:  # An ABORT or a hang-up would tell the node that the write is over.
             self._slots.sockets.append(carrier.hold_open())
         else:
             carrier.tell(Kind.ABORT, wire.Abort(put.ids, late=True))
@@ -213,5 +226,5 @@ class UcxTransfers(Transfers):
         self._failures = 0 if lost is None else self._failures + 1
         if self._failures >= FAILURES_MAX and self._optional:
             log.warning("%s: no UCX for now: it failed %d times", self._peer.name, self._failures)
-            self._rests_until = monotonic() + NO_UCX_NS
+            self._suspended_until = monotonic() + NO_UCX_NS
         return lost is not None

@@ -26,15 +26,17 @@ class Upkeep:
         self._once = threading.Lock()
 
     def start(self) -> None:
-        """May be called again, by any thread."""
+        """Starts the thread once. Any thread may call it again."""
         if self._once.acquire(blocking=False):
             self.started = True
             with suppress(RuntimeError):  # the process may have no more threads
                 self._thread.start()
 
     def stop(self) -> None:
-        """Waits for the thread to end, but not for ever: a signal handler may call this while its
-        own thread holds a lock that ``work`` needs."""
+        """Stops the thread, and waits for it for at most STOP_S.
+
+        A signal handler may call this while its own thread holds a lock that ``work`` needs.
+        """
         self._stops.put(None)
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join(STOP_S)

@@ -37,9 +37,9 @@ T = TypeVar("T")
 
 
 class Abandoned(dict[tuple[Peer, bytes, int], None]):
-    """Those of one client, by node, session, and number in that.
+    """The abandoned writes of one client, keyed by node, session and request number.
 
-    Whatever is done here is made of single steps on a dict, so that any thread may do it.
+    Each step is a single operation on a dict, so any thread may use it.
     """
 
     def __init__(self, router: Router) -> None:
@@ -47,14 +47,20 @@ class Abandoned(dict[tuple[Peer, bytes, int], None]):
         self._router = router
 
     def add(self, effect: Effect, session: bytes) -> None:
-        """Nobody waits for the answers of this effect any more. ``session``: of its requests."""
+        """Records the writes of an effect whose answers nobody awaits.
+
+        They were sent in ``session``.
+        """
         if type(effect) is Exchange:
             for request in effect.requests:
                 if request.id and request.kind in wire.MUTATING:
                     self[request.to, session, request.id] = None
 
     def cancels(self, peers: set[Peer]) -> list[Request]:
-        """What these nodes have to be told. Those that are gone from the ring run nothing more."""
+        """Returns the CANCEL requests that these nodes must get before any further write.
+
+        Writes to nodes that have left the ring are forgotten, since those run nothing more.
+        """
         numbers: dict[tuple[Peer, bytes], list[int]] = {}
         table = self._router.table
         for peer, session, number in list(self):
@@ -69,26 +75,30 @@ class Abandoned(dict[tuple[Peer, bytes, int], None]):
         ]
 
     def take(self, cancels: Sequence[Request], answers: Sequence[Answer]) -> dict[Peer, Lost]:
-        """What came of that. Returns the nodes that may not have been told."""
-        deaf: dict[Peer, Lost] = {}
+        """Forgets the writes whose CANCEL was answered.
+
+        Returns the nodes that may have missed theirs.
+        """
+        uninformed: dict[Peer, Lost] = {}
         for cancel, answer in zip(cancels, answers, strict=True):
             if isinstance(answer, Lost):
-                deaf[cancel.to] = answer
+                uninformed[cancel.to] = answer
             elif answer.kind == Kind.ERROR:
-                deaf[cancel.to] = Lost(answer.body.message)
+                uninformed[cancel.to] = Lost(answer.body.message)
             else:
                 body: Any = cancel.body
                 for number in body.requests:
                     self.pop((cancel.to, body.session, number), None)
-        return deaf
+        return uninformed
 
 
 def in_order(
     operation: Operation[T], session: bytes, abandoned: Abandoned, first: Effect | None = None
 ) -> Operation[T]:
-    """For drivers: an operation with its writes in order. ``first``: what it has yielded already.
+    """Wraps an operation so that its writes follow the CANCELs of abandoned ones.
 
-    To be closed when it is not run to its end.
+    ``first`` is an effect that the operation has already yielded. The driver must close the wrapper
+    if it does not run it to its end.
     """
     unsure: dict[Request, None] = {}
     try:
@@ -118,9 +128,9 @@ def _changes(requests: Sequence[Request]) -> bool:
 def _write(
     effect: Exchange, abandoned: Abandoned, unsure: dict[Request, None]
 ) -> Operation[Sequence[Answer]]:
-    """The answers of an exchange, whose requests follow what their nodes have to be told.
+    """Sends the pending CANCELs and then the requests of an exchange, and returns their answers.
 
-    A node that would have to be told too much must have answered before it gets any more.
+    A node with more abandoned writes than one CANCEL holds must answer before it gets a new write.
     """
     requests = effect.requests
     if not abandoned:
@@ -137,8 +147,10 @@ def _write(
             continue
         got = yield from _send(replace(effect, requests=[*cancels, *wave], hedge=None), unsure)
         answers |= zip(wave, got[len(cancels) :], strict=True)
-        deaf = abandoned.take(cancels, got[: len(cancels)])
-        answers |= {r: deaf[r.to] for r in requests if r.to in deaf and r not in answers}
+        uninformed = abandoned.take(cancels, got[: len(cancels)])
+        answers |= {
+            r: uninformed[r.to] for r in requests if r.to in uninformed and r not in answers
+        }
         cancels = []
     return [answers[request] for request in requests]
 
@@ -149,12 +161,12 @@ def _is_full(cancel: Request) -> bool:
 
 
 def _send(effect: Exchange, unsure: dict[Request, None]) -> Operation[Sequence[Answer]]:
-    """The answers. Keeps in ``unsure`` what may have run, or may still run, without one."""
+    """Returns the answers of an exchange, and keeps in ``unsure`` the writes that may still run."""
     unsure.update(dict.fromkeys(effect.requests))
     answers: Sequence[Answer] = yield effect
     note_lost(effect.requests, answers)
     for request, answer in zip(effect.requests, answers, strict=True):
-        # What is refused now may have been sent before.
+        # A request that is refused now may have run at an earlier attempt.
         if not (request.unsure and (isinstance(answer, Lost) or answer.kind == Kind.ERROR)):
             del unsure[request]
     return answers

@@ -21,9 +21,10 @@ from p2pkv.types import Member
 
 
 class CheckBatch(Keyed):
-    """Each owner looks whether its values are what their checksums say, and drops the others.
+    """Asks each primary to compare its values with their checksums, and to drop the corrupt ones.
 
-    Results: None, or the CorruptValue of a dropped one. ``owners``: who was asked last.
+    A result is None, or the CorruptValue of a dropped value. ``owners`` has the node that was last
+    asked for each key.
     """
 
     kind = Kind.CHECK
@@ -55,7 +56,7 @@ class CheckBatch(Keyed):
             super().settle(item, status)
 
     def on_the_way(self, item: int) -> CorruptValue:
-        """The exception for a value that its owner has, but which did not arrive, twice."""
+        """Returns the error for a value that is sound on its primary, but arrived corrupt twice."""
         place = f"wire from {self._place(item)}"
         return corrupt_value(self.keys[item], f"was corrupted on the way ({place}), twice", place)
 
@@ -64,12 +65,14 @@ class CheckBatch(Keyed):
 
 
 def corrupt_value(key: bytes, what: str, place: str) -> CorruptValue:
-    """The exception for a value that is not what its checksum says."""
+    """Returns the error for a value that does not match its checksum."""
     return CorruptValue(f"{name_of(key)}: its value {what}", key, place)
 
 
 def recheck(ctx: CallContext, op: GetBatch) -> Operation[None]:
-    """Give each of the batch's suspects its outcome."""
+    """Settles each value of the batch that failed its checksum: it is read again, or is
+    an error.
+    """
     suspects = sorted(op.suspects)
     check = CheckBatch([op.keys[i] for i in suspects], [op.buckets[i] for i in suspects])
     yield from keyed(ctx, check)
@@ -89,7 +92,7 @@ def recheck(ctx: CallContext, op: GetBatch) -> Operation[None]:
 
 
 def ask_owner(ctx: CallContext, key: bytes, bucket: int) -> Operation[CheckBatch]:
-    """The check of one value. Raises CorruptValue if the owner has dropped it."""
+    """Has the primary check one value. Raises CorruptValue if the primary has dropped it."""
     check = CheckBatch([key], [bucket])
     yield from keyed(ctx, check)
     if isinstance(check.results[0], CorruptValue):

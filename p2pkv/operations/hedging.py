@@ -1,12 +1,13 @@
-"""Slow is not dead: which copy a get asks, and when it turns from a late node to another. Pure.
+"""Decides which replica a get asks, and when it turns from a slow node to another. Pure.
 
 A node is *overdue* when it owes an answer and has sent no byte for ``delay_ns``. Silence, unlike
 the time of an answer, does not depend on how much was asked for. Its keys are then asked of other
-copies, a *hedge*, and it *rests*: for a while gets go to those from the start.
+replicas, which is a *hedge*, and the node is *bypassed*: for a while gets go to the others at once.
 
-A node that sends slowly is never silent. It *lags* behind the others of a batch, and rests when it
-does so again; the answer that it is sending is waited for. Direct calls read one node after the
-other and cannot tell, so now and then a batch is *watched*: left to its operation.
+A node that sends slowly is never silent. It *lags* behind the other nodes of a batch, and is
+bypassed when it does so again; the answer that it is sending is waited for. Native calls read one
+node after the other and cannot compare them, so now and then a batch is *watched*: it runs in
+Python.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.protocol.requests import Peer
 
 EXTRA_SHARE = 0.02
-"""Requests that hedges and rests may add to each one that is needed."""
+"""Hedges and bypasses may add this many requests for each request that is needed."""
 CREDIT_MAX = 64
 
 DELAY_MIN_NS = 5 * MILLISECOND_NS
-"""A healthy thread may wait about so long for a core."""
+"""The least delay, since a healthy thread may wait about this long for a core."""
 DELAY_MAX_NS = 250 * MILLISECOND_NS
 DELAY_RISE, DELAY_HALF_LIFE = 1.5, 400
 """The delay rises with each overdue answer and halves in so many requests. It settles at the
@@ -31,20 +32,20 @@ silence that one request in 230 exceeds."""
 GAP_MAX_NS = 250 * MILLISECOND_NS
 """An answer that has begun to arrive is not overdue before a gap of this length, since a hedge
 would throw away what has come. TCP sends a lost packet again sooner."""
-REST_MAX_NS = 10 * SECOND_NS
+BYPASS_MAX_NS = 10 * SECOND_NS
 
 LAG_FACTOR = 3
-LAG_REST_NS = SECOND_NS
-"""After the second batch in a row; twice as long after each further one."""
+LAG_BYPASS_NS = SECOND_NS
+"""A node is bypassed for this long after lagging twice, and twice as long after each repeat."""
 WATCH_BATCHES, WATCH_GAP_NS = 16, SECOND_NS
-"""Both pass between two watched batches, unless a node lags."""
+"""Both this many batches and this much time pass between two watched ones, unless a node lags."""
 WATCH_NS = 100 * MILLISECOND_NS
 
 
 def which_copies(
     copies: Sequence[tuple[int, ...]], lost: Set[int], late: Set[int], fit: Set[int]
 ) -> list[int]:
-    """Whom to ask for each key, by the nodes that have it, the primary first.
+    """Returns the node to ask for each key. ``copies`` has each key's replicas, the primary first.
 
     Any copy stands in for a ``lost`` node, but only a ``fit`` one for a node that is ``late``.
     """
@@ -62,45 +63,48 @@ def which_copies(
 
 
 def _levelled(choices: Sequence[Sequence[int]]) -> list[int]:
-    """A batch takes as long as its largest share, so who takes over much passes keys on to others
-    that are asked anyway."""
+    """Spreads keys over the nodes that are asked anyway, and returns the node for each key.
+
+    A batch takes as long as its largest sub-request, so a node that takes over many keys passes
+    some on.
+    """
     chosen = [nodes[0] for nodes in choices]
-    shares, moved = Counter(chosen), True
+    keys_by_node, moved = Counter(chosen), True
     while moved:
         moved = False
         for key, nodes in enumerate(choices):
             for node in nodes:
-                if 0 < shares[node] < shares[chosen[key]] - 1:
-                    shares[chosen[key]] -= 1
-                    shares[node] += 1
+                if 0 < keys_by_node[node] < keys_by_node[chosen[key]] - 1:
+                    keys_by_node[chosen[key]] -= 1
+                    keys_by_node[node] += 1
                     chosen[key], moved = node, True
     return chosen
 
 
 class ResponseProgress(NamedTuple):
-    """What a node has sent since it was asked, until its answer was whole or until now."""
+    """The bytes that a node has sent since it was asked, and the time that they took."""
 
     bytes: int
     ns: int
 
 
-class Rest(NamedTuple):
+class Bypass(NamedTuple):
     until_ns: int
     length_ns: int
 
 
 class Hedging:
-    """Of one client. For any thread: a race only loses an update."""
+    """The hedging state of one client. Any thread may use it, since a race only loses an update."""
 
     def __init__(self) -> None:
         self.delay_ns = DELAY_MIN_NS
         self.credit = 0.0
-        """Extra requests that may be sent."""
-        self.rests: dict[Peer, Rest] = {}
-        """Replaced, never changed."""
+        """The number of extra requests that may still be sent."""
+        self.rests: dict[Peer, Bypass] = {}
+        """The nodes that are bypassed. The dict is replaced, never changed."""
         self._last_overdue: Peer | None = None
         self.lags: dict[Peer, int] = {}
-        """In how many batches in a row. Replaced, never changed."""
+        """By node, the batches in a row in which it lagged. The dict is replaced, never changed."""
         self._unwatched = self._watched_ns = self._wary_until_ns = 0
 
     def asked(self, requests: int) -> None:
@@ -118,11 +122,11 @@ class Hedging:
             if peer != self._last_overdue:  # one sick node must not come to seem usual
                 self.delay_ns = min(int(self.delay_ns * DELAY_RISE), DELAY_MAX_NS)
             self._last_overdue = peer
-        length = min(max(length, earned), REST_MAX_NS)
-        self.rests = rests | {peer: Rest(now + length, length)}
+        length = min(max(length, earned), BYPASS_MAX_NS)
+        self.rests = rests | {peer: Bypass(now + length, length)}
 
     def watches(self, now: int) -> bool:
-        """Asked as each batch begins."""
+        """Returns True if the batch that begins now is to be watched."""
         self._unwatched += 1
         due = now - self._watched_ns > WATCH_GAP_NS and self._unwatched > WATCH_BATCHES
         if due or (self.lags and now < self._wary_until_ns):
@@ -130,11 +134,13 @@ class Hedging:
         return not self._unwatched
 
     def reads_evenly(self, now: int) -> bool:
-        """Whether no link may stand still for another: they are compared, or make up for one."""
+        """Returns True if all links must be read at once: they are being compared, or replace a
+        slow one.
+        """
         return now - self._watched_ns < WATCH_NS or bool(self.late(now))
 
     def lagging(self, flows: Mapping[Peer, ResponseProgress]) -> set[Peer]:
-        """Those that take far longer than the median one did, and would for as many bytes."""
+        """Returns the nodes that took far longer than the median node, also for as many bytes."""
         if len(flows) < 2:
             return set()
         usual = sorted(flows.values(), key=lambda f: f.bytes / max(f.ns, 1))[len(flows) // 2]
@@ -146,7 +152,7 @@ class Hedging:
         }
 
     def compare(self, flows: Mapping[Peer, ResponseProgress], now: int) -> None:
-        """A batch has ended."""
+        """Notes which nodes lagged in a finished batch, and bypasses those that did so before."""
         if len(flows) < 2:
             return
         known = self.lags if now < self._wary_until_ns else {}
@@ -154,25 +160,28 @@ class Hedging:
         for peer in self.lagging(flows):
             times, length = known.get(peer, 0), 0
             if times:
-                length = min(LAG_REST_NS << times - 1, REST_MAX_NS)
-                self.rests = self.rests | {peer: Rest(now + length, length)}
-            lags[peer] = times + (length < REST_MAX_NS)
-            self._wary_until_ns = max(self._wary_until_ns, now + length + REST_MAX_NS)
+                length = min(LAG_BYPASS_NS << times - 1, BYPASS_MAX_NS)
+                self.rests = self.rests | {peer: Bypass(now + length, length)}
+            lags[peer] = times + (length < BYPASS_MAX_NS)
+            self._wary_until_ns = max(self._wary_until_ns, now + length + BYPASS_MAX_NS)
         self.lags = lags
 
     def late(self, now: int) -> set[Peer]:
-        """Those that rest."""
+        """Returns the nodes that are bypassed now."""
         return {peer for peer, rest in self.rests.items() if now < rest.until_ns}
 
     def spend(self, extra: int) -> bool:
-        """Whether so many extra requests may be sent; then they count as sent."""
+        """Takes ``extra`` requests from the credit.
+
+        Returns False, and takes none, if it is too low.
+        """
         if self.credit < max(extra, 0):
             return False
         self.credit -= max(extra, 0)
         return True
 
     def in_vain(self, requests: int) -> None:
-        """Copies could not answer, so owners are asked after all. Rests end with the credit."""
+        """Charges for requests that backups could not answer. All bypasses end with the credit."""
         self.credit -= requests
         if self.credit < 0:
             self.rests = {}

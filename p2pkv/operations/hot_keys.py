@@ -1,6 +1,7 @@
-"""Which keys have hot copies, as their primaries told a client, and which copy it reads. Pure.
+"""Remembers which keys have hot copies, and chooses the copy that a client reads. Pure.
 
-All of it is a hint: a holder answers only while its loan lasts, and else the primary is asked.
+All of it is a hint: a holder answers only while its hot-copy lease lasts, and otherwise the primary
+is asked.
 """
 
 from __future__ import annotations
@@ -14,57 +15,62 @@ from p2pkv.protocol.requests import Peer
 from p2pkv.types import Member
 
 FRESH_NS, KEPT_NS = SECOND_NS, 30 * SECOND_NS
-"""Until a primary is asked again as its keys are read, and until it is forgotten."""
+"""A primary's list of hot keys is fetched again after FRESH_NS, and forgotten after KEPT_NS."""
 
 Shares = list[tuple[Member, float]]
 
 
 def choose(shares: Shares, local: Container[Member], chance: Random) -> Member:
-    """A holder on the reader's own host, or else one by the shares."""
+    """Returns a holder on the reader's own host, or else a random one, weighted by ``shares``."""
     members, weights = [member for member, _ in shares], [share for _, share in shares]
     return next((m for m in members if m in local), None) or chance.choices(members, weights)[0]
 
 
-class Told(NamedTuple):
+class HotList(NamedTuple):
     at_ns: int
     shares: dict[bytes, Shares]
 
 
 class HotKeys:
-    """Of one client. For any thread: a race only loses an update."""
+    """The hot keys that one client knows.
+
+    Any thread may use it, since a race only loses an update.
+    """
 
     def __init__(self) -> None:
-        self.told: dict[Peer, Told] = {}
-        """By primary. Replaced, never changed."""
+        self.lists: dict[Peer, HotList] = {}
+        """Each primary's list of hot keys. The dict is replaced, never changed."""
         self._names: set[bytes | str] = set()
         self._oldest_ns = 0
 
     def take(self, primary: Peer, shares: dict[bytes, Shares], now: int) -> None:
-        self._keep(self.told | {primary: Told(now, shares)}, now)
+        self._keep(self.lists | {primary: HotList(now, shares)}, now)
 
     def heard_of(self, primary: Peer, keys: list[bytes], now: int) -> None:
-        """An answer has said that these have copies."""
-        at_ns, shares = self.told.get(primary) or Told(now - FRESH_NS, {})
+        """Notes that an answer of the primary has marked these keys as having hot copies."""
+        at_ns, shares = self.lists.get(primary) or HotList(now - FRESH_NS, {})
         if new := set(keys).difference(shares):
             self.take(primary, shares | {key: [] for key in new}, max(at_ns, now - FRESH_NS))
 
     def failed(self, holder: Peer, keys: Iterable[bytes]) -> None:
-        """It is not asked for these until their primary names it again."""
-        for _, shares in self.told.values():
+        """Stops asking this holder for these keys, until their primary names it again."""
+        for _, shares in self.lists.values():
             for key in shares.keys() & keys:
                 shares[key] = [share for share in shares[key] if share[0] != holder]
 
     def meets(self, keys: Iterable[Any], now: int) -> bool:
-        """Whether any of these keys, as a caller has given them, is hot."""
+        """Returns True if any of these keys, as a caller has given them, may be hot."""
         if now - self._oldest_ns >= KEPT_NS:
-            self._keep(self.told, now)
+            self._keep(self.lists, now)
         try:
             return not self._names.isdisjoint(keys)
         except (TypeError, ValueError):
             return True
 
-    def _keep(self, told: dict[Peer, Told], now: int) -> None:
-        told = self.told = {p: t for p, t in told.items() if t.shares and now - t.at_ns < KEPT_NS}
-        keys = [key for _, shares in told.values() for key in shares]
+    def _keep(self, lists: dict[Peer, HotList], now: int) -> None:
+        lists = self.lists = {
+            p: t for p, t in lists.items() if t.shares and now - t.at_ns < KEPT_NS
+        }
+        keys = [key for _, shares in lists.values() for key in shares]
         self._names = {*keys, *(key.decode(errors="replace") for key in keys)}
-        self._oldest_ns = min((at_ns for at_ns, _ in told.values()), default=now)
+        self._oldest_ns = min((at_ns for at_ns, _ in lists.values()), default=now)

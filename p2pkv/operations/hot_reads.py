@@ -1,4 +1,4 @@
-"""The first attempt of a get, for its keys with hot copies. Pure."""
+"""Chooses the holders that the first attempt of a get asks for keys with hot copies. Pure."""
 
 from __future__ import annotations
 
@@ -17,15 +17,17 @@ from p2pkv.types import Member
 def holders_for(
     ctx: CallContext, table: RoutingTable, keys: Sequence[bytes], by_owner: Mapping[int, list[int]]
 ) -> Operation[dict[Member, list[int]]]:
-    """Those of the items that are asked of others than their owners."""
+    """Returns, by holder, the items that are to be read from a hot copy instead of their
+    primary.
+    """
     router, now = ctx.router, ctx.clock()
     unfit = router.hedging.late(now).union(router.resting(now) if router.absences else ())
     owned = {table.members[owner]: items for owner, items in by_owner.items() if owner >= 0}
     yield from _refresh(ctx, [primary for primary in owned if primary not in unfit])
-    told, chosen = router.hot.told, dict[Member, list[int]]()
-    for primary in owned.keys() & told.keys():
+    lists, chosen = router.hot.lists, dict[Member, list[int]]()
+    for primary in owned.keys() & lists.keys():
         for item in owned[primary]:
-            named = told[primary].shares.get(keys[item], ())
+            named = lists[primary].shares.get(keys[item], ())
             shares = [s for s in named if s[0] in table.endpoints and s[0] not in unfit]
             if shares and (holder := _choose(ctx, shares)) != primary:
                 chosen.setdefault(holder, []).append(item)
@@ -38,11 +40,11 @@ def _choose(ctx: CallContext, shares: Shares) -> Member:
 
 def _refresh(ctx: CallContext, primaries: Sequence[Member]) -> Operation[None]:
     hot, now = ctx.router.hot, ctx.clock()
-    due = {p: t for p, t in hot.told.items() if p in primaries and now - t.at_ns >= FRESH_NS}
+    due = {p: t for p, t in hot.lists.items() if p in primaries and now - t.at_ns >= FRESH_NS}
     if not due:
         return
-    for primary, told in due.items():
-        hot.take(primary, told.shares, now)  # other calls go on with that meanwhile
+    for primary, known in due.items():
+        hot.take(primary, known.shares, now)  # Other calls go on with the old list meanwhile.
     until = now + min(USUAL_MIN_NS, (ctx.deadline - now) // WAIT_PARTS)
     answers = yield Exchange([Request(p, Kind.HOLDERS, wire.Empty()) for p in due], until)
     for primary, answer in zip(due, answers, strict=True):

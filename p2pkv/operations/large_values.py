@@ -25,13 +25,13 @@ from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.types import Member
 
 WAVE = 4
-"""Pieces of a value that are under way at once."""
+"""This many pieces of a value are under way at once."""
 
 PIECES_PER_MESSAGE = 4
-"""A piece is this part of what a message may hold."""
+"""A piece is ``message_bytes_max`` divided by this number."""
 
 GOODBYE_TIMEOUT_NS = 1 * SECOND_NS
-"""How long the giving back of an allocation or a token is waited for; it also ends by itself."""
+"""The wait for an ABORT or a RELEASE. The allocation or token also expires by itself."""
 
 
 def get_large(
@@ -45,10 +45,10 @@ def get_large(
     make: Make | None = None,
     check: bool = False,
 ) -> Operation[Any]:
-    """``length`` bytes (-1: all) from ``start`` on. None: the key is not there.
+    """Reads ``length`` bytes of a value from ``start`` on; -1 reads to its end.
 
-    As bytes; or copied into ``target``, and how many; or in the memory that ``make`` gave.
-    ``check``: compare a whole value with its checksum.
+    Returns None for a miss. Otherwise it returns the number of bytes copied into ``target``, or the
+    memory that ``make`` gave, or bytes. With ``check`` a whole value is compared with its checksum.
     """
     again = False
     while True:
@@ -73,14 +73,14 @@ def get_large(
             yield from _goodbye(ctx, owner, Kind.RELEASE, wire.Release([token]))
             raise refusal
         if target is not None:
-            room = cut(target, 0, size)
+            buffer = cut(target, 0, size)
         else:
-            room = make(size) if make else memoryview(bytearray(size))
-        failure = yield from _read_pieces(ctx, copy, owner, token, start, room)
+            buffer = make(size) if make else memoryview(bytearray(size))
+        failure = yield from _read_pieces(ctx, copy, owner, token, start, buffer)
         yield from _goodbye(ctx, owner, Kind.RELEASE, wire.Release([token]))
         if not failure:
             wanted = opened.checksums if check and size == total else []
-            if any(wanted) and checksums_of([room]) != wanted:
+            if any(wanted) and checksums_of([buffer]) != wanted:
                 checked = yield from ask_owner(ctx, key, bucket)
                 if again:
                     raise checked.on_the_way(0)
@@ -88,7 +88,7 @@ def get_large(
                 continue
             if target is not None:
                 return size
-            return room if make else bytes(flat([room])[0])
+            return buffer if make else bytes(flat([buffer])[0])
         yield from _begin_again(ctx, key, failure)
 
 
@@ -100,9 +100,9 @@ def put_large(
     options: PutOptions,
     checksums: bool = False,
 ) -> Operation[int]:
-    """The number of copies; 0: ``if_absent`` found the key there.
+    """Stores a value in pieces, with a checksum if ``checksums`` is set.
 
-    ``checksums``: whether it is given one.
+    Returns the number of copies, or 0 if ``if_absent`` found the key there.
     """
     again = False
     checksum = checksums_of([value])[0] if checksums else 0
@@ -116,7 +116,7 @@ def put_large(
             raise error_of(status, key)
         allocation = _only(made.ids)
         if not allocation:
-            return _only(made.offsets) or 1  # the copies of a write-once value that is there
+            return _only(made.offsets) or 1  # An existing write-once value has this many copies.
         failure = yield from _write_pieces(ctx, owner, allocation, value)
         if failure:
             yield from _goodbye(ctx, owner, Kind.ABORT, wire.Abort([allocation]))
@@ -138,7 +138,7 @@ def put_large(
 def _read_pieces(
     ctx: CallContext, copy: Copy, owner: Member, token: int, first: int, target: Parts
 ) -> Operation[str]:
-    """Fill ``target`` from byte ``first`` on. Returns why that failed, or nothing."""
+    """Fills ``target`` with the value from byte ``first`` on. Returns why that failed, or ""."""
     size = size_of(target)
     piece = ctx.limits.message_bytes_max // PIECES_PER_MESSAGE
     starts = range(0, size, piece)
@@ -160,7 +160,7 @@ def _read_pieces(
 
 
 def _write_pieces(ctx: CallContext, owner: Member, allocation: int, value: Parts) -> Operation[str]:
-    """Fill the allocation. Returns why that failed, or nothing."""
+    """Writes the value into the allocation. Returns why that failed, or ""."""
     piece = ctx.limits.message_bytes_max // PIECES_PER_MESSAGE
     size = size_of(value)
     starts = range(0, size, piece)
@@ -182,7 +182,10 @@ def _write_pieces(ctx: CallContext, owner: Member, allocation: int, value: Parts
 def _ask_owner(
     ctx: CallContext, key: bytes, kind: Kind, body: wire.Body, answer_kind: Kind
 ) -> Operation[tuple[Member, Any]]:
-    """One request that changes nothing, to the bucket's owner, until it is not sent away."""
+    """Sends a harmless request to the key's primary until one accepts it.
+
+    Returns node and answer.
+    """
     reason = DEADLINE
     while not ctx.expired():
         table = yield from ctx.table()

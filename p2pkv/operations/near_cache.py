@@ -17,14 +17,14 @@ from p2pkv.protocol.requests import Operation
 
 T = TypeVar("T")
 Span = tuple[int, int]
-"""First byte and length; -1: up to the end."""
+"""The first byte and the length of a range. A length of -1 means up to the end."""
 WHOLE: Span = (0, -1)
 ENTRY_BYTES = 768
-"""What Python takes for an entry besides key and value, at most."""
+"""The most memory that Python takes for an entry besides its key and value."""
 
 
 class NearCache:
-    """The least recently read go first. A range is served from itself, or from the whole value."""
+    """An LRU cache of values and ranges. A range is served from itself, or from the whole value."""
 
     def __init__(self, bytes_max: int, age_max_ns: int) -> None:
         self.bytes = 0
@@ -33,7 +33,8 @@ class NearCache:
         self._entries: OrderedDict[tuple[bytes, Span], tuple[bytes, int]] = OrderedDict()
         self._spans: dict[bytes, set[Span]] = {}
         self._fetches: dict[int, set[bytes]] = {}
-        self._lock = threading.RLock()  # the collector may end a write at any moment
+        # It is reentrant, since the collector may end a write at any moment.
+        self._lock = threading.RLock()
 
     def get(self, key: bytes, span: Span, now: int) -> bytes | None:
         with self._lock:
@@ -47,7 +48,9 @@ class NearCache:
 
     @contextmanager
     def fetching(self, keys: Iterable[bytes]) -> Iterator[set[bytes]]:
-        """Around a get. Gives what ``put`` needs: the keys that were not written meanwhile."""
+        """Encloses a get. Yields the set of its keys that nobody has written since, which ``put``
+        needs.
+        """
         fetch = set(keys)
         self._fetches[id(fetch)] = fetch
         try:
@@ -67,14 +70,14 @@ class NearCache:
                 self._drop(*next(iter(self._entries)))
 
     def after(self, write: Operation[T], keys: Sequence[bytes] | None) -> Operation[T]:
-        """The write, and then ``discard``."""
+        """Runs the write, and then discards its keys whatever came of it."""
         try:
             return (yield from write)
         finally:
             self.discard(keys)
 
     def discard(self, keys: Sequence[bytes] | None) -> None:
-        """After a write of these keys, whatever came of it. None: of any."""
+        """Drops these keys, or all for None, and keeps gets under way from caching them."""
         with self._lock:
             for fetch in list(self._fetches.values()):
                 fetch.difference_update(fetch if keys is None else keys)

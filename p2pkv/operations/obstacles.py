@@ -1,4 +1,4 @@
-"""Asks a node what was in the way of a put that it has refused for lack of room. Pure.
+"""Asks a node what was in the way of a put that it has refused for lack of memory. Pure.
 
 A status has no place for the cause, and older clients refuse new statuses.
 """

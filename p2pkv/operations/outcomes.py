@@ -42,12 +42,12 @@ _BUCKET_WAITS = {Status(status).name.lower() for status in RETRY}
 
 
 def name_of(key: bytes) -> str:
-    """How messages name a key."""
+    """Returns the name of a key for messages."""
     return f"key {key[:80]!r}"
 
 
 def over_own_limit(name: str, limit: int) -> str:
-    """How messages name a limit of the client, and the way out."""
+    """Returns the words for a limit of the client that was met, with the way to raise it."""
     return (
         f"limit {name} = {limit} of this client: raise limits.{name} "
         f"({variable_of(f'limits.{name}')}), up to that of the nodes"
@@ -55,24 +55,24 @@ def over_own_limit(name: str, limit: int) -> str:
 
 
 def error_of(status: int, key: bytes) -> P2PKVError:
-    """The exception for a status that is neither success nor a reason to ask again."""
+    """Returns the error for a status that is neither success nor a reason to ask again."""
     kind, text = _FINAL.get(status, (ProtocolError, f"got the unexpected status {status}"))
     return kind(f"{name_of(key)} {text}")
 
 
 def refusal(error: Error, what: str) -> P2PKVError:
-    """The exception for a refused request that it makes no sense to repeat."""
+    """Returns the error for a refused request that it makes no sense to repeat."""
     kind = errors.ClusterMismatch if error.fault == Fault.CLUSTER else ProtocolError
     return kind(f"{what}: refused: {error.message}")
 
 
 def indeterminate(why: str, what: str) -> errors.Indeterminate:
-    """The exception for a write of which nobody knows whether it ran."""
+    """Returns the error for a write of which nobody knows whether it ran."""
     return errors.Indeterminate(f"{what} may or may not have been changed: {why}")
 
 
 def gave_up(reason: str, what: str) -> P2PKVError:
-    """What to raise where the deadline passed, and ``reason`` was the last one to go on asking."""
+    """Returns the error for a passed deadline. ``reason`` is why the last attempt was repeated."""
     if reason in _BUCKET_WAITS:
         return errors.Stalled(
             f"{what}: its bucket is {reason} and the deadline passed; try again later"
@@ -85,7 +85,7 @@ def gave_up(reason: str, what: str) -> P2PKVError:
 
 
 def out_of_reach(owner: str, reason: str, what: str) -> errors.Unreachable:
-    """What to raise where no connection to an owner comes about, and nobody takes its place."""
+    """Returns the error for a primary that cannot be connected to, and that nobody has replaced."""
     return errors.Unreachable(
         f"{what}: its owner {owner} could not be reached ({reason}), and no other node has taken "
         "over; `p2pkv status` tells whether it runs and etcd answers"
@@ -93,14 +93,14 @@ def out_of_reach(owner: str, reason: str, what: str) -> errors.Unreachable:
 
 
 def only(results: Sequence[Any]) -> Any:
-    """The result of a call for one key. Raises it if it is an error."""
+    """Returns the result of a call for one key, or raises it if it is an error."""
     if isinstance(results[0], P2PKVError):
         raise results[0]
     return results[0]
 
 
 def all_of(results: list[Any]) -> list[Any]:
-    """The results of a batch. Raises BatchError if an error is among them."""
+    """Returns the results of a batch. Raises BatchError if an error is among them."""
     if any(issubclass(kind, P2PKVError) for kind in set(map(type, results))):
         raise errors.BatchError(results)
     return results

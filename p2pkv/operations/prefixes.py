@@ -14,7 +14,7 @@ from p2pkv.protocol.requests import Operation, Peer, Reply, Request
 from p2pkv.protocol.wire import Kind
 
 LOAD_KEPT_NS = SECOND_NS
-"""A node is asked for its load no more often."""
+"""A node is asked for its load at most once in this time."""
 
 
 class PrefixPart(NamedTuple):
@@ -22,25 +22,25 @@ class PrefixPart(NamedTuple):
 
     blocks: int
     load: float | None
-    """From 0, idle, to 1: its network or threads are saturated. None: it has not told."""
+    """The node's load from 0 (idle) to 1 (network or threads saturated), or None if unknown."""
 
 
 class Prefix(NamedTuple):
-    """So many keys from the start are there, on these nodes, by id."""
+    """The number of leading keys that are stored, and what each node, by id, serves of them."""
 
     blocks: int
     nodes: dict[str, PrefixPart]
 
 
 class Locator:
-    """Of one client. For any thread: what it knows is replaced, never changed."""
+    """Locates prefixes for one client, and caches the nodes' loads. Any thread may use it."""
 
     def __init__(self) -> None:
         self._loads: dict[Peer, tuple[float | None, int]] = {}
 
     def locate(self, ctx: CallContext, match: MatchBatch) -> Operation[Prefix]:
         table = yield from ctx.table()
-        loads = {to: told for to, told in self._loads.items() if ctx.began < told[1]}
+        loads = {to: cached for to, cached in self._loads.items() if ctx.began < cached[1]}
         unknown = set(map(table.owner, match.buckets)) - loads.keys()
         ctx.riders = {Request(to, Kind.STATS, wire.Empty()): None for to in unknown if to}
         yield from keyed(ctx, match)

@@ -53,16 +53,22 @@ from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import Member
 
 AT_ONCE_NS = 200 * MILLISECOND_NS
-"""An owner whose connection broke within so long is asked again if its copies cannot tell: that
-costs no time, and perhaps it was the connection alone."""
+"""A primary whose connection broke within this time is asked again if its backups cannot answer.
+
+That costs no time, and perhaps only the connection was at fault.
+"""
 ROUNDS_WITHOUT, ROUNDS_WITHOUT_SILENT = 2, 14
-"""So often copies are asked in place of a lost owner: for a moment, or for about a second."""
+"""The rounds for which backups are asked in place of a lost primary.
+
+The first number is for one that failed at once, the second, about a second, for a silent one.
+"""
 LOSSES_MAX = 2
-"""A member to which so many connections in a row broke is taken for gone, if the ring agrees."""
+"""A member is taken for gone after this many broken connections in a row, if the ring agrees."""
 
 
 class Keyed:
-    """A batch of one kind over keys: how it is asked, and how an answer is taken in.
+    """Base of the batch operations: it builds the requests for some keys, and takes in their
+    answers.
 
     ``results[i]`` is the outcome for key i: a value, or a P2PKVError.
     """
@@ -70,19 +76,19 @@ class Keyed:
     kind: Kind
     mutating = False
     any_copy = False
-    """Whether a backup may be asked when the owner does not answer."""
+    """True if a backup may be asked when the primary does not answer."""
     hot = False
-    """Whether hot copies are asked first."""
+    """True if hot copies are asked first."""
     of_copies = False
-    """Whether it has come to that: it is to be asked in a way that backups answer."""
+    """True once backups are being asked, so that requests must be of a form that they answer."""
     repeatable = False
-    """Whether running it twice does no harm, whatever happens between."""
+    """True if running the operation twice does no harm, whatever happens in between."""
     bound = False
-    """Whether it can only go to one member; where it would go to another it ends with CONFLICT."""
+    """True if only one member can run the operation. It ends with CONFLICT instead of moving."""
     within_ms = 0
-    """Of a get: what takes longer is absent. 0: no such time."""
+    """A get reports values that take longer than this as absent. 0 means no such limit."""
     sizes: Sequence[int] | None = None
-    """Payload bytes of each key, where the request carries values."""
+    """The payload bytes of each key, if the request carries values."""
 
     def __init__(self, keys: Sequence[bytes], buckets: Sequence[int]) -> None:
         self.keys = keys
@@ -94,7 +100,7 @@ class Keyed:
         return list(keys) if len(items) == len(keys) else [keys[i] for i in items]
 
     def put_results(self, items: Sequence[int], results: list[Any]) -> None:
-        """Outcomes of ``items``, which ascend."""
+        """Stores the results of ``items``, which must ascend."""
         if len(items) == len(self.results):
             self.results = results
             return
@@ -102,7 +108,7 @@ class Keyed:
             self.results[i] = result
 
     def resume(self, results: list[Any]) -> None:
-        """Take in the results that there are already."""
+        """Takes over the results that a native call has already obtained."""
         self.results = results
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
@@ -112,19 +118,20 @@ class Keyed:
         raise NotImplementedError
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
-        """Take in the answer for ``items``. Returns the status of each; empty: all are done.
+        """Takes in the answer for ``items``. Returns their statuses, or empty bytes if all are
+        done.
 
         Raises ProtocolError if it makes no sense.
         """
         raise NotImplementedError
 
     def settle(self, item: int, status: int) -> None:
-        """Take in a final status other than OK."""
+        """Stores the result of a final status other than OK."""
         self.results[item] = error_of(status, self.keys[item])
 
 
 class SentRequest:
-    """A request under way: the items it carries and the generations of buckets at the time."""
+    """A request under way, with its items and the buckets' generations when it was sent."""
 
     __slots__ = ("generations", "hot", "items", "losses", "request", "unsure", "why")
 
@@ -136,11 +143,11 @@ class SentRequest:
         self.items = items
         self.generations = table.generations
         self.losses = 0
-        """How often in a row it got no answer."""
+        """The number of attempts in a row that got no answer."""
         self.unsure = False
-        """Whether an earlier attempt may have run."""
+        """True if an earlier attempt may have run."""
         self.why = ""
-        """What went wrong last, if it was more than silence."""
+        """The last failure, unless that was only silence."""
 
 
 def keyed(
@@ -149,9 +156,9 @@ def keyed(
     items: Sequence[int] | None = None,
     begun: Begun | None = None,
 ) -> Operation[None]:
-    """Run a batch until each key, or those of ``items``, has its outcome in ``op.results``.
+    """Runs a batch until each key, or each of ``items``, has its outcome in ``op.results``.
 
-    ``begun``: what was done before; ``items`` are among those that it has left.
+    ``begun`` describes what a native call has done before; ``items`` are among those that it left.
     """
     rounds, near = _rounds(ctx, op, items, begun), ctx.router.near
     return near.after(rounds, op.keys) if near and op.mutating else rounds
@@ -178,7 +185,7 @@ def _rounds(
         run.may_hedge = op.kind == Kind.GET
         if ctx.router.absences and not under_way:
             run.lost = dict.fromkeys(ctx.router.resting(ctx.clock()), 1)
-    if op.hot and ctx.router.hot.told and not under_way:
+    if op.hot and ctx.router.hot.lists and not under_way:
         yield from run.choose_holders(table)
     while True:
         answers: list[Answer] = []
@@ -211,7 +218,7 @@ def _rounds(
 
 
 def _copies_first(ctx: CallContext, op: Keyed, table: RoutingTable) -> bool:
-    """Whether the ring can wait until somebody is known who would give it."""
+    """Returns True if backups are to be asked before the ring, as no node is known to answer."""
     router = ctx.router
     return op.any_copy and bool(table.backups and router.absences) and router.heard is None
 
@@ -221,7 +228,7 @@ def _who_answered(sent: Sequence[SentRequest], answers: Sequence[Answer]) -> dic
 
 
 class _Run:
-    """The items of one batch on their way: not asked, asked without an answer, done."""
+    """Tracks the items of one batch: pending, sent without an answer, or done."""
 
     def __init__(self, op: Keyed, ctx: CallContext, items: Sequence[int]) -> None:
         self.op = op
@@ -231,18 +238,20 @@ class _Run:
         self.disturbed = False
         self.why: dict[int, str] = {}
         self.lost: dict[Peer, int] = {}
-        """Who gave no answer to a read, and how often copies are still asked instead."""
+        """The nodes that did not answer a read, each with the rounds for which it is still
+        bypassed.
+        """
         self.declined: dict[int, set[Peer]] = {}
-        """Who has said of each item that it cannot answer."""
+        """By item, the nodes that have said that they cannot answer for it."""
         self.revision_heard = ctx.router.revision_heard
         self.freshly_lost = False
         self.at_once = True
         self.brief = False
-        """Whether those that were asked last had only the usual time of an answer."""
+        """True if the last exchange had only the usual time of an answer."""
         self.may_hedge = False
         self.late: set[Peer] = set()
         self.detoured = False
-        """Whether copies were asked last in place of the late."""
+        """True if the last exchange asked backups in place of slow primaries."""
 
     def resume(self, begun: Begun, table: RoutingTable) -> None:
         self.op.resume(begun.results)
@@ -266,15 +275,17 @@ class _Run:
         self.pending = list(set(self.pending).difference(*holders.values()))
         self.may_hedge = True
         ctx.router.hedging.asked(len(holders))
-        if not op.within_ms:  # the owner gets its chance
-            ctx.patience = min(ctx.patience, max(0, ctx.deadline - ctx.clock()) // 2)
+        if not op.within_ms:  # Half of the time is kept for the primary.
+            ctx.silence_ns = min(ctx.silence_ns, max(0, ctx.deadline - ctx.clock()) // 2)
 
     def requests(self, table: RoutingTable) -> list[SentRequest]:
-        """One request per owner (several where a message's limits ask for it), and the repeats."""
+        """Returns this round's requests: the repeats, and one for each node, or more if limits
+        demand.
+        """
         op, sent = self.op, self.unanswered
         if self.lost:
             self.lost = {peer: times - 1 for peer, times in self.lost.items() if times}
-        self.pending = sorted(self.pending)  # so that as many items as keys are all in order
+        self.pending = sorted(self.pending)  # A list of all items is thus in the order of the keys.
         homeless: Sequence[int] = ()
         if (self.lost or self.disturbed) and op.any_copy and table.backups:
             op.of_copies = True
@@ -289,7 +300,7 @@ class _Run:
         return sent
 
     def _groups(self, table: RoutingTable) -> dict[int, list[int]]:
-        """The pending items, by whom they are asked of."""
+        """Returns the pending items, grouped by the node that is to be asked."""
         hedging, detoured, self.detoured = self.ctx.router.hedging, self.detoured, False
         if old := self.is_old(table):
             groups = table.split(self.op.buckets, self.pending)
@@ -299,7 +310,7 @@ class _Run:
             if detoured:
                 hedging.in_vain(len(groups))
             return groups
-        if not self.why:  # none is a repeat
+        if not self.why:  # No item is being repeated.
             hedging.asked(len(groups))
         if self.late and not old:
             detours = self._split(table, self.pending, self.late)
@@ -317,11 +328,16 @@ class _Run:
         return table.split_around(self.op.buckets, items, self.lost, late, fit, self.declined)
 
     def is_old(self, table: RoutingTable) -> bool:
-        """The router's revision is the lower one once the cluster was made anew."""
+        """Returns True if a newer ring is known to exist.
+
+        The router's revision is the lower one once the cluster was created anew.
+        """
         return table.revision < min(self.revision_heard, self.ctx.router.revision_heard)
 
     def find_late(self, table: RoutingTable) -> Operation[RoutingTable]:
-        """Returns the ring to go around them by."""
+        """Notes the nodes that are bypassed, and returns the ring by which to find their
+        backups.
+        """
         router = self.ctx.router
         self.late |= router.hedging.late(self.ctx.clock())
         if self.late and self.is_old(table) and not self.unanswered and router.hedging.spend(1):
@@ -331,7 +347,7 @@ class _Run:
     def hedge(
         self, table: RoutingTable, sent: Sequence[SentRequest], overdue: Sequence[Request]
     ) -> bool:
-        """Whether others have all that these ask for, and may be asked."""
+        """Returns True if backups have all that the overdue requests ask for, and may be asked."""
         router, late = self.ctx.router, self.late | {request.to for request in overdue}
         items = [i for one in sent if one.request in overdue for i in one.items]
         others = [table.members[index] for index in self._split(table, items, late)]
@@ -339,7 +355,7 @@ class _Run:
         if not late.isdisjoint(others) or needed > router.hedging.credit:
             return False
         self.late = late
-        return router.hedging.spend(len(overdue))  # and the rest as they leave
+        return router.hedging.spend(len(overdue))  # The rest is charged as they leave.
 
     def follow_ring(self, former: RoutingTable) -> RoutingTable:
         table = self.ctx.router.table or former
@@ -350,14 +366,16 @@ class _Run:
         return table
 
     def sort_anew(self, table: RoutingTable) -> None:
-        """The cluster was made anew, with another number of buckets."""
+        """Assigns the keys to buckets again, after the cluster was created with another bucket
+        count.
+        """
         self.op.buckets = ring.buckets_of(self.op.keys, table.bucket_count)
         for one in self.unanswered:
             self._fail(one.items, "the cluster was made anew")
         self.unanswered = []
 
     def may_ask_copies(self, table: RoutingTable) -> bool:
-        """Whether somebody was lost just now whose copies can be asked at once."""
+        """Returns True if a node was lost in this round, and its backups can be asked at once."""
         fresh, self.freshly_lost = self.freshly_lost, False
         return fresh and self.op.any_copy and bool(table.backups)
 
@@ -381,9 +399,9 @@ class _Run:
                 except ProtocolError as e:
                     self._fail(one.items, str(e))
 
-    def _note_hot_leased(self, one: SentRequest, marks: bytes) -> None:
-        rows = zip(one.items, marks, strict=True)
-        keys = [self.op.keys[i] for i, mark in rows if mark == wire.HOT_LEASED]
+    def _note_hot_leased(self, one: SentRequest, flags: bytes) -> None:
+        rows = zip(one.items, flags, strict=True)
+        keys = [self.op.keys[i] for i, flag in rows if flag == wire.HOT_LEASED]
         self.ctx.router.hot.heard_of(one.request.to, keys, self.ctx.clock())
 
     def _take_hot(self, one: SentRequest, answer: Answer) -> None:
@@ -393,7 +411,7 @@ class _Run:
                 left = list(compress(left, self.op.absorb(left, answer)))
         if left:
             for i in left:
-                self.op.results[i] = None  # it may have been corrupt
+                self.op.results[i] = None  # The hot copy may have been corrupt.
             self.ctx.router.hot.failed(one.request.to, self.op.keys_of(left))
             self._again(left, DEADLINE)
 
@@ -414,7 +432,9 @@ class _Run:
             self._again(one.items, reason_of(answer))
 
     def _excess(self, one: SentRequest) -> str:
-        """In words, if a message has more bytes than its node has said, since, that it takes."""
+        """Returns a description if the request exceeds a limit that its node has
+        announced since.
+        """
         sizes, to = self.op.sizes, one.request.to
         welcome = None if isinstance(to, str) else self.ctx.router.welcomes.of.get(to)
         if sizes is None or welcome is None:
@@ -443,7 +463,7 @@ class _Run:
         if forgotten or fault in (Fault.FORGOTTEN, Fault.INTERNAL):
             self._fail(one.items, error.message)
         elif fault == Fault.BAD_REQUEST and len(one.items) > self.ctx.limits.batch_keys_max:
-            self._again(one.items, error.message)  # it left before the node had told its limit
+            self._again(one.items, error.message)  # It left before the limit was known.
         elif fault not in PASSING_FAULTS:
             for i in one.items:
                 self.op.results[i] = refusal(error, name_of(self.op.keys[i]))
@@ -455,7 +475,7 @@ class _Run:
                 self._again(one.items, error.message)
 
     def _fail(self, items: Iterable[int], why: str) -> None:
-        """The answer does not tell what was done."""
+        """Fails items of which it is unknown what was done: writes become Indeterminate."""
         for i in items:
             name = name_of(self.op.keys[i])
             self.op.results[i] = (
@@ -482,7 +502,7 @@ class _Run:
                 self.op.settle(i, status)
 
     def reconsider(self, table: RoutingTable) -> None:
-        """Writes without an answer that their member will not give; see the module's rules."""
+        """Settles the unanswered writes whose member will never answer, by the module's rules."""
         still: list[SentRequest] = []
         for one in self.unanswered:
             if one.request.to in table.endpoints and not self._replaced(one, table):
@@ -498,14 +518,16 @@ class _Run:
         self.unanswered = still
 
     def _replaced(self, one: SentRequest, table: RoutingTable) -> bool:
-        """Whether its member cannot be reached and is the owner of none of its buckets."""
+        """Returns True if the request's member is unreachable, and primary of none of its
+        buckets.
+        """
         if one.losses < LOSSES_MAX:
             return False
         buckets = self.op.buckets
         return all(table.owner(buckets[i]) != one.request.to for i in one.items)
 
     def leave_cut_off(self, table: RoutingTable) -> Operation[None]:
-        """End the items that only an owner could answer which is not waited for."""
+        """Fails the items that only a cut-off primary could answer."""
         still: list[int] = []
         groups = table.split(self.op.buckets, self.pending)
         yield from self.ctx.confirm_cut_off(table.members[i] for i in groups if i >= 0)
@@ -521,14 +543,17 @@ class _Run:
         self.pending = still
 
     def _awaits_copy(self, item: int, table: RoutingTable) -> bool:
-        """Whether a copy that could answer has yet to do so, and is not cut off itself."""
+        """Returns True if a backup that is not cut off could still answer for the item."""
         if not (self.op.any_copy and table.backups):
             return False
         ctx, copies = self.ctx, (table.members[i] for i in table.backups[self.op.buckets[item]])
         return any(m not in self.declined.get(item, ()) and not ctx.cut_off(m) for m in copies)
 
     def _at_deadline(self, item: int, table: RoutingTable) -> P2PKVError:
-        """That a copy is not the owner does not hide why the owner did not answer."""
+        """Returns an item's error at the deadline.
+
+        It names the primary's failure, not a backup's.
+        """
         owner = table.owner(self.op.buckets[item])
         absence = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
         name, reason = name_of(self.op.keys[item]), self.why.get(item, DEADLINE)
@@ -539,7 +564,7 @@ class _Run:
         return self.ctx.gave_up(reason, name)
 
     def give_up(self, table: RoutingTable) -> None:
-        """The deadline has passed."""
+        """Fails all open items, since the deadline has passed."""
         for one in self.unanswered:
             cause = f" ({one.why})" if one.why else ""
             self._fail(one.items, f"no answer before the deadline from {one.request.to}{cause}")
@@ -547,7 +572,7 @@ class _Run:
             self.op.results[i] = self._at_deadline(i, table)
 
     def end(self, error: P2PKVError) -> None:
-        """There is no going on."""
+        """Fails all open items with an error that no further attempt can overcome."""
         for one in self.unanswered:
             self._fail(one.items, str(error))
         for i in self.pending:

@@ -52,16 +52,19 @@ log = logging.getLogger("p2pkv.client")
 
 
 ROUTES_PEERS_MAX = 3
-"""Members that are asked for the ring before the seeds, or etcd, are."""
+"""A refresh asks at most this many members for the ring before it turns to seeds or etcd."""
 
 NOBODY: Mapping[Peer, bool] = {}
 
 ABSENT, THERE, ASK = range(3)
-"""Whether a key is there, as far as it is known without asking; see ``Reads.exists``."""
+"""What is known of a key without asking its node; see ``Reads.exists``."""
 
 
 def reason_of(answer: Answer) -> str:
-    """Why a request has to be sent again. Raises P2PKVError if that would change nothing."""
+    """Returns why a request has to be sent again.
+
+    Raises P2PKVError if that would change nothing.
+    """
     if isinstance(answer, Lost):
         return DEADLINE if answer.deadline else answer.reason
     if answer.body.fault not in PASSING_FAULTS:
@@ -78,11 +81,11 @@ class Location(NamedTuple):
     member: Member
     bucket: int
     generation: int
-    """Rises when the bucket is started anew, empty."""
+    """The bucket's generation, which rises when the bucket starts again empty."""
 
 
 class RoutingTable:
-    """One state of the ring."""
+    """One revision of the ring: the primary and the backups of each bucket."""
 
     __slots__ = ("backups", "bucket_count", "endpoints", "fingerprint", "generations", "members",
                  "owners", "revision")  # fmt: skip
@@ -98,7 +101,10 @@ class RoutingTable:
         self.owners = body.owners
         self.generations = body.generations
         self.backups = body.backups
-        """By bucket the other members in sync, as indices; empty if no bucket has any."""
+        """Each bucket's backups in sync, as indices into ``members``.
+
+        Empty if no bucket has any.
+        """
 
     @staticmethod
     def _check(body: wire.Table) -> None:
@@ -120,7 +126,7 @@ class RoutingTable:
         return self.members[index] if index >= 0 else None
 
     def locate(self, buckets: Sequence[int]) -> list[Location | None]:
-        """The place of each bucket; None where it has no owner."""
+        """Returns the location of each bucket, or None for one without a primary."""
         return [
             Location(owner, bucket, self.generations[bucket])
             if (owner := self.owner(bucket)) is not None
@@ -131,12 +137,15 @@ class RoutingTable:
     def reachable(self) -> list[Member]:
         return [m for m in self.members if self.endpoints[m]]
 
-    def patience(self, any_copy: bool) -> tuple[int, int]:
-        """``read_wait_ns`` in this ring."""
+    def read_wait(self, any_copy: bool) -> tuple[int, int]:
+        """Returns ``read_wait_ns`` for this ring."""
         return read_wait_ns(backups=bool(self.backups), any_copy=any_copy)
 
     def split(self, buckets: Sequence[int], items: Sequence[int]) -> dict[int, list[int]]:
-        """Items by index of their bucket's owner; -1: no owner."""
+        """Groups the items by the index of their bucket's primary.
+
+        Those without one are under -1.
+        """
         owners = self.owners
         if len(items) == 1:
             return {owners[buckets[items[0]]]: [items[0]]}
@@ -165,8 +174,10 @@ class RoutingTable:
         fit: Container[Peer],
         declined: Mapping[int, Container[Peer]],
     ) -> dict[int, list[int]]:
-        """As ``split``, by ``which_copies``. Backups that have ``declined`` an item are passed
-        over while it has another."""
+        """Groups the items by the replica that ``which_copies`` chooses for each.
+
+        A backup that has ``declined`` an item is passed over while the item has another.
+        """
 
         def backups(item: int) -> Sequence[int]:
             known = self.backups[buckets[item]]
@@ -191,21 +202,23 @@ class ValuePlace(NamedTuple):
     offset: int
     size: int
     version: int
-    """The value's bytes are those that were copied if it is of this version still afterwards."""
+    """The copied bytes are the value only if it still has this version after the copy."""
 
 
 Known = tuple[list[Any], Sequence[int]]
-"""What is known of some keys without asking: a result for each, None if it is not there or not
-known, and the numbers of those whose owners are to be asked, in order."""
+"""A result for each key, and the indices of the keys whose nodes must still be asked.
+
+A result is None if the key is absent or not known. The indices ascend.
+"""
 
 
 def unknown(keys: int) -> Known:
-    """All are to be asked for."""
+    """Returns a ``Known`` in which every key must be asked for."""
     return [None] * keys, range(keys)
 
 
 def known_flags(there: bytes) -> tuple[list[Any], list[int]]:
-    """Whether each key is there, by its ABSENT, THERE or ASK; and the numbers of the last."""
+    """Turns one ABSENT, THERE or ASK for each key into a ``Known`` of booleans."""
     if ASK not in there:
         return memoryview(there).cast("?").tolist(), []
     flags = [None if flag == ASK else flag == THERE for flag in there]
@@ -213,26 +226,26 @@ def known_flags(there: bytes) -> tuple[list[Any], list[int]]:
 
 
 class Reads(Protocol):
-    """What can be told without asking owners: of keys of nodes on this host."""
+    """Reads the keys of nodes on this host from their shared index, without a message."""
 
     def exists(self, keys: list[Any]) -> bytes:
-        """For each key, str or bytes, ABSENT, THERE or ASK. Empty: nothing is known."""
+        """Returns ABSENT, THERE or ASK for each key, or empty bytes if nothing is known."""
 
     def get(self, keys: list[bytes]) -> Known:
-        """The values."""
+        """Returns the values that could be read."""
 
     def get_into(self, keys: list[Any], targets: list[Any]) -> Known:
-        """The size of each value that is now in its target."""
+        """Copies values into their targets, and returns the size of each."""
 
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
-        """Where the values lie; None: ask."""
+        """Returns where each value lies, or None for a key whose node must be asked."""
 
     def memory_of(self, peer: Peer) -> Any:
-        """The memory of this node, where it is on this host; else None."""
+        """Returns the mapped memory of a node on this host, or None for any other node."""
 
 
 class Router:
-    """The newest table that was seen. Shared by all operations of a client."""
+    """Keeps the newest ring that a client has seen, and what it knows of the nodes' health."""
 
     def __init__(self, near: NearCache | None = None, me: Member | None = None) -> None:
         self._me = me
@@ -240,26 +253,28 @@ class Router:
         self.near = near
         self.hedging = Hedging()
         self.revision_heard = 0
-        """The highest of the ring that an answer has carried."""
+        """The highest revision of the ring that any answer has carried."""
         self.published: Reads | None = None
-        """What can be read without asking."""
+        """The shared indexes of the nodes on this host, if the client maps any."""
         self.table: RoutingTable | None = None
         self.silent: frozenset[Peer] = frozenset()
-        """Those that did not answer, since others were asked for the ring: it may have changed
-        without anybody who could have said so."""
+        """The nodes that have not answered since the last refresh.
+
+        The ring may have changed unnoticed.
+        """
         self.absences = Absences()
         self.heard: Peer | None = None
-        """Who has answered since somebody went missing: others may be out of reach as well."""
+        """A node that has answered since another went missing. It is asked first for the ring."""
         self.usual = Usual()
         self._report_due_ns = 0
         self.welcomes = Welcomes()
         self.nowhere: Nowhere | None = None
-        """Why nobody gave the ring, if nobody did when it was last asked for."""
+        """Why the last refresh got no ring, or None if it got one."""
         self.warned = False
-        """Whether the log has been told that the cluster is waited for."""
+        """True once the log says that the client is waiting for its cluster."""
 
     def welcomed(self, welcome: wire.Welcome) -> None:
-        """For drivers: a session has begun."""
+        """Takes a node's WELCOME. Drivers call it when a session has begun."""
         self.welcomes.add(welcome, self.table.endpoints if self.table else ())
 
     def hear(self, revision: int) -> None:
@@ -267,7 +282,7 @@ class Router:
             self.revision_heard = revision
 
     def is_local(self, member: Member) -> bool:
-        """Whether it is known to be on this host."""
+        """Returns True if the member is known to be on this host."""
         return member == self._me or bool(self.published and self.published.memory_of(member))
 
     def is_able(self, member: Member, ability: str) -> bool:
@@ -276,16 +291,16 @@ class Router:
         return member == self._me or bool(welcome and welcome.limits.get(ability))
 
     def absence(self, peer: Peer, now: int) -> Absence | None:
-        """What is known of a peer that did not answer when it was last asked."""
+        """Returns the recent failures of a peer, or None if it answered when it was last asked."""
         return self.absences.of(self.endpoint(peer) or "", now)
 
     def resting(self, now: int) -> list[Member]:
-        """Members whose copies are better asked first."""
+        """Returns the members that failed so recently that their backups are better asked first."""
         members = self.table.members if self.table else ()
         return [m for m in members if (absence := self.absence(m, now)) and absence.rests(now)]
 
     def take_unreached(self, now: int) -> list[Member]:
-        """Members that take no connections for longer than a failover, if a report is due."""
+        """Returns the members that have been unreachable beyond a failover, if a report is due."""
         if not self.absences or self.table is None or now < self._report_due_ns:
             return []
         members = [
@@ -296,7 +311,7 @@ class Router:
         return members
 
     def note(self, peer: Peer, answer: Answer, began: int, now: int) -> None:
-        """What came of asking a peer."""
+        """Records the answer or the silence of a peer that was asked at ``began``."""
         endpoint = self.endpoint(peer)
         if isinstance(answer, Reply):
             self.absences.pop(endpoint or "", None)
@@ -310,20 +325,23 @@ class Router:
         self.absences.prune(now)
 
     def moved(self, peer: Peer, endpoint: str) -> bool:
-        """Whether a peer is elsewhere now: a cluster that is made anew uses its names again."""
+        """Returns True if the peer has another endpoint now, as after a cluster was
+        created anew.
+        """
         return self.endpoint(peer) not in (endpoint, None)
 
     def endpoint(self, peer: Peer) -> str | None:
-        """Where a peer is reached, if that is known."""
+        """Returns the peer's endpoint, or None if it is not known."""
         if isinstance(peer, str):
             return peer
         endpoints = self.table.endpoints.get(peer) if self.table else None
         return endpoints[0] if endpoints else None
 
     def install(self, body: wire.Table, trusted: bool = False) -> bool:
-        """Take a table unless ours is as new. A new fingerprint is another cluster: always.
+        """Installs a table that is newer than the present one, or of another cluster.
 
-        Raises ProtocolError for a table that makes no sense, unless it is ``trusted``.
+        Returns True if it did. Raises ProtocolError for a table that makes no sense, unless it is
+        ``trusted``.
         """
         table, old = RoutingTable(body, trusted), self.table
         if old and old.fingerprint == table.fingerprint and old.revision >= table.revision:
@@ -336,13 +354,14 @@ class Router:
 
 
 class CallContext:
-    """What an operation needs: the ring, the time, the deadline, and its chance.
+    """Gives one call its ring, clock, deadline and source of chance.
 
-    ``waits``: somebody chose the timeout, so it is used up also where there seems to be no cluster.
+    ``waits`` says that the caller chose the timeout. It is then used up even if there seems to be
+    no cluster.
     """
 
     __slots__ = ("_limits", "attempt", "began", "brief", "bucket_count", "clock", "deadline",
-                 "mismatch", "patience", "random", "riders", "router", "waits")  # fmt: skip
+                 "mismatch", "random", "riders", "router", "silence_ns", "waits")  # fmt: skip
 
     def __init__(
         self,
@@ -361,51 +380,56 @@ class CallContext:
         self.waits = waits
         self._limits = limits
         self.attempt = 0
-        self.patience = WAIT_FIRST_NS
+        self.silence_ns = WAIT_FIRST_NS
         self.brief: int | None = None
-        """The silence that ends the next exchange alone, if that is shorter; 0 once it has been."""
+        """A shorter limit on silence, for the next exchange only. It is 0 once it was used."""
         self.bucket_count = 0
-        """Of the ring by which the operation has put its keys into buckets."""
+        """The bucket count of the ring by which the operation has assigned its keys to buckets."""
         self.riders: dict[Request, Answer | None] = {}
-        """Each goes along, once, when its peer is asked for something else."""
+        """Extra requests with their answers. Each is sent once, when its peer is asked anyway."""
         self.mismatch = ""
         """What a node of another cluster said when it was asked for the ring."""
 
     @property
     def limits(self) -> Limits:
-        """What may be sent: the client's limits, or lower ones of nodes."""
+        """Returns the limits on messages: the client's own, or lower ones of the nodes."""
         return self.router.welcomes.within(self._limits)
 
     def gave_up(self, reason: str, what: str) -> P2PKVError:
-        """As ``outcomes.gave_up``, with what is known of the whole cluster."""
+        """Returns the error of ``outcomes.gave_up``, extended by why no ring could be had."""
         error, nowhere = gave_up(reason, what), self.router.nowhere
         return error if nowhere is None else type(error)(f"{error}; {nowhere.why}")
 
     def hurry(self, any_copy: bool) -> None:
-        """This one gets less time: somebody else could answer, now (``any_copy``) or soon."""
+        """Shortens the wait for a primary, since a backup can answer now (``any_copy``) or soon."""
         if self.router.table is None:
             return
-        wait_ns, part = self.router.table.patience(any_copy)
-        self.patience = min(self.patience, wait_ns)
+        wait_ns, part = self.router.table.read_wait(any_copy)
+        self.silence_ns = min(self.silence_ns, wait_ns)
         if part > 1:
             left = max(0, self.deadline - self.clock())
-            self.patience = min(self.patience, left // part)
+            self.silence_ns = min(self.silence_ns, left // part)
 
     def be_brief(self) -> None:
-        """A copy could answer: at first the owner has only the usual time of an answer."""
+        """Gives the primary only the usual time of an answer at first, since a backup
+        could answer.
+        """
         table = self.router.table
         if self.brief is None and table is not None and table.backups:
-            self.brief = self.router.usual.overdue_ns(self.patience)
+            self.brief = self.router.usual.overdue_ns(self.silence_ns)
 
     def cut_off(self, peer: Peer | None) -> Absence | None:
-        """The absence of a peer that is not waited for: others answer and still count on it, and
-        no connection to it has come about for longer than this call would wait."""
+        """Returns the failures of a peer that is not worth waiting for, or None.
+
+        That is a peer which the ring still names, and to which connecting has failed for longer
+        than this call would wait.
+        """
         router, now = self.router, self.clock()
         absence = None if peer is None or router.nowhere else router.absence(peer, now)
         return absence if absence and absence.outlasts(self.deadline - self.began, now) else None
 
     def confirm_cut_off(self, peers: Iterable[Peer | None]) -> Operation[None]:
-        """Ping those of them that are cut off: no call is to fail by what is over."""
+        """Pings the peers that seem cut off, so that no call fails for a fault that is over."""
         pings = [Request(p, Kind.PING, wire.Empty()) for p in peers if p and self.cut_off(p)]
         if not pings or self.expired():
             return
@@ -417,7 +441,7 @@ class CallContext:
                 self.router.note(ping.to, answer, began, self.clock())
 
     def try_again(self, owner: Member | None, answered: bool, what: str) -> Operation[None]:
-        """Wait, and look at the ring. Raises Unreachable if it leaves us with one cut off."""
+        """Pauses and refreshes the ring. Raises Unreachable if it still names a cut-off primary."""
         yield from self.backoff()
         newer = yield from self.refresh(NOBODY if owner is None else {owner: answered})
         yield from self.confirm_cut_off([owner])
@@ -425,7 +449,7 @@ class CallContext:
             raise out_of_reach(str(owner), absence.reason, what)
 
     def count_from(self, began: int) -> None:
-        """The call has its time from then on."""
+        """Restarts the call's timeout at ``began``."""
         self.began, self.deadline = began, self.deadline + began - self.began
 
     def expired(self) -> bool:
@@ -434,11 +458,14 @@ class CallContext:
     def exchange(
         self, requests: Sequence[Request], hedge: Hedge | None = None
     ) -> Operation[list[Answer]]:
-        """Ask all at once. A peer that is silent for a while is given up for this attempt."""
+        """Sends all requests at once, and returns their answers.
+
+        A silent peer's answer is a Lost.
+        """
         spared = self._spared(requests) if self.router.absences else None
         asked = [r for r in requests if r.to not in spared] if spared else requests
         began = self.clock()
-        silence_ns = self.brief or self.patience
+        silence_ns = self.brief or self.silence_ns
         if failover := bool(self.router.absences) and self._await_failover(asked, began):
             silence_ns = min(silence_ns, WAIT_IN_FAILOVER_NS)
         exchange = Exchange(asked, self.deadline, hedge, silence_ns)
@@ -458,17 +485,19 @@ class CallContext:
         return answers[: len(asked)]
 
     def ask(self, request: Request) -> Operation[Answer]:
-        """Ask one, as ``exchange``."""
+        """Sends one request as ``exchange`` does, and returns its answer."""
         return (yield from self.exchange((request,)))[0]
 
     def _await_failover(self, requests: Sequence[Request], now: int) -> bool:
-        """Whether all go to nodes that copies may replace soon: healthy ones keep their time."""
+        """Returns True if every request goes to a node that a failover may be about to replace."""
         table = self.router.table
         absences = (self.router.absence(request.to, now) for request in requests)
         return bool(table and table.backups) and all(a and a.awaits_failover(now) for a in absences)
 
     def _spared(self, requests: Sequence[Request]) -> dict[Peer, Lost]:
-        """Those that are cut off and were tried a moment ago, with what came of that."""
+        """Returns the last failure of each cut-off peer that was tried too recently to
+        try again.
+        """
         return {
             request.to: Lost(absence.reason, unconnected=True)
             for request in requests
@@ -495,7 +524,7 @@ class CallContext:
                 if answer is not OVERDUE:
                     self.router.note(peer, answer, began, now)
         if lost and not (self.is_brief or cut_short):
-            self.patience *= 2
+            self.silence_ns *= 2
         if self.brief is not None:
             self.brief = 0
             if not lost:
@@ -503,11 +532,11 @@ class CallContext:
 
     @property
     def is_brief(self) -> bool:
-        """Whether the next exchange is given less time than an owner has."""
-        return 0 < (self.brief or 0) < self.patience
+        """Returns True if the next exchange has less time than a primary usually gets."""
+        return 0 < (self.brief or 0) < self.silence_ns
 
     def backoff(self) -> Operation[None]:
-        """Wait a little, never past the deadline."""
+        """Pauses before the next attempt, but never beyond the deadline."""
         wait, left = backoff_ns(self.attempt, self.random), self.deadline - self.clock()
         if left - wait < min(wait, ATTEMPT_MIN_NS):
             wait = left
@@ -516,7 +545,10 @@ class CallContext:
             yield Pause(wait)
 
     def table(self) -> Operation[RoutingTable]:
-        """The ring; asks for it if it is not known. Raises Unreachable, ClusterMismatch."""
+        """Returns the ring, and fetches it first if need be.
+
+        Raises Unreachable, ClusterMismatch.
+        """
         if self.router.silent and self.router.table is not None:
             yield from self.refresh(dict.fromkeys(self.router.silent, False))
         while self.router.table is None:
@@ -527,7 +559,7 @@ class CallContext:
         return self.router.table
 
     def _may_search_on(self) -> None:
-        """Raises why there is no ring, unless it is worth waiting for; then the log is told."""
+        """Raises the reason why there is no ring, unless waiting may help; then it logs it once."""
         if self.mismatch:
             raise ClusterMismatch(self.mismatch)
         router = self.router
@@ -540,10 +572,11 @@ class CallContext:
             log.warning("waiting for the p2pkv cluster: %s", nowhere.why)
 
     def refresh(self, asked: Mapping[Peer, bool] = NOBODY) -> Operation[bool]:
-        """Ask nodes, one after the other, for the ring. Tells whether it got a newer one.
+        """Asks one node after the other for the ring, and returns True if it got a newer one.
 
-        ``asked``: who was asked for something just now, and whether it answered. Those that did
-        come first: if they refused, they know more than we do. Those that did not come last.
+        ``asked`` has the nodes that were just asked for something else, and whether they answered.
+        Those that did come first, since a node that refused knows a newer ring. Silent ones come
+        last.
         """
         table = self.router.table
         peers: list[Peer] = list(table.reachable()) if table else []
@@ -561,18 +594,19 @@ class CallContext:
         return absence.tried_ns if absence else 0
 
     def _search(self) -> Operation[None]:
-        """Ask the seeds for the ring, or the nodes that etcd knows; note why that fails."""
+        """Asks the seeds, or the nodes that etcd lists, for the ring. Records why if that fails."""
         began, until = self.clock(), self.deadline
         if self.router.table is None and began < self.began + SEARCH_NS:
             until = min(until, self.began + SEARCH_NS)
         try:
             found: Found = yield Rediscover(until)
         except P2PKVError as e:
-            if self.router.table is None:  # nothing is under way yet; who asks learns what is wrong
+            # Nothing is under way yet, so the caller can be given the real cause.
+            if self.router.table is None:
                 raise
             found = Nowhere(str(e))
         if not isinstance(found, Nowhere):
-            found = list(found)  # other calls may have the same
+            found = list(found)  # Other calls may share the list.
             self.random.shuffle(found)
             found.sort(key=self._last_missed)
             failed = yield from self._ask_for_routes(found)
@@ -582,10 +616,12 @@ class CallContext:
             found = Nowhere(reasons, any(one.passing for one in failed))
         cut_short = until - began < ROUTES_TIMEOUT_NS and 2 * self.clock() > began + until
         if self.router.nowhere is None or not (found.passing and cut_short):
-            self.router.nowhere = found  # "too slow" of a search without time hides no cause
+            self.router.nowhere = found  # A search that had no time must not hide a known cause.
 
     def _ask_for_routes(self, peers: Iterable[Peer]) -> Operation[list[Nowhere] | None]:
-        """None: one gave the ring. Else why each of those that were asked did not."""
+        """Returns None as soon as a peer gives the ring, or else why each that was asked
+        did not.
+        """
         failed: list[Nowhere] = []
         for peer in peers:
             if self.expired():
@@ -598,7 +634,10 @@ class CallContext:
         return failed
 
     def _report_unreached(self, to: Peer) -> Operation[None]:
-        """Nodes cannot see who fails to connect to them. Whatever comes of it, the call goes on."""
+        """Tells a node which members this client cannot connect to, since they cannot see it.
+
+        The call goes on whatever comes of the report.
+        """
         now, endpoint = self.clock(), self.router.endpoint(to)
         if endpoint and not self.expired() and (members := self.router.take_unreached(now)):
             reports = [Request(endpoint, Kind.UNREACHED, wire.Unreached(m)) for m in members]
@@ -613,7 +652,7 @@ class CallContext:
         self.router.note(peer, answer, began, self.clock())
         if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:
             anew = answer.body.fingerprint != table.fingerprint
-            if anew and not answer.body.members:  # its revisions have begun again, below ours
+            if anew and not answer.body.members:  # The new cluster's revisions are below ours.
                 return (yield from self._routes_of(peer, whole=True))
         return answer
 

@@ -15,7 +15,7 @@ from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import Member
 
 BUCKETS_MAX = 4096
-"""Buckets that one request names."""
+"""One request names at most this many buckets."""
 
 
 class ScanCursor:
@@ -30,12 +30,12 @@ class ScanCursor:
         self.limit = limit
         self.after = b""
         self.begun: int | None = None
-        """The bucket that ``after`` is in; whoever owns it is asked for the rest of it next."""
+        """The bucket that ``after`` lies in. Its primary is asked next, for the rest of it."""
         self.bucket_count = 0
         self.left: dict[int, None] | None = None
 
     def begin(self, bucket_count: int) -> None:
-        """Before each step. Raises ClusterMismatch."""
+        """Prepares the next step. Raises ClusterMismatch if the bucket count has changed."""
         if self.left is not None and bucket_count != self.bucket_count:
             raise ClusterMismatch(
                 f"{self.name}: the cluster was made anew with bucket_count = {bucket_count} (it "
@@ -55,13 +55,14 @@ class ScanCursor:
         return next(iter(self.left or ())) if self.begun is None else self.begun
 
     def run_of(self, table: RoutingTable) -> list[int]:
-        """The next bucket and all others left of its owner."""
+        """Returns the next bucket, and the other unfinished ones that have the same primary."""
         owners, first = table.owners, self.next_bucket
         others = [b for b in self.left or () if owners[b] == owners[first] and b != first]
         return [first, *others[: BUCKETS_MAX - 1]]
 
     def advance(self, buckets: Sequence[int], page: wire.Page) -> None:
-        """Go on behind a page. Its last key belongs to the unfinished bucket, or to one before.
+        """Moves the cursor behind a page, whose last key lies in the unfinished bucket or before
+        it.
 
         Raises ProtocolError if the page makes no sense.
         """
@@ -76,7 +77,10 @@ class ScanCursor:
             self.after, self.begun = page.keys[-1], last
 
     def finish(self, buckets: Sequence[int], finished: int) -> None:
-        """The first ``finished`` buckets are through. Raises ProtocolError."""
+        """Drops the first ``finished`` of these buckets.
+
+        Raises ProtocolError if there are fewer.
+        """
         if finished > len(buckets):
             raise ProtocolError(f"{finished} of {len(buckets)} buckets are finished")
         if finished and self.left is not None:
@@ -86,12 +90,12 @@ class ScanCursor:
 
     @property
     def name(self) -> str:
-        """How messages name the scan."""
+        """Returns the name of the scan for messages."""
         return f"prefix {self.prefix[:80]!r}"
 
 
 def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[list[tuple[bytes, int]]]:
-    """The next keys with their sizes; ``cursor.done`` when nothing is left."""
+    """Returns the next keys with their sizes. ``cursor.done`` says when nothing is left."""
     table = yield from ctx.table()
     cursor.begin(table.bucket_count)
     while not cursor.done:
@@ -111,9 +115,10 @@ def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[list[tuple[byte
 
 
 def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
-    """Delete all keys with the cursor's prefix; how many were there. Each step has the whole time.
+    """Deletes all keys with the cursor's prefix, and returns their number.
 
-    Raises Indeterminate if it ended early and some may be gone.
+    Each step has the whole timeout. Raises Indeterminate if it ended early and some keys may be
+    gone.
     """
     count, unsure = 0, False
     try:
@@ -144,7 +149,7 @@ def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
 
 
 def _insist(ctx: CallContext, request: Request) -> Operation[tuple[Answer, bool]]:
-    """Send a write, again if need be, until its member answers or has left the ring.
+    """Repeats a write until its member answers or has left the ring.
 
     Returns the last answer, and whether the write may have run without one.
     """
@@ -174,7 +179,10 @@ def _next_owner(ctx: CallContext, cursor: ScanCursor) -> Operation[tuple[Member,
 
 
 def _made_progress(ctx: CallContext, body: wire.Page | wire.Deleted) -> bool:
-    """Whether to go on at once. Raises ProtocolError for an answer that neither did nor refused."""
+    """Returns True if the node did some of the work, and False if it refused.
+
+    Raises ProtocolError for an answer that does neither.
+    """
     if body.status:
         return False
     if not body.finished and not (isinstance(body, wire.Deleted) and body.count):

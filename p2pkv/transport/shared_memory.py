@@ -51,7 +51,7 @@ from p2pkv.transport.stream import inline_sizes, is_here
 log = logging.getLogger("p2pkv.client")
 
 SHARED_PUT_MIN: int = lib.P2PKV_WAY_ALLOC_MIN
-"""Puts of fewer bytes go over the connection: one round trip instead of two."""
+"""Puts of fewer bytes go over the connection, which takes one round trip instead of two."""
 
 ON_THIS_HOST = "the node is on this host"
 
@@ -68,16 +68,19 @@ class NodeMemory(Protocol):
 
 
 class MemoryWithHeaders(NodeMemory, Protocol):
-    """One whose headers are here."""
+    """A node's memory in which the headers of values can be checked."""
 
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool: ...
 
 
 class SharedArena:
-    """A node's memory, mapped; once in a process for all that use it."""
+    """The mapping of a node's memory.
+
+    A process has one for each node, shared by all its clients.
+    """
 
     closed = False
-    """No forked process needs it: a program is given no address in it."""
+    """A forked child never needs the mapping, since programs are given no address in it."""
 
     def __init__(self, mapping: mmap.mmap, fd: int, path: str) -> None:
         self.path = path
@@ -89,20 +92,20 @@ class SharedArena:
         # with a memoryview that is exported, as the traceback of an interrupt can make one.
         self._mapping = mapping
         self.region = _native.Region(mapping)
-        """For native code."""
+        """The mapping as native code takes it."""
         self.index: Map | None = None
         """The index that the node publishes."""
         self.index_error = ""
-        """Why ``map_index`` failed: cause and way out."""
+        """The cause and the way out, if ``map_index`` has failed."""
         self.address = address_of(self.view)
         self._protect(mmap.PROT_READ)
         leave_memory(self)
 
     @classmethod
     def open(cls, path: str, size: int, proof: bytes) -> SharedArena | None:
-        """Map the file, if it is the one that the node means, and nobody else's.
+        """Maps the file if it holds the node's proof and belongs to this user, or returns None.
 
-        Another user could shorten a file of his, which kills who reads the mapping.
+        Another user could shorten a file of their own, which kills whoever reads the mapping.
         """
         try:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -124,7 +127,7 @@ class SharedArena:
             os.close(fd)
 
     def allow_writes(self) -> None:
-        """Raises OSError."""
+        """Makes the mapping writable. Raises OSError."""
         if not self._protection & mmap.PROT_WRITE:
             self._protect(mmap.PROT_READ | mmap.PROT_WRITE)
 
@@ -134,13 +137,14 @@ class SharedArena:
         self._protection = protection
 
     def map_read_only(self) -> memoryview:
-        """Once more, for what a program gets to see. Raises OSError."""
+        """Returns a second, read-only mapping, for the views that programs get. Raises OSError."""
         return memoryview(mmap.mmap(self._fd, self.size, prot=mmap.PROT_READ))
 
     def map_index(self, offset: int, size: int, ahead_ns: int | None) -> None:
-        """Sets ``index``, or else ``index_error``; then the node is asked for everything.
+        """Sets ``index``, or ``index_error``; without an index the node is asked for everything.
 
-        ``ahead_ns``: how far the node's clock is ahead of ours, if that is known.
+        ``ahead_ns`` is how far the node's clock is ahead of this process's, or None if that is
+        unknown.
         """
         if ahead_ns is None:
             self.index_error = (
@@ -160,19 +164,25 @@ class SharedArena:
 
     @property
     def taken(self) -> Callable[[], int]:
-        """Tells how many bytes from the start have pages. Does not refer to this object."""
+        """Returns a function that tells how many leading bytes have pages.
+
+        It does not hold ``self``.
+        """
         return partial(_taken, self._fd, self.size)
 
     def holds(self, offset: int, size: int) -> bool:
         return HEADER_BYTES <= offset <= len(self.view) - size
 
     def read(self, offsets: Sequence[int], targets: Sequence[Parts], summed: bool) -> list[int]:
-        """Copy values from the arena, without the GIL; their checksums, if they are wanted."""
+        """Copies values from the arena without the GIL. Returns their checksums if ``summed``."""
         sizes = sizes_of(targets)
         return _copy(flat(targets), self.region.pieces(offsets, sizes), sizes, summed)
 
     def load(self, offset: int, size: int) -> bytes:
-        """A value as an object of its own. A large one is read from the file: without the GIL."""
+        """Returns a copy of a value as bytes.
+
+        A large one is read from the file, without the GIL.
+        """
         if size < OFF_GIL_MIN:
             return bytes(self.view[offset : offset + size])
         value = os.pread(self._fd, size, offset)
@@ -181,22 +191,22 @@ class SharedArena:
     def write(
         self, offsets: Sequence[int], sizes: Sequence[int], pieces: Sequence[Any], summed: bool
     ) -> list[int]:
-        """As ``read``, into the arena. The pieces hold the values one after the other."""
+        """Copies the values in ``pieces`` into the arena. Returns their checksums if ``summed``."""
         self.allow_writes()
         return _copy(self.region.pieces(offsets, sizes), pieces, sizes, summed)
 
     def sums(self, offsets: Sequence[int], sizes: Sequence[int]) -> list[int]:
-        """The checksums of values that are here."""
+        """Returns the checksums of the values at these offsets."""
         return checksums_of([self.view[a : a + n] for a, n in zip(offsets, sizes, strict=True)])
 
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool:
-        """Whether what was copied from there was this value all the time."""
+        """Returns True if the memory held this value throughout the copy that was just made."""
         acquire_fence()
         return is_value(self.view, offset, key, size, version)
 
 
 def is_value(view: memoryview, offset: int, key: bytes, size: int, version: int) -> bool:
-    """Whether the header before ``offset`` is that of this value."""
+    """Returns True if the header before ``offset`` is that of this value."""
     header = read_header(view, offset)
     wanted = version, size, xxh3_64_intdigest(key)
     return header is not None and (header.version, header.size, header.key_hash) == wanted
@@ -210,7 +220,7 @@ def _copy(targets: Any, sources: Any, sizes: Sequence[int], summed: bool) -> lis
 
 
 def host_facts() -> dict[str, int]:
-    """What a node adds to its welcome for the clients of its host, as far as Linux tells it."""
+    """Returns the host's id and clock offset, which a node adds to its WELCOME."""
     facts = {}
     try:
         facts[wire.HOST] = xxh3_64_intdigest(BOOT_ID.read_bytes()) >> 1
@@ -222,7 +232,7 @@ def host_facts() -> dict[str, int]:
 
 
 def mapped(welcome: wire.Welcome) -> SharedArena | None:
-    """Maps a node's memory and its index, as far as that can be done."""
+    """Maps a node's memory and its index, as far as possible. Returns None for another host's."""
     arena = SharedArena.open(*welcome.arena) if welcome.arena else None
     if arena is not None and arena.index is None and welcome.index is not None:
         offset, size, clock_name = welcome.index
@@ -232,7 +242,7 @@ def mapped(welcome: wire.Welcome) -> SharedArena | None:
 
 
 def arena_of(welcome: wire.Welcome) -> SharedArena | None:
-    """As ``mapped``, and tells the log why something of this host could not be mapped."""
+    """Works like ``mapped``, and logs why memory of this host could not be mapped."""
     arena = mapped(welcome)
     if arena is None and (why := why_not_mapped(welcome)):
         _warn_once(f"values of p2pkv node {welcome.member} take a slower path than shm: {why}")
@@ -247,7 +257,10 @@ def _warn_once(text: str) -> None:
 
 
 def is_on_this_host(welcome: wire.Welcome) -> bool:
-    """Addresses decide only where the node names no host, since containers have their own."""
+    """Returns True if the node runs on this host.
+
+    Addresses decide only where the node names no host, since containers have their own.
+    """
     there, here = welcome.limits.get(wire.HOST), host_facts().get(wire.HOST)
     if there is not None and here is not None:
         return there == here
@@ -255,7 +268,7 @@ def is_on_this_host(welcome: wire.Welcome) -> bool:
 
 
 def why_not_mapped(welcome: wire.Welcome) -> str:
-    """Of memory that could not be mapped: cause and way out. Empty: it is another host's."""
+    """Returns why a node's memory could not be mapped and what to do, or "" for another host's."""
     if not welcome.arena or not is_on_this_host(welcome):
         return ""
     path = welcome.arena[0]
@@ -283,21 +296,21 @@ def _user(uid: int) -> str:
 
 
 def _taken(fd: int, size: int) -> int:
-    """A node takes the pages of its memory from the start on."""
+    """Returns how many bytes of the arena have pages. A node takes them from the start on."""
     return int(TAKEN.unpack(os.pread(fd, TAKEN.size, size + PROOF_BYTES))[0])
 
 
 _mapped: weakref.WeakValueDictionary[tuple[type[SharedArena], int, int, int], SharedArena] = (
     weakref.WeakValueDictionary()
 )
-"""What this process has mapped, by class, device, inode and bytes."""
+"""The arenas that this process has mapped, by class, device, inode and size."""
 
 # A child has empty memory in the place of these (``host.forks``): its puts would store none of it.
 os.register_at_fork(after_in_child=_mapped.clear)
 
 
 class SharedPut:
-    """A put whose values the client writes to where the node made room. ``run`` writes them.
+    """A put whose values the client writes into extents of the node. ``run`` writes them.
 
     Raises ProtocolError for an answer that makes no sense.
     """
@@ -321,7 +334,7 @@ class SharedPut:
         self._checksums = [put.checksums[i] for i in self.made] if put.checksums else []
         self._statuses = body.statuses or bytes(len(body.ids))
         self._there = {i: min(n, 255) or 1 for i, n in enumerate(body.offsets) if not body.ids[i]}
-        """The copies of what was there, and needs no commit."""
+        """By item, the copies of a value that was already there and needs no commit."""
         if not all(map(arena.holds, self.offsets, self.sizes)):
             raise ProtocolError("an allocation outside of the arena")
 
@@ -336,30 +349,30 @@ class SharedPut:
             self._checksums = sums or self._checksums
 
     def commit(self) -> wire.Commit:
-        """What makes the values visible."""
+        """Returns the COMMIT that makes the values visible."""
         return wire.Commit(self.ids, True, self._checksums)
 
     def reply(self, answer: Reply | None = None) -> Reply:
-        """What became of each key, by the answer to the commit, if there was any to commit."""
+        """Returns the reply for the whole put, given the answer to its COMMIT if one was sent."""
         statuses = bytearray(self._statuses)
         committed = (answer.body.statuses if answer else b"") or bytes(len(self.made))
         if len(committed) != len(self.made):
             raise ProtocolError(f"{len(committed)} statuses for {len(self.made)} commits")
         for i, status in zip(self.made, committed, strict=True):
-            # an allocation that is gone: begin again
+            # The allocation is gone, so the put has to begin again.
             statuses[i] = Status.MOVING if status == Status.CONFLICT else status
         copies = self._copies(answer.body.copies if answer else b"")
         body = wire.Statuses(bytes(statuses) if any(statuses) else b"", copies)
         return Reply(Kind.STATUSES, body, (), answer.revision if answer else 0)
 
     def _copies(self, committed: bytes) -> bytes:
-        """Of each key; empty: one."""
+        """Returns the number of copies of each key, or empty bytes if each has one."""
         if len(committed) not in (0, len(self.made)):
             raise ProtocolError(f"{len(committed)} numbers of copies for {len(self.made)} commits")
-        told = self._there | dict(zip(self.made, committed, strict=False))
-        if not committed and max(told.values(), default=0) <= 1:
+        reported = self._there | dict(zip(self.made, committed, strict=False))
+        if not committed and max(reported.values(), default=0) <= 1:
             return b""
-        return bytes([told.get(i, 1) for i in range(len(self._statuses))])
+        return bytes([reported.get(i, 1) for i in range(len(self._statuses))])
 
 
 class LocatedValues:
@@ -388,7 +401,7 @@ class LocatedValues:
         sent = payloads.packed(reply.frames, inline_sizes(body))
         self._sum = any([body.checksums[i] for i in self._located] if body.checksums else ())
         self._sums: list[int] = []
-        """Of the located values."""
+        """The checksums of the located values."""
         self._values: list[bytes | None] | None = None
         self._targets: Sequence[Parts] = ()
         if request.sink is None:
@@ -412,7 +425,10 @@ class LocatedValues:
             self._sums = checksums_of([memoryview(value) for value in loaded])
 
     def reply(self) -> Reply:
-        """The answer. A value that changed while it was copied is to be asked for again."""
+        """Returns the finished reply.
+
+        A value that changed while it was copied is marked DEFERRED.
+        """
         answer, body, values = self._answer, self._answer.body, self._values
         whole = msgspec.structs.replace(
             body, statuses=self._statuses(), starts=[], offsets=[], versions=[]
