@@ -27,8 +27,11 @@ _BOOTTIME: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
 monotonic: Clock = (
     time.monotonic_ns if _BOOTTIME is None else partial(time.clock_gettime_ns, _BOOTTIME)
 )
-"""The clock of production. It goes on while the process is stopped, or the host is suspended, which
-fencing relies on: others may have taken over meanwhile. Not so CLOCK_MONOTONIC on Linux."""
+"""The clock of production.
+
+Unlike Linux's CLOCK_MONOTONIC it goes on while the host is suspended. Fencing relies on that, since
+other nodes may have taken over meanwhile.
+"""
 
 
 _OF_THE_HOST = "boottime time:[4026531834]"
@@ -36,7 +39,7 @@ _OF_THE_HOST = "boottime time:[4026531834]"
 
 
 def namespace() -> str:
-    """Names the clock, and whose it is: processes of one host may have different ones (containers).
+    """Returns a name for this process's clock. Containers on one host may have different ones.
 
     Earlier versions read the times of another process only if this name equals their own.
     """
@@ -76,5 +79,5 @@ def ahead_ns(name: str, offset: int | None) -> int | None:
 
 
 def seconds(value: float) -> int:
-    """Seconds as nanoseconds."""
+    """Returns ``value`` seconds in nanoseconds."""
     return round(value * SECOND_NS)

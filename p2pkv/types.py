@@ -9,12 +9,12 @@ from msgspec import Meta as Limit
 
 KEY_BYTES_MAX = 1024
 BATCH_KEYS_MAX = 65536
-"""In one message."""
+"""One message carries at most this many keys."""
 BUCKETS_MAX = 65536
 BucketCount = Annotated[int, Limit(ge=1, le=BUCKETS_MAX)]
 COPIES_MAX = 8
 Copies = Annotated[int, Limit(ge=1, le=COPIES_MAX)]
-"""Of one bucket."""
+"""The number of replicas of one bucket."""
 
 NAME_IN_WORDS = "1 to 64 of a-z A-Z 0-9 . _ -"
 NAME = r"[A-Za-z0-9._-]{1,64}"
@@ -24,7 +24,7 @@ NodeId = NewType("NodeId", str)
 """A node's ``NAME``, kept across restarts."""
 
 BootId = NewType("BootId", int)
-"""How often the node has started; it only rises (``boots/<id>`` in etcd)."""
+"""The number of a node's start. It only rises (``boots/<id>`` in etcd)."""
 
 BucketId = NewType("BucketId", int)
 Epoch = NewType("Epoch", int)
@@ -43,7 +43,7 @@ class Member(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
 
     @classmethod
     def parse(cls, text: str) -> Member:
-        """The inverse of ``str``. Raises ValueError."""
+        """Returns the member that ``str`` wrote as ``node@boot``. Raises ValueError."""
         node, _, boot = text.rpartition("@")
         if not node:
             raise ValueError(f"not a member (node@boot): {text!r}")

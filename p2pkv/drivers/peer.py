@@ -171,7 +171,7 @@ class NodePeer:
             self._watch()
 
     def _send_control(self, call: Call) -> bool:
-        if (lost := self.link.untold(call.request)) is not None:
+        if (lost := self.link.unreported_loss(call.request)) is not None:
             call.answer(lost)
             return True
         self.open()

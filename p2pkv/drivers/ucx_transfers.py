@@ -31,7 +31,7 @@ from p2pkv.transport.remote_memory import (
     Round,
     Slot,
     StagingSlots,
-    next_room,
+    next_round_bytes,
     runs,
 )
 from p2pkv.transport.shared_memory import SharedPut
@@ -158,7 +158,7 @@ class UcxTransfers(Transfers):
                     lost = yield from self._move(False, slot, moves)
                 else:
                     lost = yield from self._have_pushed(slot, values.pushes(moves, slot))
-                self._round_bytes = next_room(
+                self._round_bytes = next_round_bytes(
                     self._round_bytes, moves, monotonic() - began, SLOT_BYTES
                 )
                 if lost is None and monotonic() > held_until:
@@ -194,7 +194,9 @@ class UcxTransfers(Transfers):
             put.load(moves, slot)
             began = monotonic()
             lost = yield from self._move(True, slot, moves)
-            self._round_bytes = next_room(self._round_bytes, moves, monotonic() - began, SLOT_BYTES)
+            self._round_bytes = next_round_bytes(
+                self._round_bytes, moves, monotonic() - began, SLOT_BYTES
+            )
             if self._failed(lost):
                 break
         self._slots.give_back(slot)

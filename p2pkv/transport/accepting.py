@@ -20,17 +20,17 @@ from p2pkv.host import descriptors
 log = logging.getLogger("p2pkv.node")
 
 ACCEPTS_MAX = 32
-"""Connections that one wake-up accepts before others get their turn."""
+"""One wake-up accepts at most this many connections before other work runs."""
 PAUSE_S = 0.1
-"""So long nobody is accepted after somebody could not be."""
-TELL_S = 60.0
-"""A shortage is told of so often."""
+"""After a connection could not be accepted, accepting pauses for this long."""
+LOG_EVERY_S = 60.0
+"""A shortage is logged at most once in this time."""
 
 _SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 def listen(address: str, port: int = 0) -> socket.socket:
-    """A socket that listens. Raises ConfigError."""
+    """Returns a non-blocking listening socket. Raises ConfigError."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     both = address == "::" and socket.has_dualstack_ipv6()
     try:
@@ -45,27 +45,28 @@ def listen(address: str, port: int = 0) -> socket.socket:
 
 
 class Shortage:
-    """Tells the log that connections are refused, and why; not each time."""
+    """Logs that connections are refused, and why, at most once in LOG_EVERY_S."""
 
     def __init__(self) -> None:
-        self._told_s = -TELL_S
+        self._logged_s = -LOG_EVERY_S
 
     def tell(self, why: str) -> None:
         now = time.monotonic()
-        if now - self._told_s >= TELL_S:
-            self._told_s = now
+        if now - self._logged_s >= LOG_EVERY_S:
+            self._logged_s = now
             used, out = descriptors.used(), descriptors.way_out()
             log.warning("connections are refused: %s (%s are in use): %s", why, used, out)
 
 
 shortage = Shortage()
-"""Of this process: whatever listens here has the same descriptors."""
+"""The one for this process, since all its listeners draw on the same descriptors."""
 
 
 class Acceptor:
     """Accepts the connections of one listening socket.
 
-    ``take(socket, last)`` is given each, non-blocking. ``last``: only other nodes may have it.
+    ``take(socket, last)`` is given each, non-blocking. ``last`` says that descriptors are so short
+    that only another node may keep the connection.
     """
 
     def __init__(
@@ -81,9 +82,8 @@ class Acceptor:
         self._pause = None
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
-    def _rest(self) -> None:
-        """A listening socket stays readable while somebody waits: looking again at once would
-        only keep a core busy."""
+    def _pause_accepting(self) -> None:
+        """Stops accepting for a while, since a waiting connection keeps the socket readable."""
         if self._pause is None:
             self._loop.remove_reader(self._listener.fileno())
             self._pause = self._loop.call_later(PAUSE_S, self._listen)
@@ -95,23 +95,23 @@ class Acceptor:
             except OSError as e:
                 if e.errno in _SHORTAGES:
                     shortage.tell((e.strerror or str(e)).lower())
-                    self._rest()
+                    self._pause_accepting()
                 return
             place = descriptors.place(sock.fileno())
             if place is not descriptors.DescriptorUse.FREE:
                 shortage.tell("too many open files")
-                self._rest()
+                self._pause_accepting()
             if place is descriptors.DescriptorUse.OWN:
                 sock.close()
                 continue
             try:
                 sock.setblocking(False)
                 self._take(sock, place is descriptors.DescriptorUse.NODES)
-            except OSError:  # it is gone again, or cannot be watched
+            except OSError:  # The connection is gone again, or cannot be watched.
                 sock.close()
 
     def close(self) -> None:
-        """The listening socket, too."""
+        """Stops accepting, and closes the listening socket."""
         if self._pause is None:
             self._loop.remove_reader(self._listener.fileno())
         else:

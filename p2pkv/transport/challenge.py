@@ -28,7 +28,7 @@ def nonce() -> bytes:
 
 
 def exchange(secret: bytes, preface: bytes, nodes_nonce: bytes) -> tuple[bytes, bytes]:
-    """The challenge and its response."""
+    """Returns the node's challenge, and the response that a client with the secret gives."""
     node, client = (
         hmac.digest(secret, who + preface + nodes_nonce, "sha256") for who in (b"N", b"C")
     )
@@ -36,7 +36,7 @@ def exchange(secret: bytes, preface: bytes, nodes_nonce: bytes) -> tuple[bytes, 
 
 
 class Prover:
-    """The client's end, once it has sent ``preface``."""
+    """The client's side of the challenge, after it has sent ``preface``."""
 
     def __init__(self, secret: bytes, preface: bytes) -> None:
         self._secret = secret
@@ -44,7 +44,10 @@ class Prover:
         self._received = bytearray()
 
     def respond(self, sock: socket.socket) -> bytes:
-        """What is to be sent next. Raises as ``receive``."""
+        """Reads and checks the challenge, and returns the response.
+
+        Raises what ``receive`` raises.
+        """
         given = receive(sock, self._received, CHALLENGE_BYTES)
         challenge, response = exchange(self._secret, self._preface, given[:NONCE_BYTES])
         if not hmac.compare_digest(challenge, given):
@@ -52,7 +55,7 @@ class Prover:
         return response
 
     async def prove(self, sock: socket.socket) -> None:
-        """Wait for the challenge, and send the response."""
+        """Waits for the challenge, and sends the response."""
         loop = asyncio.get_running_loop()
         while missing := CHALLENGE_BYTES - len(self._received):
             if not (more := await loop.sock_recv(sock, missing)):
@@ -62,7 +65,7 @@ class Prover:
 
 
 def receive(sock: socket.socket, so_far: bytearray, size: int) -> bytes:
-    """So many bytes, and none beyond. Raises OSError; after BlockingIOError call it again."""
+    """Receives exactly ``size`` bytes. Raises OSError; after BlockingIOError, call it again."""
     while len(so_far) < size:
         if not (more := sock.recv(size - len(so_far))):
             raise ConnectionResetError("the peer closed the connection")

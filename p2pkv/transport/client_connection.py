@@ -19,20 +19,21 @@ from p2pkv.transport.stream import SIZES, advance, inline_sizes, message, room
 
 BUFFER_BYTES = 64 << 10
 OWN_OBJECT_MIN = 16 << 10
-"""Values from here on are received into objects of their own, smaller ones together."""
+"""Values of at least this size are received into objects of their own, smaller ones together."""
 
 _blank_bytes: Callable[[int], tuple[bytes, memoryview]] = _native.builtin("p2pkv_blank_bytes")
 _scratch = memoryview(bytearray(64 << 10))
 
 
 class ClientConnection:
-    """After a ProtocolError it is of no more use."""
+    """The protocol state of one data connection. After a ProtocolError it cannot be used."""
 
     def __init__(self, limits: Limits) -> None:
         self.awaited: dict[int, Sink | None] = {}
-        """Numbers of the requests that have no answer yet, and where their values go."""
+        """The numbers of the requests that have no answer yet, each with the sink for its values.
+        """
         self.arriving: tuple[int, Reply] | None = None
-        """The answer whose payload is not all here."""
+        """The answer whose payload is still arriving, with its request's number."""
         self._head_max = limits.head_bytes_max
         self._payload_max = 2 * limits.message_bytes_max
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
@@ -41,32 +42,32 @@ class ClientConnection:
 
     @property
     def idle(self) -> bool:
-        """Whether the next byte to come can only begin the answer to the next request."""
+        """Returns True if no answer is awaited, and no received bytes are left over."""
         return not self.awaited and self._start == self._end
 
     def send(self, request: Request) -> bytes:
-        """What is to be sent before its payload."""
+        """Registers the request, and returns the bytes that are to be sent before its payload."""
         self.awaited[request.id] = request.sink
         return message(request.kind, request.id, 0, request.body, sum(map(len, request.payload)))
 
     def adopt(self, id: int, unread: bytes) -> None:
-        """While this was idle another sent a request, and received so much of its answer."""
+        """Takes over a request that native code has sent, with what it received of the answer."""
         self.awaited[id] = None
         self._begin_buffer(unread, max(BUFFER_BYTES, len(unread)))
 
     def abandon(self, id: int) -> None:
-        """Its answer is still received, but nothing more is written to its caller's memory."""
+        """Stops writing to the caller's memory for a request. Its answer is still received."""
         self.awaited[id] = None
         if self.arriving is not None and self.arriving[0] == id:
             whole, rest = divmod(sum(map(len, self._targets)), len(_scratch))
             self._targets = [_scratch] * whole + ([_scratch[:rest]] if rest else [])
 
     def close(self) -> None:
-        """Let go of the callers' memory."""
+        """Drops all references to the callers' memory."""
         self.awaited, self.arriving, self._targets = {}, None, []
 
     def buffers(self) -> list[memoryview]:
-        """Where the next bytes go. To be asked when there is no ``next_answer``."""
+        """Returns the buffers for the next bytes. Call it only when there is no ``next_answer``."""
         if self._targets:
             return self._targets
         if self._start == self._end or self._end == len(self._buffer):
@@ -81,14 +82,14 @@ class ClientConnection:
         self._start, self._end = 0, len(data)
 
     def received(self, count: int) -> None:
-        """So many bytes are in the ``buffers`` now."""
+        """Notes that ``count`` bytes were received into the ``buffers``."""
         if self._targets:
             self._targets = advance(self._targets, count)
         else:
             self._end += count
 
     def next_answer(self) -> tuple[int, Reply] | None:
-        """One that is whole, and its request's number. Raises ProtocolError."""
+        """Returns a complete answer with its request's number, or None. Raises ProtocolError."""
         answer = self.arriving = self.arriving or self._take_head()
         if answer is None or self._targets:
             return None
@@ -120,7 +121,7 @@ class ClientConnection:
         return head.request, reply
 
     def _copy_ahead(self, targets: list[memoryview]) -> int:
-        """What came along with the head; how many bytes."""
+        """Copies the payload that arrived with the head into the targets, and returns its size."""
         begin = self._start
         for target in targets:
             if self._start == self._end:
@@ -136,13 +137,13 @@ def _is_one_value(body: wire.Body, size: int) -> bool:
 
 
 def _place(head: wire.Head, size: int, sink: Sink | None) -> tuple[Reply, list[memoryview]]:
-    """The answer as it is once the payload has come, and where that goes."""
+    """Returns the reply as it will be once its payload has come, and the buffers for that."""
     body = head.body
     if isinstance(body, wire.Values):
         sizes = inline_sizes(body)
         if sum(sizes) != size:
             raise ProtocolError(f"a payload of {size} bytes for other values")
-        if sink is not None and not body.offsets:  # those with offsets are all placed later
+        if sink is not None and not body.offsets:  # Answers with offsets are placed later.
             targets = flat(sink(body))
             if sum(map(len, targets)) != size:
                 raise ProtocolError(f"a payload of {size} bytes for other buffers")

@@ -37,7 +37,7 @@ _COPY_AGAIN = "copy it again from where `p2pkv keys` made it"
 
 
 class Purpose(Enum):
-    """These words are part of the protocol."""
+    """What a subkey is derived for. These strings are part of the protocol."""
 
     ID = b"id"
     CURVE_SERVER = b"curve server"
@@ -59,12 +59,12 @@ class Key:
 
     @property
     def id(self) -> str:
-        """Tells keys apart, and may be shown."""
+        """Returns a short id that tells keys apart, and may be shown."""
         return self.derive(Purpose.ID)[:4].hex()
 
     @property
     def token(self) -> str:
-        """Admits to HTTP, and to nothing else."""
+        """Returns the token that admits to HTTP, and to nothing else."""
         return self.derive(Purpose.HTTP).hex()
 
     def __repr__(self) -> str:
@@ -72,7 +72,7 @@ class Key:
 
 
 Keys = tuple[Key | None, ...]
-"""Those that are accepted, newest first. None stands for doing without."""
+"""The accepted keys, newest first. None stands for peers without a key."""
 KEYLESS: Keys = (None,)
 
 
@@ -88,7 +88,7 @@ def render(keys: Keys) -> str:
 
 
 def parse(content: bytes) -> Keys:
-    """Raises ValueError."""
+    """Returns the keys in the content of a key file. Raises ValueError."""
     try:
         fields = tomllib.loads(config_syntax.lines(config_syntax.decode(content)))
     except (ValueError, RecursionError) as e:
@@ -112,9 +112,10 @@ def _key(name: str, value: object) -> Key:
 
 
 class KeyFile:
-    """A key file, which may be replaced at any time; no ``path``: no key. Raises ConfigError.
+    """A key file, which may be replaced at any time. Without a ``path`` there is no key.
 
-    ``exposed``: of a node that other hosts reach and that is not to be open to everybody.
+    ``exposed`` says that other hosts reach the node, so that a file which still admits peers
+    without a key is refused. Raises ConfigError.
     """
 
     def __init__(self, path: str = "", *, exposed: bool = False) -> None:
@@ -124,10 +125,14 @@ class KeyFile:
         self.keys = self._read() if path else KEYLESS
 
     def __str__(self) -> str:
-        return f"key_file = {_SECRET.sub('***', self.path)!r}"  # it may be given the key itself
+        # The user may have given the key in place of a path.
+        return f"key_file = {_SECRET.sub('***', self.path)!r}"
 
     def reload(self) -> Keys:
-        """A file that has become unusable changes nothing; the log says so once."""
+        """Reads the file again, and returns the keys.
+
+        An unusable file is logged and changes nothing.
+        """
         if self.path:
             try:
                 self.keys, self._complaint = self._read(), ""

@@ -1,7 +1,7 @@
-"""A connection on a loop: bytes in and out, and nothing waits.
+"""Non-blocking connections on an event loop: they queue, send and receive bytes.
 
-Payloads are sent from where they lie; what is to be sent is queued and leaves with as few system
-calls as possible. One wake-up does a bounded piece of work before others get their turn.
+Payloads are sent from where they lie, and queued messages leave with as few system calls as
+possible. One wake-up does a bounded amount of work before other connections are served.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ log = logging.getLogger(__name__)
 
 BUFFER_BYTES = 64 << 10
 STEPS_MAX = 32
-"""Messages and receives of one wake-up."""
+"""One wake-up handles at most this many messages and receives."""
 SLICE_BYTES = 1 << 20
-"""Received by one wake-up, give or take a socket's buffer."""
+"""One wake-up receives about this many bytes at most."""
 OUTGOING_BYTES_MAX = 64 << 20
-"""A node does not read from a connection with so much unsent."""
+"""A node stops reading from a connection that has this many bytes unsent."""
 LOOK_NS = SECOND_NS
-"""After so long without a system call that moved bytes the kernel is asked."""
+"""The kernel is asked about progress after this long without a system call that moved bytes."""
 
 
 class OutgoingMessage:
-    """A message on its way out, and the pieces of the arena it holds."""
+    """A queued message, with the callbacks that release the pieces of the arena in it."""
 
     __slots__ = ("dones", "left", "size", "views")
 
@@ -52,29 +52,29 @@ class OutgoingMessage:
         self.left = self.size
 
     def begin(self) -> None:
-        """Its first bytes are leaving."""
+        """Is called when the message's first bytes leave."""
 
     def finish(self) -> None:
-        """It has left, or never will."""
+        """Releases the payload, because the message has left or never will."""
         for done in self.dones:
             done()
 
 
 class Stream:
-    """A socket on a loop. ``outgoing_max``: with more bytes unsent it does not read."""
+    """A socket on a loop. It stops reading while more than ``outgoing_max`` bytes are unsent."""
 
     def __init__(
         self, sock: socket.socket, loop: asyncio.AbstractEventLoop, outgoing_max: int = 1 << 62
     ) -> None:
         self.closed = False
         self.progress_ns = monotonic()
-        """When bytes last went in either direction."""
+        """The time at which bytes last moved in either direction."""
         self.queued_total = 0
-        """Bytes."""
+        """The bytes that were queued so far."""
         self._left_total = 0
-        """Bytes that the kernel has taken."""
+        """The bytes that the kernel has taken so far."""
         self._on_way = 0
-        """Bytes that the peer's kernel had not acknowledged when that was asked last."""
+        """The bytes that the peer's kernel had not acknowledged at the last check."""
         self._sock = sock
         self._fd = sock.fileno()
         self._loop = loop
@@ -87,8 +87,11 @@ class Stream:
         self._read_on()
 
     def stands_still(self, now: int, limit_ns: int) -> bool:
-        """Whether nothing has moved for so long. To be asked now and then while something is under
-        way: what we have sent may be on a slow way for much longer, and that is progress."""
+        """Returns True if nothing has moved for ``limit_ns``.
+
+        Call it now and then while something is under way. Bytes that are still crossing a slow link
+        count as progress.
+        """
         if self._outgoing and now - self.progress_ns > LOOK_NS:
             on_way = unacknowledged(self._sock)
             if on_way != self._on_way:
@@ -97,18 +100,25 @@ class Stream:
 
     @property
     def arrived_total(self) -> int:
-        """Bytes that the peer's kernel has; with those that were queued before a message it tells
-        whether that is still on its way. Raises OSError."""
+        """Returns how many bytes the peer's kernel has received. Raises OSError.
+
+        Compared with ``queued_total`` at the end of a message, it tells whether that has arrived.
+        """
         return self._left_total - unacknowledged(self._sock)
 
-    # -- what a side does
+    # -- what subclasses implement
 
     def _step(self) -> bool:
-        """Handle one message, or receive something. False: the loop tells when there is more."""
+        """Handles one message, or receives some bytes.
+
+        Returns False if it has to wait for the loop.
+        """
         raise NotImplementedError
 
     def _broken(self, error: Exception) -> None:
-        """Closed, OSError, ProtocolError, or what else went wrong: nothing more will come."""
+        """Is called with the error that has ended the connection, such as Closed or
+        ProtocolError.
+        """
         raise NotImplementedError
 
     # -- reading
@@ -123,7 +133,10 @@ class Stream:
 
     @staticmethod
     def notice_resets(streams: Iterable[Stream]) -> None:
-        """uvloop tells of a reset only once, and that turn may end at the bytes before it."""
+        """Schedules a read on each connection that was reset.
+
+        uvloop reports a reset only once, and that time slice may end at the bytes before it.
+        """
         reading, poll = {s._fd: s for s in streams if s._reading}, select.poll()
         for fd in reading:
             poll.register(fd, select.POLLHUP)
@@ -141,7 +154,7 @@ class Stream:
             self._again = None
         self._slice_bytes = 0
         try:
-            more = self._take_turn()
+            more = self._read_slice()
             if self._outgoing and not self._writing:
                 self._write()
         except Exception as e:
@@ -155,8 +168,8 @@ class Stream:
         if more and not self.closed:
             self._again = self._loop.call_soon(self._readable)
 
-    def _take_turn(self) -> bool:
-        """Go on until nothing is there (False), or the turn is over (True)."""
+    def _read_slice(self) -> bool:
+        """Reads for one time slice. Returns True if there may be more to read."""
         for _ in range(STEPS_MAX):
             if self._outgoing_bytes > self._outgoing_max:
                 self._stop_reading()
@@ -176,19 +189,22 @@ class Stream:
     # -- writing
 
     def _queue(self, outgoing: OutgoingMessage) -> None:
-        """It leaves when ``_write`` is called."""
+        """Queues a message. It leaves when ``_write`` is called."""
         self._outgoing.append(outgoing)
         self._outgoing_bytes += outgoing.size
         self.queued_total += outgoing.size
 
     def _withdraw(self, outgoing: OutgoingMessage) -> None:
-        """Nothing of it has left."""
+        """Takes back a queued message of which no byte has left."""
         self._outgoing.remove(outgoing)
         self._outgoing_bytes -= outgoing.size
         self.queued_total -= outgoing.size
 
     def _send_now(self, data: bytes) -> bytes:
-        """What did not leave at once, and is to be queued: an error shows again then."""
+        """Tries to send at once, and returns the rest, which is to be queued.
+
+        An error is not raised here, since it shows again when the rest is sent.
+        """
         try:
             done = 0 if self._outgoing else self._sock.send(data)
         except OSError as e:
@@ -219,7 +235,7 @@ class Stream:
         self._read_on()
 
     def _next_views(self) -> list[memoryview]:
-        """As much of what is queued as one system call takes."""
+        """Returns as many of the queued buffers as one system call takes."""
         views = self._outgoing[0].views
         if len(self._outgoing) > 1 and len(views) < IOV_MAX:
             views = list(views)
@@ -255,7 +271,7 @@ class Stream:
     # -- ending
 
     def _stop(self) -> None:
-        """Neither receives nor sends any more; what was queued is given up."""
+        """Stops receiving and sending, and drops the queued messages."""
         self.closed = True
         if self._again is not None:
             self._again.cancel()
@@ -269,7 +285,7 @@ class Stream:
 
 
 class Connection(Stream):
-    """One that receives into a buffer, and long payloads straight to where they belong."""
+    """A stream that receives into a buffer, and long payloads straight into their targets."""
 
     def __init__(
         self,
@@ -283,11 +299,14 @@ class Connection(Stream):
         super().__init__(sock, loop, outgoing_max)
 
     def _take_message(self) -> bool:
-        """Take the next message from the buffer, or set ``_targets``. False: more has to come."""
+        """Takes the next message from the buffer, or sets ``_targets``.
+
+        Returns False if it is partial.
+        """
         raise NotImplementedError
 
     def _finish_payload(self) -> None:
-        """The ``_targets`` are full."""
+        """Is called when the ``_targets`` are full."""
         raise NotImplementedError
 
     def _read_on(self) -> None:
@@ -296,7 +315,7 @@ class Connection(Stream):
         super()._read_on()
 
     def _step(self) -> bool:
-        """Handle one message, or receive something. False: nothing is there now."""
+        """Handles one message, or receives some bytes. Returns False if nothing is there now."""
         if self._targets:
             return self._receive_payload()
         if self._start == self._end:
@@ -306,19 +325,19 @@ class Connection(Stream):
         elif self._take_message():
             return True
         elif self._end == len(self._buffer):
-            self._make_room()
-        room = self._buffer[self._end :]
+            self._grow_buffer()
+        free = self._buffer[self._end :]
         try:
-            got = self._sock.recv_into(room)
+            got = self._sock.recv_into(free)
         except BlockingIOError:
             return False
         self._note(got)
         self._end += got
         took = self._take_message()
-        # What fitted with room to spare was all: another receive would only delay the answer.
-        return got == len(room) or (took and (bool(self._targets) or self._end > self._start))
+        # A receive that did not fill the buffer got all, so another would only delay the answer.
+        return got == len(free) or (took and (bool(self._targets) or self._end > self._start))
 
-    def _make_room(self) -> None:
+    def _grow_buffer(self) -> None:
         rest = bytes(self._buffer[self._start : self._end])
         if len(rest) > len(self._buffer) // 2:
             self._buffer = memoryview(bytearray(2 * len(self._buffer)))
@@ -326,7 +345,7 @@ class Connection(Stream):
         self._start, self._end = 0, len(rest)
 
     def _fill_from_buffer(self) -> None:
-        """Begin with what was received along with the head."""
+        """Fills the targets with the payload that was received along with the head."""
         while self._targets and self._end > self._start:
             target = self._targets[0]
             n = min(len(target), self._end - self._start)

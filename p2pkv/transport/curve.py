@@ -37,7 +37,7 @@ MORE, COMMAND = 1, 2
 
 
 class CurveConnection:
-    """One connection, from the body of its HELLO on. Everything raises ProtocolError."""
+    """The server's state of one connection, from its HELLO on. All methods raise ProtocolError."""
 
     def __init__(self, keys: Keys, hello: bytes) -> None:
         if len(hello) != HELLO.size or hello[:2] != b"\x01\x00":
@@ -62,7 +62,7 @@ class CurveConnection:
         raise Refused(Refusal.WRONG_KEY)
 
     def initiate(self, body: bytes) -> bytes:
-        """The client's properties, if it has proved the key."""
+        """Checks the client's INITIATE, and returns its properties if it has proved the key."""
         if len(body) < INITIATE.size:
             raise ProtocolError("an INITIATE that is cut off")
         cookie, nonce = INITIATE.unpack_from(body)
@@ -74,7 +74,7 @@ class CurveConnection:
         return plain[VOUCH.size :]
 
     def _vouches(self, nonce: bytes, box: bytes) -> bool:
-        """Opened with the C that we derive, whichever the client names."""
+        """Returns True if the vouch opens with the C derived here, whichever C the client names."""
         client, server = (
             sodium.crypto_scalarmult_base(self.key.derive(purpose))
             for purpose in (Purpose.CURVE_CLIENT, Purpose.CURVE_SERVER)
@@ -89,12 +89,16 @@ class CurveConnection:
         return self._seal(b"", b"CurveZMQREADY---", properties)
 
     def seal(self, frame: Buffer, *, more: bool = False, command: bool = False) -> bytes:
-        """A MESSAGE. They must leave in the order in which they were sealed."""
+        """Returns the frame as an encrypted MESSAGE. Messages must leave in the order of
+        sealing.
+        """
         flags = bytes((more * MORE | command * COMMAND,))
         return self._seal(MESSAGE, b"CurveZMQMESSAGES", flags + frame)
 
     def open(self, message: Buffer) -> tuple[memoryview, bool, bool]:
-        """The frame, whether more follow, and whether it is a command."""
+        """Decrypts a MESSAGE. Returns the frame, whether more follow, and whether it is a
+        command.
+        """
         plain = self._open(b"CurveZMQMESSAGEC", bytes(message[8:16]), bytes(message[16:]))
         if message[:8] != MESSAGE or not plain:
             raise ProtocolError("no MESSAGE")

@@ -49,11 +49,11 @@ _MORE, _LAST = int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.NOBLOCK)
 """``send_multipart`` spends most of its time on combining these enums."""
 
 Handler = Callable[[bytes], object]
-"""Takes a message's body. Raises ProtocolError if it is none."""
+"""A handler takes a message's body, and raises ProtocolError if that is malformed."""
 
 
 class _Connection:
-    """One to a peer, which is made again by itself, unless the peer has refused its key."""
+    """A connection to a peer. It reconnects by itself, unless the peer has refused its key."""
 
     def __init__(
         self,
@@ -66,12 +66,16 @@ class _Connection:
         self.socket = socket
         self.up = self.refused = False
         self._on_broken = on_broken
-        self._told = False
+        self._reported_broken = False
         self._monitor = monitor
         self._waiter = Waiter(self._monitor, self._drain)
 
     def _drain(self) -> bool:
-        """Tell of a breach once, until there is a connection again. Who refuses us is alive."""
+        """Reads the monitor's events, and reports a broken connection once until it is back.
+
+        A peer that refuses the key is alive, and so is not reported. Returns True if events are
+        left.
+        """
         for _ in range(16):
             try:
                 event, _ = self._monitor.recv_multipart(zmq.NOBLOCK)
@@ -80,9 +84,9 @@ class _Connection:
             self.up = not int.from_bytes(event[:2], "little") & _BROKEN
             self.refused = not self.up and (self.refused or bool(refusal_in(event)))
             self._on_event(self)
-            if not (self.up or self.refused or self._told):
+            if not (self.up or self.refused or self._reported_broken):
                 self._on_broken()
-            self._told = not self.up
+            self._reported_broken = not self.up
         return True
 
     def close(self, linger_ms: int) -> None:
@@ -96,9 +100,9 @@ class _Peer(NamedTuple):
     endpoint: str
     connections: dict[Key | None, _Connection]
     accepted: set[Key | None]
-    """The keys that it has accepted at some time."""
+    """The keys that the peer has accepted at some time."""
     refused: set[Key | None]
-    """The keys that it has refused at the last attempt. This outlasts their connections."""
+    """The keys that the peer refused at the last attempt. This outlasts their connections."""
 
     def note(self, key: Key | None, connection: _Connection) -> None:
         if connection.up:
@@ -143,15 +147,15 @@ class GossipSocket:
         self._on_broken = on_broken
         self._peers: dict[Member, _Peer] = {}
         self.refused = 0
-        """Messages that were none of this cluster."""
+        """The number of received messages that were malformed or of another cluster."""
         self.dropped = 0
-        """Messages to peers that could not take them."""
+        """The number of messages that were dropped because their peer could not take them."""
         self._inbox = ServerSocket(
             limits, SocketRole.PULL, frame_max=FRAME_BYTES_MAX, guard=guard, port_name=port_name
         )
 
     def _connection(self, member: Member, key: Key | None) -> _Connection:
-        """Raises TooManyOpenFiles."""
+        """Returns a new, unconnected socket for a peer and a key. Raises TooManyOpenFiles."""
         socket, monitor = new_socket(self._context, zmq.PUSH, self._limits, _MONITORED)
         socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX)
         socket.setsockopt(zmq.TCP_MAXRT, UNANSWERED_MS)
@@ -184,21 +188,21 @@ class GossipSocket:
             self._on_broken(member)
 
     def bind(self, address: str, port: int = 0) -> int:
-        """Listen (0: on any free port); returns the port. Raises ConfigError."""
+        """Listens on the port, or on any free one for 0, and returns it. Raises ConfigError."""
         return self._inbox.bind(address, port)
 
     def start(self) -> None:
         self._inbox.start(self._on_message)
 
     def connect(self, peers: Mapping[Member, str]) -> None:
-        """Be connected to exactly these."""
+        """Connects to these peers, and disconnects from all others."""
         for member in self._peers.keys() - peers.keys():
             self._peers.pop(member).close(0)
         for member, endpoint in peers.items():
             self.add(member, endpoint)
 
     def add(self, member: Member, endpoint: str) -> None:
-        """Be connected to this one too. An endpoint that is none is passed over."""
+        """Connects to one more peer. An endpoint that is not a TCP address is ignored."""
         peer = self._peers.get(member)
         if peer is not None and peer.endpoint == endpoint:
             return
@@ -209,7 +213,7 @@ class GossipSocket:
             self._complete(member)
 
     def _complete(self, member: Member) -> None:
-        """Have a connection with each key, from the newest to the first that works."""
+        """Opens a connection for each key, from the newest to the first that works."""
         endpoint, connections, *_ = self._peers[member]
         try:
             for key in self._inbox.guard.keys:
@@ -221,11 +225,11 @@ class GossipSocket:
         except (TooManyOpenFiles, zmq.ZMQError) as e:
             if isinstance(e, TooManyOpenFiles):
                 shortage.tell(str(e))
-            if not self._peers[member].up:  # it is asked for again as long as the peer is there
+            if not self._peers[member].up:  # The peer is added again later.
                 self._peers.pop(member).close(0)
 
     def follow_keys(self) -> None:
-        """Now and then: give up keys that are retired, and offer again those that were refused."""
+        """Drops retired keys, and offers refused ones again. Call it periodically."""
         self._inbox.drop_retired()
         for member, peer in list(self._peers.items()):
             for key, connection in list(peer.connections.items()):
@@ -234,7 +238,7 @@ class GossipSocket:
             self._complete(member)
 
     def send(self, member: Member, kind: bytes, body: bytes) -> None:
-        """To one peer, if it can take it now."""
+        """Sends a message to one peer, or drops it if the peer cannot take it now."""
         try:
             socket = self._socket_to(member)
             socket.send(self._token, _MORE)
@@ -244,7 +248,10 @@ class GossipSocket:
             self.dropped += 1
 
     def _socket_to(self, member: Member) -> zmq.Socket[bytes]:
-        """That of the newest key which works. Raises zmq.Again."""
+        """Returns the peer's socket with the newest key that works.
+
+        Raises zmq.Again if none does.
+        """
         connections = self._peers[member].connections if member in self._peers else {}
         for key in self._inbox.guard.keys:
             if key in connections and (connections[key].up or len(connections) == 1):
@@ -252,7 +259,7 @@ class GossipSocket:
         raise zmq.Again
 
     def send_all(self, kind: bytes, body: bytes) -> None:
-        """To every peer that can take it now."""
+        """Sends a message to every peer that can take it now."""
         for member in self._peers:
             self.send(member, kind, body)
 
@@ -271,7 +278,7 @@ class GossipSocket:
         handler(frames[2])
 
     def close(self) -> None:
-        """What was said last has a moment to leave."""
+        """Closes all sockets. The last messages have a moment to leave."""
         for peer in self._peers.values():
             peer.close(LEAVE_MS)
         self._peers.clear()

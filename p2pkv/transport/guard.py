@@ -1,7 +1,7 @@
-"""Who is let in at the ports of a node that has a key, and who was not.
+"""Admits peers at the ports of a node that has a key, and counts those that it refuses.
 
-A connection is a *stranger* until it has proved a key. Strangers have little time, and there are
-only so many: the oldest makes way, so that silent ones cannot keep anybody out.
+A connection is *unauthenticated* until it has proved a key. Such connections have little time, and
+their number is limited: the oldest is closed, so that silent ones cannot keep anybody out.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ log = logging.getLogger("p2pkv.node")
 
 UNAUTHENTICATED_MAX = 1024
 PROOF_S = 5.0
-TELL_S = 60.0
-"""So often the log tells of refusals for one reason."""
+LOG_EVERY_S = 60.0
+"""Refusals for one reason are logged at most once in this time."""
 PORTS = ("control", "data", "gossip", "replication", "http")
 
 
@@ -43,15 +43,18 @@ class Refused(ProtocolError):
 
 
 class AccessGuard:
-    """``refusals`` and ``admits_token`` are for any thread."""
+    """Holds a node's keys and its refusals.
+
+    Any thread may use ``refusals`` and ``admits_token``.
+    """
 
     def __init__(self, file: KeyFile) -> None:
         self.keyed = bool(file.path)
         self.refusals = dict.fromkeys(product(PORTS, Refusal), 0) if self.keyed else {}
-        self.strangers: dict[Unauthenticated, None] = {}
-        """Oldest first."""
+        self.unauthenticated: dict[Unauthenticated, None] = {}
+        """The connections that have not proved a key yet, oldest first."""
         self._file = file
-        self._told_s = dict.fromkeys(Refusal, -TELL_S)
+        self._logged_s = dict.fromkeys(Refusal, -LOG_EVERY_S)
 
     @property
     def keys(self) -> Keys:
@@ -66,20 +69,23 @@ class AccessGuard:
 
     def count(self, port: str, reason: Refusal, peer: str) -> None:
         self.refusals[port, reason] += 1
-        if (now := time.monotonic()) - self._told_s[reason] >= TELL_S:
-            self._told_s[reason] = now
+        if (now := time.monotonic()) - self._logged_s[reason] >= LOG_EVERY_S:
+            self._logged_s[reason] = now
             log.warning("refused %s at the %s port: %s", peer, port, reason.replace("_", " "))
 
     def refused(self, reason: Refusal) -> int:
         return sum(self.refusals.get((port, reason), 0) for port in PORTS)
 
     def close(self) -> None:
-        for stranger in list(self.strangers):
-            stranger.close()
+        for connection in list(self.unauthenticated):
+            connection.close()
 
 
 class Unauthenticated:
-    """``close`` ends its connection. Raises OSError if that is gone already."""
+    """A connection that has yet to prove a key. ``close`` ends it.
+
+    Making one raises OSError if the connection is gone already.
+    """
 
     def __init__(
         self, guard: AccessGuard, port: str, sock: socket.socket, close: Callable[[], None]
@@ -90,12 +96,12 @@ class Unauthenticated:
         self._peer = "a local peer" if sock.family == socket.AF_UNIX else sock.getpeername()[0]
         self.close = close
         self._timer = asyncio.get_running_loop().call_later(PROOF_S, self.expel, Refusal.TOO_SLOW)
-        if len(guard.strangers) >= UNAUTHENTICATED_MAX:
-            next(iter(guard.strangers)).expel(Refusal.CROWDED)
-        guard.strangers[self] = None
+        if len(guard.unauthenticated) >= UNAUTHENTICATED_MAX:
+            next(iter(guard.unauthenticated)).expel(Refusal.CROWDED)
+        guard.unauthenticated[self] = None
 
     def refuse(self, reason: Refusal) -> None:
-        """Count it, once. It may stay to be told why."""
+        """Counts the refusal, once. The connection may stay open to be told why."""
         if not self.refused:
             self.refused = True
             self._guard.count(self._port, reason, self._peer)
@@ -105,7 +111,7 @@ class Unauthenticated:
         self.close()
 
     def leave(self) -> None:
-        """It was admitted, or its connection has ended."""
+        """Stops watching the connection, because it was admitted or has ended."""
         self._timer.cancel()
-        self._guard.strangers.pop(self, None)
-        self.close = lambda: None  # so that the connection's memory goes at once
+        self._guard.unauthenticated.pop(self, None)
+        self.close = lambda: None  # This frees the connection's memory at once.

@@ -1,4 +1,4 @@
-"""By which path the bytes of large values travel between a client and a node. Pure."""
+"""Chooses the path by which the bytes of values travel between a client and a node. Pure."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class Choice(NamedTuple):
 
 
 def choose(wanted: str, same_memory: bool, here: Ability, there: Ability) -> Choice:
-    """The path that ``ClientConfig.path = wanted`` means.
+    """Returns the path that ``ClientConfig.path = wanted`` leads to, with the reason.
 
-    ``same_memory``: the node's arena can be mapped. ``here`` and ``there`` are the abilities of
-    client and node.
+    ``same_memory`` says that the node's arena can be mapped. ``here`` and ``there`` are the
+    abilities of client and node.
     """
     if wanted == "ucx":
         return _forced_ucx(here, there)

@@ -31,7 +31,7 @@ from p2pkv.protocol.scatter_gather import Parts, cut, flat
 from p2pkv.transport.shared_memory import LocatedValues, SharedPut, is_value
 
 PIECES_MAX = 4096
-"""Pieces of one round."""
+"""A round has at most this many pieces."""
 ROUND_NS = 25 * MILLISECOND_NS
 """A round should take no longer than this. UCX tells nothing before a round has ended, so a long
 one looks like silence."""
@@ -40,8 +40,10 @@ ROUND_MIN_BYTES = 256 << 10
 
 
 class StagingSlots:
-    """Memory to be registered, in ``slots`` of equal size. It is a file, to be read from off the
-    GIL."""
+    """The memory that is registered with UCX, cut into ``slots`` of equal size.
+
+    It is a file, so that it can be read without the GIL.
+    """
 
     def __init__(self, slots: int, slot_bytes: int) -> None:
         self.size = slots * slot_bytes
@@ -53,14 +55,15 @@ class StagingSlots:
         self.slots = [Slot(self, i * slot_bytes, slot_bytes) for i in range(slots)]
 
     def close(self) -> None:
-        """Give the memory back at once, once nothing can reach it any more. The slots refer to
-        this and this to them, so that it would else wait for the garbage collector."""
+        """Frees the memory now, instead of leaving the cycle with its slots to the garbage
+        collector.
+        """
         self.slots.clear()
         self.view.release()
         self._closing()
 
     def load(self, at: int, size: int) -> bytes:
-        """These bytes as an object of their own."""
+        """Returns a copy of these bytes."""
         if size >= OFF_GIL_MIN:
             value = os.pread(self._fd, size, at)
             if len(value) == size:
@@ -69,14 +72,14 @@ class StagingSlots:
 
 
 class Slot:
-    """A part of it, for one batch at a time."""
+    """A part of the registered memory, which one batch at a time uses."""
 
     __slots__ = ("in_use", "offset", "size", "staging")
 
     def __init__(self, staging: StagingSlots, offset: int, size: int) -> None:
         self.staging = staging
         self.in_use = False
-        """Whether UCX or a node may still be at it."""
+        """True while UCX or a node may still access the slot."""
         self.offset = offset
         self.size = size
 
@@ -86,7 +89,7 @@ class Slot:
 
 
 class Move(NamedTuple):
-    """A piece of a span: ``start`` in it, ``remote`` in the arena, ``local`` in the slot."""
+    """A piece of a span, with its offsets in the span, in the arena and in the slot."""
 
     span: int
     start: int
@@ -98,35 +101,40 @@ class Move(NamedTuple):
 Round = list[Move]
 
 
-def rounds(spans: Sequence[tuple[int, int]], room: int) -> list[Round]:
-    """Cut spans of the arena, given as (offset, length), into rounds of ``room`` bytes at most."""
+def rounds(spans: Sequence[tuple[int, int]], round_bytes: int) -> list[Round]:
+    """Cuts (offset, length) spans of the arena into rounds of at most ``round_bytes``."""
     result: list[Round] = []
     now: Round = []
     used = 0
     for span, (offset, length) in enumerate(spans):
         start = 0
         while start < length:
-            if used == room or len(now) == PIECES_MAX:
+            if used == round_bytes or len(now) == PIECES_MAX:
                 result.append(now)
                 now, used = [], 0
-            part = min(length - start, room - used)
+            part = min(length - start, round_bytes - used)
             now.append(Move(span, start, offset + start, used, part))
             start += part
             used += part
     return [*result, now] if now else result
 
 
-def next_room(room: int, moves: Round, took_ns: int, most: int) -> int:
-    """Returns the size of later rounds, by the time of one. A small round says little of the rate,
-    and leaves ``room`` as it is."""
+def next_round_bytes(round_bytes: int, moves: Round, took_ns: int, most: int) -> int:
+    """Returns the size of later rounds, given the time of one.
+
+    A small round says little of the rate, and leaves ``round_bytes`` as it is.
+    """
     size = sum(move.length for move in moves)
     if size < ROUND_MIN_BYTES:
-        return room
+        return round_bytes
     return max(ROUND_MIN_BYTES, min(most, size * ROUND_NS // max(took_ns, 1)))
 
 
 def runs(moves: Round) -> list[tuple[int, int, int]]:
-    """(local, remote, length) of a round, neighbours joined: fewer pieces for the adapter."""
+    """Returns a round as (local, remote, length) runs.
+
+    Joining neighbours spares the adapter work.
+    """
     joined: list[tuple[int, int, int]] = []
     for _, _, remote, local, length in moves:
         if joined:
@@ -144,31 +152,38 @@ class RemotePlace:
     def __init__(self, size: int, hold_ns: int, pull: bool) -> None:
         self.size = size
         self.hold_ns = hold_ns
-        """The node keeps what it located in place for so long, counted from our request. A value
-        that was here before that is whole, however late its connection's end is noticed."""
+        """The node keeps located values in place for this long, counted from the client's request.
+
+        A value that arrived within that time is whole, however late a lost connection is noticed.
+        """
         self.pull = pull
-        """Whether we read by ourselves; else the node writes when asked to."""
+        """True if the client reads by itself, and False if the node writes on request."""
 
     def holds(self, offset: int, size: int) -> bool:
         return HEADER_BYTES <= offset <= self.size - size
 
 
 class _Fetched(RemotePlace):
-    """The same, with the headers that were read along."""
+    """A remote arena together with the headers that were fetched with the values."""
 
     def __init__(self, place: RemotePlace) -> None:
         super().__init__(place.size, place.hold_ns, place.pull)
         self.headers: dict[int, bytearray] = {}
 
     def unchanged(self, key: bytes, offset: int, size: int, version: int) -> bool:
-        """Whether what was read there is this value."""
+        """Returns True if the fetched header is that of this value."""
         return is_value(memoryview(self.headers[offset]), HEADER_BYTES, key, size, version)
 
 
 class RemoteValues(LocatedValues):
-    """As LocatedValues: bring each of ``rounds`` into a slot and ``land`` it, then ``reply``."""
+    """Located values of another host.
 
-    def __init__(self, place: RemotePlace, request: Request, reply: Reply, room: int) -> None:
+    Fetch and ``land`` each of ``rounds``, then call ``reply``.
+    """
+
+    def __init__(
+        self, place: RemotePlace, request: Request, reply: Reply, round_bytes: int
+    ) -> None:
         self._fetched = _Fetched(place)
         super().__init__(self._fetched, request, reply)
         self.token: int = reply.body.token
@@ -178,10 +193,10 @@ class RemoteValues(LocatedValues):
         for offset, at, size in zip(self._offsets, self._places, self._sizes, strict=True):
             self._fetched.headers[offset] = bytearray(HEADER_BYTES)
             spans += ((offset - HEADER_BYTES, HEADER_BYTES), (at, size))
-        self.rounds = rounds(spans, room)
+        self.rounds = rounds(spans, round_bytes)
 
     def pushes(self, moves: Round, slot: Slot) -> wire.Push:
-        """The message that has the node bring a round."""
+        """Returns the PUSH that asks the node to write a round into the slot."""
         items = [move.span // 2 for move in moves]
         starts = [
             m.remote - self._offsets[i] + HEADER_BYTES for m, i in zip(moves, items, strict=True)
@@ -190,7 +205,7 @@ class RemoteValues(LocatedValues):
         return wire.Push(self.token, items, starts, [move.length for move in moves], targets)
 
     def land(self, moves: Round, slot: Slot) -> None:
-        """Copy a round from the slot to where it belongs."""
+        """Copies a round from the slot to where it belongs."""
         targets: list[Parts] = []
         sources: list[memoryview] = []
         for span, start, _, local, length in moves:
@@ -210,7 +225,7 @@ class RemoteValues(LocatedValues):
         if self._values is not None:
             for i, chunks in zip(self._located, self._chunks, strict=True):
                 self._values[i] = chunks[0] if len(chunks) == 1 else b"".join(chunks)
-        if self._sum:  # of what has arrived where it belongs
+        if self._sum:  # The checksums cover the bytes in their final place.
             here = self._targets
             if self._values is not None:
                 here = [memoryview(self._values[i] or b"") for i in self._located]
@@ -219,17 +234,17 @@ class RemoteValues(LocatedValues):
 
 
 class RemotePut(SharedPut):
-    """As SharedPut: ``load`` each of ``rounds`` into a slot and write it to the arena."""
+    """A put into another host's arena. ``load`` each of ``rounds`` into a slot, and write that."""
 
     def __init__(
-        self, place: RemotePlace, request: Request, body: wire.Allocated, room: int
+        self, place: RemotePlace, request: Request, body: wire.Allocated, round_bytes: int
     ) -> None:
-        request.prepare()  # values of a GPU go through host memory
+        request.prepare()  # Values of a GPU go through host memory.
         super().__init__(place, request, body)
-        self.rounds = rounds(list(zip(self.offsets, self.sizes, strict=True)), room)
+        self.rounds = rounds(list(zip(self.offsets, self.sizes, strict=True)), round_bytes)
 
     def load(self, moves: Round, slot: Slot) -> None:
-        """Copy a round from the caller's memory into the slot."""
+        """Copies a round from the caller's memory into the slot."""
         sources = flat([cut(self.values[m.span], m.start, m.length) for m in moves])
         size = sum(move.length for move in moves)
         _native.copy([slot.view(0, size)], sources)

@@ -39,22 +39,23 @@ IOV_MAX = 1024
 LAZY_MIN = 256 << 10
 
 KEEPALIVE_IDLE_S = 5
-"""An idle connection is asked after so long whether its peer is still there."""
+"""TCP keep-alive starts after a connection has been idle for this long."""
 KEEPALIVE_INTERVAL_S = 2
 KEEPALIVE_PROBES = 3
 UNACKNOWLEDGED_MS = 10_000
 """The kernel gives a connection up when the peer's has acknowledged nothing for so long. On a slow
 way something is acknowledged all the time."""
 CLIENT_UNACKNOWLEDGED_MS = 1_500
-"""The same for a client, which has to look for the next owner within its call: three packets in a
-row were lost."""
+"""A client's shorter limit, three lost packets, since it must find the next primary in its call."""
 CLIENT_KEEPALIVE_S = 1
 
 LOCAL = "unix:@"
-"""An endpoint that begins so is an abstract Unix socket: a round trip there takes a third less."""
+"""The prefix of an abstract Unix socket's endpoint. A round trip there takes a third less."""
 LOOPBACK_BUFFER_BYTES = 4_000_000
-"""For what arrives from the same host. The kernel begins with room for half of a large answer: the
-node stops in the middle of it, and both wake up twice."""
+"""The socket buffer for a peer on the same host.
+
+The kernel's first buffer holds half of a large answer, so that both sides would wake up twice.
+"""
 _CREDENTIALS = Struct("@iII")
 _TCP_INFO = Struct("=44xI4xI72xQ8xI")
 """Linux's tcp_info: tcpi_last_data_sent, _last_data_recv, _bytes_received and _notsent_bytes."""
@@ -70,13 +71,13 @@ def preface(session: bytes, token: bytes) -> bytes:
 
 
 def message(kind: int, request: int, revision: int, body: wire.Body, payload_bytes: int) -> bytes:
-    """The part of a message before its payload."""
+    """Returns the part of a message that precedes its payload."""
     head = wire.encode(kind, request, revision, body)
     return SIZES.pack(len(head), payload_bytes) + head
 
 
 def parse_endpoint(endpoint: str) -> tuple[str, int]:
-    """Host and port of ``tcp://host:port``. Raises ValueError."""
+    """Returns the host and port of ``tcp://host:port``. Raises ValueError."""
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     host = host.strip("[]")
     ipaddress.ip_address(host)
@@ -84,7 +85,7 @@ def parse_endpoint(endpoint: str) -> tuple[str, int]:
 
 
 def is_here(endpoint: str) -> bool:
-    """Whether its address is one of this host: only those can be bound."""
+    """Returns True if the endpoint's address belongs to this host, which binding to it shows."""
     try:
         host, _ = parse_endpoint(endpoint)
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
@@ -98,11 +99,11 @@ def is_here(endpoint: str) -> bool:
 def open_data(
     welcome: wire.Welcome, session: bytes, *, local: bool, patient: bool, hasty: bool = False
 ) -> tuple[socket.socket, bytes, challenge.Prover | None]:
-    """A socket that is being connected to a node, what is to be sent on it first, and, with a key,
-    what responds to the node's challenge.
+    """Starts connecting to a node's data endpoint. Raises OSError or ValueError.
 
-    ``local``: the node is proven to be on this host. ``patient``: ``wait_for_ever``; else
-    ``hasty``: ``give_up_soon``. Raises OSError, ValueError.
+    Returns the socket, the bytes to send first, and, with a key, the prover for the node's
+    challenge. ``local`` says that the node is proven to be on this host. ``patient`` applies
+    ``wait_for_ever``; without it, ``hasty`` applies ``give_up_soon``.
     """
     if not welcome.data:
         raise ValueError("the node has no data endpoint")
@@ -137,7 +138,11 @@ def _connect(endpoint: str) -> socket.socket:
 
 
 def _connect_locally(endpoints: Sequence[str]) -> socket.socket | None:
-    """In another network namespace the name is nobody's, or anybody's: so the user must be ours."""
+    """Returns a connection to the node's Unix socket, or None.
+
+    In another network namespace anybody may hold that name, so the peer must be this process's
+    user.
+    """
     for name in (e.removeprefix(LOCAL) for e in endpoints if e.startswith(LOCAL)):
         sock = socket.socket(socket.AF_UNIX)
         sock.setblocking(False)
@@ -165,9 +170,9 @@ def configure(sock: socket.socket) -> None:
 
 
 def give_up_soon(sock: socket.socket) -> None:
-    """Let the kernel tell a client soon that packets are dropped, also while it only waits.
+    """Makes the kernel report lost packets to a client soon, also while the client only waits.
 
-    Only the kernel can tell that from a node that is busy, or a way that is slow.
+    Only the kernel can tell them from a busy node or a slow link.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, CLIENT_KEEPALIVE_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, CLIENT_KEEPALIVE_S)
@@ -175,16 +180,16 @@ def give_up_soon(sock: socket.socket) -> None:
 
 
 def wait_for_ever(sock: socket.socket) -> None:
-    """Let a peer be paused as long as it likes, where both sides use one memory.
+    """Lets a peer that shares memory with this process be paused for any time.
 
-    Else the kernel closes a connection whose peer does not read, and what the peer was given to
-    write to would be used for something else while it is still going to write.
+    Otherwise the kernel closes a connection whose peer does not read, and the peer's reservation
+    would be reused while the peer may still write to it.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
 
 
 def unacknowledged(sock: socket.socket) -> int:
-    """Bytes that were sent, and are not yet with the peer's kernel. Raises OSError."""
+    """Returns the sent bytes that the peer's kernel has not acknowledged. Raises OSError."""
     answer = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
     return int.from_bytes(answer, sys.byteorder)
 
@@ -202,12 +207,12 @@ def moved_ago_ns(descriptor: int) -> int | None:
 
 
 def room(size: int) -> memoryview:
-    """Memory for a payload that was announced. Much of it is only taken as the bytes come."""
+    """Returns a buffer for an announced payload. A large one takes pages only as the bytes come."""
     return memoryview(mmap.mmap(-1, size) if size >= LAZY_MIN else bytearray(size))
 
 
 def advance(views: list[memoryview], done: int) -> list[memoryview]:
-    """What is left of ``views`` after ``done`` bytes."""
+    """Returns what is left of ``views`` after their first ``done`` bytes."""
     for i, view in enumerate(views):
         size = len(view)
         if done < size:
@@ -217,7 +222,7 @@ def advance(views: list[memoryview], done: int) -> list[memoryview]:
 
 
 def receive_some(sock: socket.socket, targets: list[memoryview]) -> int:
-    """Bytes that were there, and are in ``targets`` now; 0 at the end of the stream.
+    """Receives what is there into ``targets``. Returns its size, or 0 at the end of the stream.
 
     Raises BlockingIOError if there is nothing, OSError.
     """
@@ -228,7 +233,7 @@ def receive_some(sock: socket.socket, targets: list[memoryview]) -> int:
 
 
 def inline_sizes(body: wire.Values) -> list[int]:
-    """Bytes of each value in the payload: none for those in the arena. Raises ProtocolError."""
+    """Returns each value's bytes in the payload, 0 for one in the arena. Raises ProtocolError."""
     if not body.offsets:
         return body.sizes
     if len(body.offsets) != len(body.sizes):

@@ -45,13 +45,13 @@ class RegionHandle(NamedTuple):
 
 
 def pack_address(worker_address: bytes) -> bytes:
-    """The address of a worker as sent to peers."""
+    """Returns the address of a worker in the form that is sent to peers."""
     head = _ADDRESS.pack(b"PKUA", _VERSION, len(worker_address))
     return _sealed(head + worker_address)
 
 
 def unpack_address(data: bytes) -> bytes:
-    """The worker address in ``data``. Raises ProtocolError."""
+    """Returns the worker address in ``data``. Raises ProtocolError."""
     body = _opened(data, b"PKUA", "worker address", _ADDRESS, ADDRESS_BYTES_MAX)
     length = _ADDRESS.unpack_from(body)[2]
     if not 0 < length == len(body) - _ADDRESS.size:
@@ -60,14 +60,14 @@ def unpack_address(data: bytes) -> bytes:
 
 
 def pack_region(address: int, length: int, chunk_length: int, keys: Sequence[bytes]) -> bytes:
-    """A registered region as sent to peers; ``keys`` has the remote key of each chunk."""
+    """Returns a region's handle for peers. ``keys`` has the remote key of each chunk."""
     head = _REGION.pack(b"PKUR", _VERSION, address, length, chunk_length, len(keys))
     ends = array("I", itertools.accumulate(len(key) for key in keys))
     return _sealed(b"".join([head, struct.pack(f"<{len(ends)}I", *ends), *keys]))
 
 
 def unpack_region(data: bytes) -> RegionHandle:
-    """The region in ``data``. Raises ProtocolError."""
+    """Returns the region that ``data`` describes. Raises ProtocolError."""
     body = _opened(data, b"PKUR", "region", _REGION, HANDLE_BYTES_MAX)
     _, _, address, length, chunk_length, chunks = _REGION.unpack_from(body)
     if not (length > 0 and chunk_length > 0 and address > 0 and address + length <= 1 << 64):

@@ -27,14 +27,17 @@ class UcxRegion:
         self._native = native
         self._keep = keep
         self.address = address
-        """Where it is in this process."""
+        """The region's address in this process."""
         self.length = length
         self.device = device
         self.handle = b""
-        """For the peer's ``attach``; a capability: whoever has it may read and write all of it."""
+        """The handle for a peer's ``attach``.
+
+        Whoever has it may read and write the whole region.
+        """
 
     def close(self) -> None:
-        """Unregister; peers' access fails from now on. Any thread. Nothing if it is closed.
+        """Unregisters the region, so that peers' access fails. Any thread may call it, also twice.
 
         Raises Conflict while batches of this engine use it.
         """
@@ -42,7 +45,7 @@ class UcxRegion:
 
 
 class Regions:
-    """All of an engine's. Any thread, since pinning gigabytes takes its time."""
+    """The regions of one engine. Any thread may use it, since pinning gigabytes takes long."""
 
     def __init__(self, native: Any, chunk_bytes: int) -> None:
         self._native = native
@@ -126,7 +129,7 @@ class Regions:
             region._keep = None
 
     def close(self, deadline_ns: int) -> int:
-        """Close the native engine and with it all regions. Returns the batches left unfinished."""
+        """Closes the native engine with all regions. Returns the number of unfinished batches."""
         with self._lock:
             native, self._native = self._native, None
             unfinished: int = self._lib.p2pkv_ucx_engine_close(native, deadline_ns)

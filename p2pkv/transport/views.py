@@ -34,9 +34,9 @@ from p2pkv.transport.stream import open_data
 
 WAIT_MIN_S: Final = 0.05
 RELEASE_BATCH: Final = 64
-"""So many views that are gone are told of at once."""
+"""Dropped views are released at once when there are this many."""
 RELEASE_DELAY_S: Final = 0.02
-"""Fewer are told of with the next request, with the last view, or after this time."""
+"""Fewer are released with the next request, with the last view, or after this time."""
 LATE_ANSWER_NS: Final = 300 * SECOND_NS
 """The answer to a call that has ended is waited for this long. Its views stay until the last of
 the others goes if it comes later."""
@@ -53,7 +53,7 @@ class Lessor:
     def __init__(
         self, arena: SharedArena, welcome: wire.Welcome, session: bytes, limits: Limits
     ) -> None:
-        """Raises OSError."""
+        """Connects to the node. Raises OSError."""
         self._arena = arena
         self._memory = arena.map_read_only()
         self.path, self.address, self.size = arena.path, address_of(self._memory), arena.size
@@ -62,40 +62,43 @@ class Lessor:
         )
         self._protocol = ClientConnection(limits)
         self._lost = Lost("the connection of the views was lost")
-        """What calls are told that waited behind the one that failed."""
+        """The answer for calls that waited behind the one that failed."""
         self._lock = threading.Lock()
         self._number = 0
         self._live: dict[int, weakref.ref[Any] | None] = {}
         self._gone: deque[int] = deque()
-        """Tokens of views that are gone. Appended to at any time, by the garbage collector too."""
+        """The tokens of dropped views. The garbage collector may append to it at any time."""
         self._release_due = False
-        """A thread is about to tell the node of the views that are gone."""
+        """True while a thread is about to release the dropped views."""
         self._ended = False
         self._mute = False
-        """A message has left in part, so no other can."""
+        """True if a message has left only in part, so that no other can follow."""
         self.broken = False
-        """It cannot be used for more views."""
+        """True if the connection cannot be used for more views."""
         self._opening = 0
-        """The request for views that has no answer yet."""
+        """The number of the request for views that has no answer yet, or 0."""
         leave_memory(self)
 
     @property
     def views(self) -> int:
-        """How many there are."""
+        """Returns the number of live views."""
         return len(self._live) - len(self._gone)
 
     @property
     def closed(self) -> bool:
-        """Whether a forked process is to keep the mapping: it has copies of the views."""
+        """Returns True if a forked child must keep the mapping, since it has copies of
+        the views.
+        """
         return self.views > 0
 
     def call(self, keys: list[bytes], deadline_ns: int) -> Answer:
-        """Views of the values; ``Reply.values`` has them. Where a status says why there is none, it
-        has the number of views that the node keeps for this connection.
+        """Asks for views of the values, and returns a reply that has them in ``values``.
 
-        Raises OSError: the node has gone, or does not know the session.
+        Where a status says why there is no view, ``values`` has the number of views that the node
+        keeps for this connection. Raises OSError if the node has gone, or does not know the
+        session.
         """
-        if self.broken:  # its lock may be taken for long
+        if self.broken:  # The lock may be held for long.
             return self._lost
         try:
             with self._lock:
@@ -117,12 +120,14 @@ class Lessor:
                 aside(self._give_back_late)
 
     def _give_back_late(self) -> None:
-        """What a call asked for that has ended: else it would stay until the last view goes."""
+        """Releases the views in the late answer to an ended call, which would otherwise stay
+        pinned.
+        """
         deadline_ns = monotonic() + LATE_ANSWER_NS
         while self._opening and self.views and monotonic() < deadline_ns:
             with self._lock:
                 self._take_late_answer()
-            self._flush()  # of views that went while the lock was taken
+            self._flush()  # Views may have gone while the lock was held.
 
     def _take_late_answer(self) -> None:
         try:
@@ -139,7 +144,7 @@ class Lessor:
                 self._gone.append(token)
 
     def end(self) -> None:
-        """No more views are asked for. Those that there are stay."""
+        """Stops taking new views. The existing ones stay valid."""
         self._ended = True
         self._flush()
 
@@ -181,7 +186,7 @@ class Lessor:
         tokens = [self._gone.popleft() for _ in range(len(self._gone))]
         for token in tokens:
             self._live.pop(token, None)
-        if tokens:  # its answer is passed over when the next one is waited for
+        if tokens:  # The answer is skipped when the next is awaited.
             self._send(Kind.RELEASE, wire.Release(tokens), deadline_ns)
 
     def _end_if_unused(self) -> None:
@@ -207,14 +212,16 @@ class Lessor:
         return Reply(reply.kind, body, (), reply.revision, values)
 
     def _view(self, token: int, offset: int, size: int) -> memoryview:
-        """All that is made of the view keeps ``memory`` alive, whose end tells the node."""
+        """Returns a view. Everything derived from it keeps ``memory`` alive, whose end
+        releases it.
+        """
         if not size:
             self._live[token] = None
             self._gone.append(token)
             self._release_soon()
             return memoryview(b"")
         memory: Any = (ctypes.c_char * size).from_address(self.address + offset)
-        memory.lessor = self  # mapping and connection must outlive the client
+        memory.lessor = self  # Mapping and connection must outlive the client.
         self._live[token] = weakref.ref(memory, self._returned(token))
         return memoryview(memory).cast("B").toreadonly()
 
@@ -229,7 +236,7 @@ class Lessor:
         return returned
 
     def _release_soon(self) -> None:
-        """The node can neither evict nor move a value while it thinks that a view of it exists."""
+        """Schedules a release, since the node can neither evict nor move a value that is viewed."""
         if self._gone and not self._release_due:
             self._release_due = True
             aside(self._release_after_delay)
@@ -241,7 +248,7 @@ class Lessor:
             self._release()
 
     def _flush(self) -> None:
-        """Tell the node now, unless the connection is in use."""
+        """Releases the dropped views now, unless the connection is in use."""
         if self._lock.acquire(blocking=False):
             try:
                 self._release()
@@ -249,7 +256,7 @@ class Lessor:
                 self._lock.release()
 
     def _release(self) -> None:
-        """The caller holds the lock."""
+        """Releases the dropped views. The caller holds the lock."""
         try:
             if not self._mute:
                 self._give_back(0)

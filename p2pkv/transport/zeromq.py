@@ -48,20 +48,20 @@ from p2pkv.transport.stream import (
 CLIENT_ID_BYTES = 9
 SESSION_BYTES = 16
 LEAVE_MS = 100
-"""How long a closed socket may go on to send its good-bye."""
+"""A closed socket may go on sending its BYE for this long."""
 HANDSHAKE_MS = 5_000
 CONNECT_TIMEOUT_MS = 2_000
 CLIENT_CONNECT_TIMEOUT_MS = 1_000
 REFUSED_NS = 500 * MILLISECOND_NS
-"""ZeroMQ does not tell why a connection failed: within so long it was refused."""
+"""A connection that fails within this time counts as refused, since ZeroMQ gives no reason."""
 FRAME_SLACK = 64 << 10
 
 JOIN_MAX = 256 << 10
-"""Pieces of a payload up to here are joined: a frame costs more than the copy."""
+"""Pieces of a payload up to this size are joined, since a frame costs more than the copy."""
 
 
 SOCKETS_MAX = 65_535
-"""Of a context; what libzmq allows at most. Descriptors are what limits a process."""
+"""The most sockets that libzmq allows in a context. Descriptors are the real limit."""
 
 _MONITORED = (
     zmq.EVENT_CONNECTED
@@ -80,13 +80,13 @@ def frame_bytes_max(limits: Limits) -> int:
 
 
 def endpoint_of(address: str, port: int) -> str:
-    """``tcp://127.0.0.1:4711``, ``tcp://[::1]:4711``."""
+    """Returns an endpoint such as ``tcp://127.0.0.1:4711`` or ``tcp://[::1]:4711``."""
     text = f"[{address}]" if ipaddress.ip_address(address).version == 6 else address
     return f"tcp://{text}:{port}"
 
 
 def new_context() -> zmq.Context[Any]:
-    """A context for many sockets. Raises TooManyOpenFiles."""
+    """Returns a context for many sockets. Raises TooManyOpenFiles."""
     context = ZmqContext()
     context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
     return context
@@ -95,9 +95,9 @@ def new_context() -> zmq.Context[Any]:
 def new_socket(
     context: zmq.Context[Any], kind: int, limits: Limits, events: int
 ) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes]]:
-    """A configured socket, and the one that tells what becomes of its connection.
+    """Returns a configured socket, and the monitor that reports on its connection.
 
-    Raises TooManyOpenFiles: where descriptors are refused to libzmq it may end the process.
+    Raises TooManyOpenFiles beforehand, since libzmq may end the process if it gets no descriptor.
     """
     descriptors.require(DESCRIPTORS, "a connection to a node")
     socket: zmq.Socket[bytes] | None = None
@@ -114,7 +114,7 @@ def new_socket(
 
 
 def configure(socket: zmq.Socket[bytes], limits: Limits) -> None:
-    """The options that all of our sockets share."""
+    """Sets the options that all of p2pkv's sockets share."""
     socket.setsockopt(zmq.LINGER, 0)
     socket.setsockopt(zmq.IPV6, 1)
     socket.setsockopt(zmq.MAXMSGSIZE, frame_bytes_max(limits))
@@ -127,7 +127,7 @@ def configure(socket: zmq.Socket[bytes], limits: Limits) -> None:
 
 
 def use_key(socket: zmq.Socket[bytes], key: Key | None) -> None:
-    """Before it connects: speak CURVE."""
+    """Makes the socket speak CURVE if there is a key. Call it before the socket connects."""
     if key is not None:
         own = z85.encode(key.derive(Purpose.CURVE_CLIENT))
         nodes = z85.encode(key.derive(Purpose.CURVE_SERVER))
@@ -137,7 +137,7 @@ def use_key(socket: zmq.Socket[bytes], key: Key | None) -> None:
 
 
 def open_key_file(path: str, *, exposed: bool = False) -> KeyFile:
-    """Raises ConfigError."""
+    """Opens a key file. Raises ConfigError if it is unusable, or if libzmq lacks CURVE."""
     file = KeyFile(path, exposed=exposed)
     if path and not zmq.has("curve"):
         raise ConfigError(f"{file}: this libzmq lacks CURVE; install pyzmq's wheel", "key_file")
@@ -145,7 +145,9 @@ def open_key_file(path: str, *, exposed: bool = False) -> KeyFile:
 
 
 def refusal_in(event: bytes) -> str:
-    """Why the peer has refused our key; empty if a monitor's event tells of something else."""
+    """Returns why the peer refused the key, or "" if the monitor's event is about
+    something else.
+    """
     kind, value = int.from_bytes(event[:2], "little"), int.from_bytes(event[2:], "little")
     if kind == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return "the cluster has another; copy its key file"
@@ -155,9 +157,10 @@ def refusal_in(event: bytes) -> str:
 
 
 class ClientSession:
-    """A session as the client has it: its id, and the numbers of its requests.
+    """The client's side of a session: its id, and the numbers of its requests.
 
-    They go on over every link that shares it, as the peer knows a repeated write by its number.
+    The numbers go on over every link of the session, since the peer recognizes a repeated write by
+    its number.
     """
 
     __slots__ = ("id", "used")
@@ -165,11 +168,11 @@ class ClientSession:
     def __init__(self, client_id: bytes) -> None:
         self.id = new_session(client_id)
         self.used = 0
-        """The highest number so far."""
+        """The highest request number so far."""
 
     @property
     def of_client(self) -> bool:
-        """Whether it is not a node's."""
+        """Returns True for the session of a client, and False for that of a node."""
         return not self.id.startswith(NODE)
 
     def next_number(self) -> int:
@@ -177,8 +180,10 @@ class ClientSession:
         return self.used
 
     def anew(self) -> ClientSession:
-        """Another one of the same client. It goes on with the numbers: a write that is repeated
-        keeps its own, and no other may have that."""
+        """Returns a new session of the same client.
+
+        It continues the numbers, since a repeated write keeps its own, and no other may have that.
+        """
         session = ClientSession(self.id[:CLIENT_ID_BYTES])
         session.used = self.used
         return session
@@ -206,32 +211,35 @@ class ZmqLink:
         self._limits = limits
         self._welcomed = welcomed
         self._key_file = key_file or KeyFile()
-        self._untold: Lost | None = None
+        self._unreported: Lost | None = None
         self.credit = limits.inflight_max
-        """Requests that may be under way."""
+        """The number of requests that may be under way."""
         self.open()
 
     def open(self) -> None:
-        """Connect. Raises ConfigError if the endpoint is none, TooManyOpenFiles."""
+        """Connects with the newest key.
+
+        Raises ConfigError for a bad endpoint, or TooManyOpenFiles.
+        """
         self._keys = list(self._key_file.reload())
         self.offer_next_key()
 
     @property
     def has_next_key(self) -> bool:
-        """Whether the peer has refused one key, and may accept another."""
+        """Returns True if the peer has refused one key, and another is left to try."""
         return bool(self._refused and self._keys)
 
     def offer_next_key(self) -> None:
-        """Connect, while closed. Raises as ``open``."""
+        """Connects the closed link with the next key. Raises what ``open`` raises."""
         socket, monitor = new_socket(self._context, zmq.DEALER, self._limits, _MONITORED)
         use_key(socket, self._keys.pop(0))
         self._refused = ""
         socket.setsockopt(zmq.ROUTING_ID, self.session.id)
         socket.setsockopt(zmq.SNDHWM, 2 * self._limits.inflight_max)
-        socket.setsockopt(zmq.RCVHWM, 0)  # bounded by the requests that we have under way
+        socket.setsockopt(zmq.RCVHWM, 0)  # The requests under way bound the answers.
         socket.setsockopt(zmq.RECONNECT_IVL, -1)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
-        if self.session.of_client:  # as ``stream.give_up_soon``
+        if self.session.of_client:  # These match ``stream.give_up_soon``.
             socket.setsockopt(zmq.CONNECT_TIMEOUT, CLIENT_CONNECT_TIMEOUT_MS)
             socket.setsockopt(zmq.TCP_MAXRT, CLIENT_UNACKNOWLEDGED_MS)
             socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, CLIENT_KEEPALIVE_S)
@@ -241,12 +249,12 @@ class ZmqLink:
         self.closed = False
         self.connected = False
         self.welcome: wire.Welcome | None = None
-        """The peer's word on this session, once it is here."""
+        """The peer's WELCOME for this session, once it has arrived."""
         self.heard_ns = 0
         self._opened_ns = monotonic()
         self._accepted = self._ended = False
         self._descriptor = -1
-        """That of libzmq's connection, once the monitor has told it."""
+        """The descriptor of libzmq's connection, once the monitor has reported it."""
         self._renewed_ns = -SECOND_NS
         try:
             socket.connect(self.endpoint)
@@ -256,12 +264,15 @@ class ZmqLink:
         self.greet()
 
     def greet(self) -> None:
-        """Begin the session (again)."""
+        """Sends the HELLO that begins the session."""
         hello = msgspec.structs.replace(self._hello, used=self.session.used)
         send_frames(self.socket, wire.encode(Kind.HELLO, 0, 0, hello), ())
 
     def begin_again(self) -> bool:
-        """Begin the session again; False: that was done a moment ago, and not wanted."""
+        """Begins the session again.
+
+        Returns False instead if that was done within the last second.
+        """
         now = monotonic()
         if now - self._renewed_ns < SECOND_NS:
             return False
@@ -274,11 +285,11 @@ class ZmqLink:
         return True
 
     def renew(self, waiting: Mapping[int, Request]) -> dict[int, int]:
-        """The peer has no session of ours (any more), as the refusal of a request says.
+        """Begins the session again, after a refusal has shown that the peer does not know it.
 
-        Begins it again and repeats all that waits and has not run, under new numbers: returns them
-        by the old ones. What may have run in the session that is gone is left to its own refusal.
-        Empty: it was begun a moment ago, so the peer does not want us.
+        It repeats all waiting requests that have not run, and returns their new numbers by the old
+        ones. A request that may have run in the lost session is left to its own refusal. The result
+        is empty if the session was begun a moment ago, so that the peer evidently does not want it.
         """
         if not self.begin_again():
             return {}
@@ -289,14 +300,14 @@ class ZmqLink:
         return {old: request.id for old, request in again.items()}
 
     def leave(self) -> None:
-        """End the session, so that the peer need not keep it until it has been silent for long."""
+        """Ends the session with a BYE, so that the peer need not wait for it to time out."""
         if not self.closed and self.connected:
             bye = wire.encode(Kind.BYE, 0, self.revision, wire.Empty())
             self._close(LEAVE_MS if send_frames(self.socket, bye, ()) else 0)
         self.close()
 
     def close(self) -> None:
-        """Drop the connection and whatever waits in it; the next request connects anew."""
+        """Drops the connection with all that is queued in it. The next request connects anew."""
         if not self.closed:
             self._close(0)
 
@@ -308,15 +319,16 @@ class ZmqLink:
         self.socket.close(linger_ms)
 
     def send(self, request: Request) -> bool:
-        """Send, or say that it has to wait: for room in the queue, or a write for the connection.
+        """Sends a request, or returns False if it has to wait.
 
-        Of a write that had waited in ZeroMQ's queue nobody could tell whether it has left.
+        A request waits while the queue is full. A write also waits for the connection, since nobody
+        could tell whether a write in ZeroMQ's queue has left.
         """
         if self.closed:
             self.open()
         if not self.connected and request.kind in wire.MUTATING:
             return False
-        if self._key_file.path and not self.heard_ns:  # it may yet have to go with the next key
+        if self._key_file.path and not self.heard_ns:  # The first key may yet be refused.
             return False
         if not request.id:
             request.id = self.session.next_number()
@@ -326,14 +338,17 @@ class ZmqLink:
         try:
             if not send_frames(self.socket, head, payload):
                 return False
-        except BaseException:  # what is sent next, if only a good-bye, would end half a message
+        except BaseException:  # Whatever was sent next would complete half a message.
             self.close()
             raise
         request.sent = True
         return True
 
     def receive(self) -> list[tuple[int, Reply]]:
-        """All replies that are there: (request id, reply). Raises ProtocolError."""
+        """Returns all replies that have arrived, each with its request's id.
+
+        Raises ProtocolError.
+        """
         replies: list[tuple[int, Reply]] = []
         while (frames := receive_frames(self.socket)) is not None:
             head = wire.decode(frames[0], self._limits.head_bytes_max)
@@ -348,12 +363,12 @@ class ZmqLink:
         if not welcome.limits.get(wire.HINTS):
             raise ProtocolError(wire.version_refusal(f"the node at {self.endpoint}").message)
         own = self._limits
-        self.welcome, self._untold = welcome, None
+        self.welcome, self._unreported = welcome, None
         self.credit = min(own.inflight_max, limit_of(welcome, "inflight_max", own))
         self._welcomed(welcome)
 
     def lost(self) -> Lost | None:
-        """Why the peer is gone, if it is. Reads what the monitor has to say."""
+        """Reads the monitor's events. Returns why the peer is gone, or None while it is not."""
         while zmq_poll(((self.monitor, zmq.POLLIN),), 0):
             event, _ = self.monitor.recv_multipart(zmq.NOBLOCK)
             kind = int.from_bytes(event[:2], "little")
@@ -375,14 +390,17 @@ class ZmqLink:
         return self.heard_ns if ago_ns is None else max(self.heard_ns, now - ago_ns)
 
     def refusal(self) -> Reply | None:
-        """A client's answer if its keys were refused. To a node that is a peer out of reach."""
+        """Returns the error reply for a client whose keys were refused, or None.
+
+        A node gets None, since it treats such a peer as unreachable.
+        """
         if not (self._refused and self._key_file.path and self.session.of_client):
             return None
         held = f"{self._key_file} holds key {ids(self._key_file.keys)[0]}"
         return Reply(Kind.ERROR, wire.key_refusal(f"{held}, but {self._refused}"), (), 0)
 
     def _unmet(self) -> Lost:
-        """Why no node was met."""
+        """Returns why no connection to a node came about."""
         to = f"no connection to {self.endpoint}"
         if not self._accepted:
             refused = self._ended and monotonic() - self._opened_ns < REFUSED_NS
@@ -390,26 +408,29 @@ class ZmqLink:
             return Lost(f"{to}: {why}, or the network does not let us through", unconnected=True)
         if self._refused and self._key_file.path:
             return Lost(f"{to}: it refuses our key", wrong_key=True)
-        stranger = "is no control port of a p2pkv node"
+        foreign = "is no control port of a p2pkv node"
         if self._ended and monotonic() - self._opened_ns < HANDSHAKE_MS * MILLISECOND_NS:
-            return Lost(f"{to}: what listens there {stranger}, or turns us away")
-        return Lost(f"{to}: what listens there stands still, or {stranger}", stands_still=True)
+            return Lost(f"{to}: what listens there {foreign}, or turns us away")
+        return Lost(f"{to}: what listens there stands still, or {foreign}", stands_still=True)
 
     def close_idle(self) -> None:
-        """The connection has ended while nothing waited on it."""
-        self._untold = self.lost() if self.session.of_client else None
+        """Closes a link whose connection has ended while no request waited on it."""
+        self._unreported = self.lost() if self.session.of_client else None
         self.close()
 
-    def untold(self, request: Request) -> Lost | None:
-        """That loss, as the answer of the next write: so it looks at the ring before it spends its
-        time on a node that may have been replaced long ago. Reads have the copies for that."""
+    def unreported_loss(self, request: Request) -> Lost | None:
+        """Returns the loss of an idle connection, once, as the answer to the next write.
+
+        The write then refreshes the ring before it waits for a node that may have been replaced
+        long ago. Reads need no such warning, since they can turn to backups.
+        """
         if request.kind not in wire.MUTATING:
             return None
-        lost, self._untold = self._untold, None
+        lost, self._unreported = self._unreported, None
         return lost
 
     def silence(self) -> Lost:
-        """What became of a request that has no answer at its deadline."""
+        """Returns the outcome of a request that has no answer at its deadline."""
         if not self.closed:
             self.lost()
         if not self.connected:
@@ -418,7 +439,7 @@ class ZmqLink:
 
 
 def send_frames(socket: zmq.Socket[bytes], head: bytes, payload: Sequence[wire.Buffer]) -> bool:
-    """Send one message without blocking. False: the peer's queue is full (nothing was sent).
+    """Sends one message without blocking. Returns False, with nothing sent, if the queue is full.
 
     The payload is copied: ZeroMQ's thread may send it even after the socket is closed, when a call
     has been given up and its buffers hold something else.
@@ -437,9 +458,9 @@ def send_frames(socket: zmq.Socket[bytes], head: bytes, payload: Sequence[wire.B
 
 
 def receive_frames(socket: zmq.Socket[bytes]) -> list[wire.Buffer] | None:
-    """One message, payload not copied; None: there is none.
+    """Returns the frames of one message without copying them, or None if there is none.
 
-    Asks before it receives: a poll costs a third of a refused receive.
+    It polls first, since a poll costs a third of a failed receive.
     """
     if not zmq_poll(((socket, zmq.POLLIN),), 0):
         return None
@@ -485,8 +506,7 @@ class Waiter:
             self.poke()
 
     def close(self) -> None:
-        """To be called before the socket is closed; again does no harm, even when its descriptor
-        is somebody else's by then."""
+        """Stops watching. Call it before the socket is closed; calling it again does no harm."""
         if self._closed:
             return
         self._closed = True
@@ -496,14 +516,16 @@ class Waiter:
 
 
 NODE = b"n"
-"""What the sessions of nodes begin with."""
+"""The session ids of nodes begin with this letter."""
 
 
 def new_client_id(kind: bytes) -> bytes:
-    """What all sessions of one client begin with: a letter (not 0, for ZeroMQ) and 8 bytes."""
+    """Returns the prefix of a new client's session ids: a letter, as ZeroMQ forbids 0,
+    and 8 bytes.
+    """
     return kind + os.urandom(CLIENT_ID_BYTES - 1)
 
 
 def new_session(client_id: bytes) -> bytes:
-    """A routing id of 16 bytes."""
+    """Returns a new session id of 16 bytes, which is also the socket's routing id."""
     return client_id + os.urandom(SESSION_BYTES - CLIENT_ID_BYTES)

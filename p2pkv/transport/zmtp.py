@@ -393,10 +393,10 @@ class _GuardedPeer(_Peer):
             raise ProtocolError("neither NULL nor CURVE")
         self._queue(OutgoingMessage(greeting[MECHANISM.start :]))
 
-    def _make_room(self) -> None:
+    def _grow_buffer(self) -> None:
         if not self.ready:
             raise ProtocolError("a handshake without end")
-        super()._make_room()
+        super()._grow_buffer()
 
     def _shake_hands(self, name: bytes, body: bytes) -> None:
         from p2pkv.transport.curve import CurveConnection

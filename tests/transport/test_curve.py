@@ -30,7 +30,7 @@ async def server(context, tmp_path):
     listener = Listener(context, AccessGuard(KeyFile(key_file(tmp_path / "key", NEW, OLD))))
     yield listener
     listener.socket.close()
-    assert (listener.socket.arriving, listener.socket.guard.strangers) == (0, {})
+    assert (listener.socket.arriving, listener.socket.guard.unauthenticated) == (0, {})
 
 
 @pytest.fixture

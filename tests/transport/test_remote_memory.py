@@ -24,7 +24,7 @@ from p2pkv.transport.remote_memory import (
     RemotePut,
     RemoteValues,
     StagingSlots,
-    next_room,
+    next_round_bytes,
     rounds,
     runs,
 )
@@ -229,4 +229,4 @@ def test_a_put_from_a_device_goes_through_host_memory() -> None:
 )
 def test_rounds_follow_the_rate_of_the_link(size: int, took_ms: int, room: int) -> None:
     [moves] = rounds([(0, size)], size)
-    assert next_room(2 * MiB, moves, took_ms * 1_000_000, 4 * MiB) == room
+    assert next_round_bytes(2 * MiB, moves, took_ms * 1_000_000, 4 * MiB) == room
