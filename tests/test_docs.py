@@ -41,6 +41,11 @@ def test_the_sample_file_serves_a_node_and_its_clients(tmp_path: Path) -> None:
     assert all(getattr(node, port) for port in PORTS)
 
 
+def test_the_kubernetes_page_shows_the_engines_deployment_as_it_is() -> None:
+    (shown,) = code_blocks(read("docs/kubernetes.md"), "yaml")
+    assert shown == read("deploy/kubernetes/engine.yaml").partition("\n")[2]
+
+
 def test_the_cli_page_names_every_command_and_exit_code() -> None:
     page = read("docs/cli.md")
     for name in COMMANDS:

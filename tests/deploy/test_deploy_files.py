@@ -30,6 +30,7 @@ from p2pkv.host import local_state
 from p2pkv.settings.config_sources import fields
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}
+ENGINE = yaml.safe_load(text("kubernetes/engine.yaml"))
 OTHER_CHOICES = {
     "image": {"tag": "next", "pullPolicy": "Always", "pullSecrets": [{"name": "pull"}]},
     "etcd": {"endpoints": ["https://a:1", "https://b:1"], "tlsSecret": "tls", "userSecret": "user"},
@@ -81,7 +82,8 @@ def other():
 
 @pytest.fixture(params=["plain", "other"])
 def manifests(request):
-    return [*MANIFESTS, CLIENT] if request.param == "plain" else request.getfixturevalue("other")
+    plain = [*MANIFESTS, CLIENT, ENGINE]
+    return plain if request.param == "plain" else request.getfixturevalue("other")
 
 
 def test_the_plain_manifests_are_those_of_the_chart():
@@ -213,11 +215,15 @@ def test_a_failed_disk_can_be_noted_though_the_root_is_read_only(other, monkeypa
         assert local_state.directory("disks").is_relative_to(writable)
 
 
-def test_a_clients_pod_shares_user_and_memory_with_the_node():
-    client, node = CLIENT["spec"], node_pod()
+@pytest.mark.parametrize("pod", [CLIENT, ENGINE["spec"]["template"]], ids=["doctor", "engine"])
+def test_a_clients_pod_shares_user_and_memory_with_the_node(pod):
+    client, node = pod["spec"], node_pod()
     assert client["securityContext"].items() <= node["securityContext"].items()
-    assert client["volumes"] == node["volumes"]
-    assert environment(client).items() <= environment(node).items()
+    assert all(volume in client["volumes"] for volume in node["volumes"])
+    mounts = client["containers"][0]["volumeMounts"]
+    assert all(mount in mounts for mount in node["containers"][0]["volumeMounts"])
+    settings = {item for item in environment(client).items() if item[0].startswith("P2PKV_")}
+    assert set() < settings <= environment(node).items()
 
 
 def test_images_have_this_version():
@@ -307,4 +313,4 @@ def test_each_alert_fires_when_it_should_and_is_in_the_manual():
     for rule in ALERTS:
         name, remedy = rule["alert"], rule["annotations"]["description"]
         assert f'alertname="{name}"' in cases.read_text()
-        assert f"| `{name}` | {remedy} |" in text("../docs/operations.md")
+        assert f"| `{name}` | {remedy} |" in text("../docs/troubleshooting.md")

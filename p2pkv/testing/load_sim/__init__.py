@@ -1,1 +1,4 @@
-"""The real planner, meters, balancer and hot rules under modelled load: see docs/load.md."""
+"""Runs the real planner, meters, balancer and hot rules under a modelled load.
+
+benchmarks/simulations.md describes the model and has the results.
+"""

@@ -19,7 +19,7 @@ SETTLE_S, WATCH_S = 120, 20
 FIRST = NodeId("n0")
 LEAST = (
     "bytes without which no plan gets from the same start to the balance that this run reached, "
-    "even if it knows all rates and splits reads at will: see docs/load.md"
+    "even if it knows all rates and splits reads at will: see benchmarks/simulations.md"
 )
 
 # -- loads
