@@ -227,7 +227,7 @@ class Replica:
         """Until then nobody is left behind, as the record may have been written back to an etcd
         that lost it, and others may know a newer one."""
         self.quorum_leased = False
-        """To propose nothing, and not to begin to serve (``replicas.promises``)."""
+        """To propose nothing, and not to begin to serve (``replicas.quorum_leases``)."""
 
     @property
     def role(self) -> Role:

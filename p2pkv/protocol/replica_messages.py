@@ -175,7 +175,7 @@ class ControlMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
 
 class LeaseMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What nodes tell each other while etcd is away; ``replicas.promises`` has the rules."""
+    """What nodes tell each other while etcd is away; ``replicas.quorum_leases`` has the rules."""
 
     sender: Member
     to: Member

@@ -238,7 +238,7 @@ def _prepare(sock: socket.socket) -> Transport:
 
 
 class _ReplicationStream:
-    """Keeps what native code uses of Python's for a ``senders.Feed``."""
+    """Keeps what native code uses of Python's for a ``senders.ReplicationStream``."""
 
     def __init__(
         self, server: int, id: int, sock: socket.socket, to: Member, source: bytes

@@ -322,5 +322,5 @@ class Metrics:
                 requests[counter.kind] += counter.requests
         return {
             **{f"objects_{reason.name.lower()}_total": lost[reason] for reason in RemovalReason},
-            **{f"requests_{Kind(kind).name.lower()}_total": n for kind, n in requests.items()},
+            **{f"requests_{kind_label(kind)}_total": n for kind, n in requests.items()},
         }

@@ -30,7 +30,7 @@ class _Thread(threading.local):
 
 
 class FakeCuda:
-    """A ``cuda.Driver``. ``log`` has what was asked for, in order.
+    """A ``cuda.GpuDriver``. ``log`` has what was asked for, in order.
 
     ``registers``: whether it lets host memory be registered.
     """

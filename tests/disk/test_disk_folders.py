@@ -89,7 +89,7 @@ disk = folders.open_disk(sys.argv[2:], 4 << 20, cluster="c", node_id="n", bucket
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[1]),) * 2)
 disk.write(blocks.Block(b"new", 1, 1, 1), b"x", 0)
 disk.flush()
-disk.void(0, b"7")
+disk.invalidate(0, b"7")
 {after}
 disk.metrics()
 os.kill(os.getpid(), 9)
@@ -265,7 +265,7 @@ for life in range(2):
     now, pauses = clock.monotonic(), 0
     for n in range(100):
         key, value = b"%d %d" % (life, n), bytes([n]) * 200_000
-        assert disk.write(blocks.Block(key, 0, 1, len(value)), value, now) is blocks.Answer.BEGUN
+        assert disk.write(blocks.Block(key, 0, 1, len(value)), value, now) is blocks.WriteOutcome.BEGUN
         written = disk.figures().written_bytes
         disk.flush()
         while disk.figures().written_bytes < written + len(value):

@@ -82,15 +82,15 @@ def test_the_way_of_each_put(kv: Any, sent: Sent) -> None:
     for size, messages in (
         (100, "PUT"),
         (4 * KIB, "PUT"),
-        (4 * KIB, "LEASE FILLED"),
+        (4 * KIB, "RESERVE FILLED"),
         (4 * KIB, "FILLED"),
         (3 * MIB, "ALLOC COMMIT"),
-        (3 * MIB, "LEASE FILLED"),
+        (3 * MIB, "RESERVE FILLED"),
         (100, "PUT"),
         (3 * MIB, "FILLED"),  # the small one has not cost it its room
-        (MEMORY // 8, "LEASE ALLOC COMMIT"),  # gives back the room, which may lie in its way
+        (MEMORY // 8, "RESERVE ALLOC COMMIT"),  # gives back the room, which may lie in its way
         (MEMORY // 4 + 1, "PUT"),
-        (3 * MIB, "LEASE FILLED"),
+        (3 * MIB, "RESERVE FILLED"),
     ):
         value = os.urandom(50) * (size // 50) + bytes(size % 50)
         assert kv.put_from("k", [value[:7], b"", value[7:]]) == 1
@@ -142,10 +142,10 @@ def test_a_client_that_got_no_room_does_not_ask_with_every_put(
         patch.setattr(wire, "Reserve", lambda _, lease=wire.Reserve: lease(2 * MEMORY))
         for _ in range(lib.P2PKV_WAY_PASSES):
             assert kv.put("k", bytes(4 * KIB)) == 1
-    assert sent.take() == "LEASE PUT"
+    assert sent.take() == "RESERVE PUT"
     for _ in range(8):
         kv.put("k", bytes(4 * KIB))
-    assert sent.take() == "LEASE FILLED"
+    assert sent.take() == "RESERVE FILLED"
 
 
 @pytest.mark.parametrize("room", [(64, 1 << 40), (1, 1000), (1 << 40, 64), (64, (1 << 64) - 1)])

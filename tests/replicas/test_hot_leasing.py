@@ -64,7 +64,7 @@ class LendingLife(node.Life):
         asked = holder.ask(self.now)
 
         def lend():
-            primary.post(self, take, primary.lender.lend(KEYS, primary.session_end(), primary.now))
+            primary.post(self, take, primary.lender.grant(KEYS, primary.session_end(), primary.now))
 
         def take(lent):
             for hot_lease in self.take_loans(holder, asked, lent):

@@ -99,7 +99,7 @@ def test_a_backup_keeps_what_is_read_only_from_hot_copies(cluster: Told) -> None
     others = keys_in(0, 5 * FITTING, "once")
     for at in range(0, len(others), 5):
         cluster.next_second()
-        hot_leases = lender.lend(hot, cluster.now + SECOND_NS, cluster.now)
+        hot_leases = lender.grant(hot, cluster.now + SECOND_NS, cluster.now)
         assert sum(hot_lease.lease_ns > 0 for hot_lease in hot_leases) == len(hot)
         cluster.sweep()
         cluster.write_values(others[at : at + 5])

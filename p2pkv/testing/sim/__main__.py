@@ -18,7 +18,7 @@ WITH = {
     "links": "failing links", "disks": "disks", "races": "aimed faults",
     "outages": "faults while etcd is away", "lossless": "no eviction of the clients' values",
 }  # fmt: skip
-MEANS = "acknowledged committed records generations evicted rests promised recovered"
+MEANS = "acknowledged committed records generations evicted rests quorum_leased recovered"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
