@@ -46,6 +46,18 @@ from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
 
 NodeMetrics = dict[str, float]
+_RELEASED_LABELS = {
+    Kind.RESERVE: "lease",
+    Kind.OFFER_HOT: "lend",
+    Kind.RENEW_HOT: "borrow",
+    Kind.HOT_LEASES: "loans",
+}
+"""These kinds keep the labels that released versions gave them, since queries may name those."""
+
+
+def kind_label(kind: int) -> str:
+    """Returns the name that metrics give a kind of message."""
+    return _RELEASED_LABELS.get(Kind(kind)) or Kind(kind).name.lower()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -265,7 +265,8 @@ for life in range(2):
     now, pauses = clock.monotonic(), 0
     for n in range(100):
         key, value = b"%d %d" % (life, n), bytes([n]) * 200_000
-        assert disk.write(blocks.Block(key, 0, 1, len(value)), value, now) is blocks.WriteOutcome.BEGUN
+        outcome = disk.write(blocks.Block(key, 0, 1, len(value)), value, now)
+        assert outcome is blocks.WriteOutcome.BEGUN
         written = disk.figures().written_bytes
         disk.flush()
         while disk.figures().written_bytes < written + len(value):
