@@ -29,9 +29,9 @@ log = logs.logger(__name__)
 T = TypeVar("T")
 
 RECORDS = "kv-engines/"
-"""Before the digests, in the keys of records."""
+"""The prefix of the keys that hold fingerprints. The digest follows it."""
 SETTINGS_RECORDS = "kv-settings/"
-"""Before the digests of settings, in the keys of the records that spell them out."""
+"""The prefix of the keys that spell settings out. Their digest follows it."""
 WEIGHTS, SETTINGS = "weights", "settings"
 """The names of these two digests in a fingerprint's ``extra``."""
 UPDATE_TTL_S = 600.0
@@ -39,11 +39,11 @@ UPDATE_TTL_S = 600.0
 makes a new fingerprint in each step."""
 DIFFERENCES_SHOWN_MAX = 8
 RECORDS_MAX = 256
-"""So many are compared."""
+"""An engine compares its fingerprint with at most this many others."""
 RECORD_BYTES_MAX = 1 << 20
 TIMEOUT_S = 2.0
 RENEW_S = 30.0
-"""At most so long a record is missing that was deleted, or lost with its node."""
+"""A record that was deleted, or lost with its node, is written again within this time."""
 
 
 class Announcer:
@@ -78,7 +78,7 @@ class Announcer:
         self.renew_soon()
 
     def renew_soon(self) -> None:
-        """The record may have been lost."""
+        """Has the record written again soon, since it may have been lost."""
         self._due.set()
 
     def _keep(self) -> None:
@@ -93,9 +93,10 @@ class Announcer:
                 log.error("%s", e)
 
     def _renew(self) -> None:
-        """Writes before it reads: of two engines that start together, one sees the other.
+        """Writes this engine's record, and then compares it with the others. Raises ConfigError.
 
-        Reading asks every node, so it is done only after a change. Raises ConfigError.
+        Since it writes first, of two engines that start together one sees the other. Reading asks
+        every node, so it is done only after a change.
         """
         mine = self._mine
         try:
@@ -114,7 +115,10 @@ class Announcer:
             log.warning("%s", line)
 
     def _write(self, mine: Fingerprint) -> bool:
-        """Whether it was missing. With a soft pin it outlives the blocks, and needs no quota."""
+        """Writes the record, and returns True if it was missing.
+
+        With a soft pin the record outlives the blocks, and needs no quota.
+        """
         put = partial(self._client.put, if_absent=True, soft_pin=True, timeout=TIMEOUT_S)
         if self._settings:
             put(SETTINGS_RECORDS + _extra(mine, SETTINGS), msgspec.json.encode(self._settings))
@@ -144,12 +148,16 @@ class Announcer:
         values = self._client.batch_get(list(keys.values()), timeout=TIMEOUT_S)
         records = {}
         for digest, value in zip(keys, values, strict=True):
-            with suppress(msgspec.DecodeError):  # gone, or of a version that has other fields
+            # The record is gone, or of a version with other fields.
+            with suppress(msgspec.DecodeError):
                 records[digest] = msgspec.json.decode(value or b"", type=kind)
         return records
 
     def close(self, timeout_s: float) -> bool:
-        """The record stays, as the blocks do. Whether the thread ended in time."""
+        """Stops the thread, and returns True if it ended in time.
+
+        The record stays, as the blocks do.
+        """
         self._closed = True
         self._due.set()
         if self._thread is not None:
@@ -158,7 +166,7 @@ class Announcer:
 
 
 def check_same(mine: Fingerprint, other: Fingerprint | None) -> None:
-    """Two fingerprints with one digest are the same one. Raises ConfigError."""
+    """Raises ConfigError if two fingerprints with one digest differ."""
     if other is not None and mine.differences(other):
         raise ConfigError(
             f"the digest {mine.digest()} is taken by an engine that differs in "

@@ -62,11 +62,14 @@ log = logs.logger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
 LOOKUP_KEYS_MAX = 4096
-"""So many share one ``lookup_timeout_s``. All keys of a long prompt on several ranks take healthy
-nodes longer than that, which would open their breakers."""
+"""This many keys share one ``lookup_timeout_s``.
+
+All keys of a long prompt on several ranks take healthy nodes longer than that, which would open
+their breakers.
+"""
 
 Done = Callable[[list[Any]], None]
-"""Gets the outcome of each key, on a thread of the cache."""
+"""A callback that gets the outcome of each key, on a thread of the cache."""
 
 
 def _policy(config: CacheConfig) -> BreakerPolicy:
@@ -79,7 +82,7 @@ def _policy(config: CacheConfig) -> BreakerPolicy:
 
 
 def backlog_limits(config: CacheConfig) -> BacklogLimits:
-    """How much work may wait."""
+    """Returns the limits on the work that may wait in a queue."""
     return BacklogLimits(config.jobs_max, config.jobs_bytes_max, _ns(config.job_age_max_s))
 
 
@@ -109,26 +112,26 @@ class Cache:
         self._announcer = Announcer(client)
         self._guard = PeerGuard(client, _policy(config), self._announcer.renew_soon)
         self._lock = threading.Lock()
-        """Of the history, the pace and the counts."""
+        """Guards the history, the pace and the counts."""
         self._history = KeyHistory(config.history_keys_max)
         self._late = KeyHistory(config.history_keys_max)
-        """Keys that their last lookup may have missed for lack of time."""
+        """The keys that their last lookup may have missed for lack of time."""
         self._hits = HitCounter(config.requests_max)
         self._pace = Pace(config.compute_bytes_per_s)
         self._measures = measures
         self._stores = Workers("p2pkv-stores", config.threads, backlog_limits(config))
         self._loads = Workers("p2pkv-loads", config.threads, backlog_limits(config))
         self._lookups = Workers("p2pkv-lookups", config.threads, backlog_limits(config))
-        """Not those of loads: an answer of a few bytes must not wait behind gigabytes."""
+        """Lookups have their own threads, so that a short answer never waits behind gigabytes."""
         self._prefetches = Workers("p2pkv-prefetches", config.threads, backlog_limits(config))
-        """Not those of lookups: a request that is due must not wait behind all that are queued."""
+        """Prefetches have their own threads, so that a due lookup never waits behind them."""
         workers = self._stores, self._loads, self._lookups, self._prefetches
         self._parts = (*workers, self._guard, self._announcer, self.usage)
         end = partial(_close, self._parts, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
 
     def connect(self, timeout_s: float) -> None:
-        """Get to know the cluster. Raises Unreachable, ClusterMismatch, AuthorityUnavailable.
+        """Connects to the cluster. Raises Unreachable, ClusterMismatch or AuthorityUnavailable.
 
         Not needed, but without it the first lookups may end at their deadline. A node that does
         not answer is waited for, for 5 s at most, and does not matter as long as another does.
@@ -144,31 +147,36 @@ class Cache:
     def announce(
         self, fingerprint: Fingerprint, *, settings: Mapping[str, str] | None = None
     ) -> None:
-        """Keep a record of this engine's fingerprint in the cluster, and log in what those of other
-        engines with its model differ. Raises ConfigError if its digest stands for another one.
+        """Records this engine's fingerprint in the cluster, and logs how others of its model
+        differ.
 
-        ``settings``: those whose digest is in the fingerprint, so that the log can name them.
+        ``settings`` are those whose digest is in the fingerprint, so that the log can name them.
+        Raises ConfigError if the digest already stands for another fingerprint.
         """
         self.usage.count_as(fingerprint)
         self._announcer.announce(fingerprint, settings or {})
 
     def announce_update(self, fingerprint: Fingerprint) -> None:
-        """The engine's weights have changed, and with them its fingerprint. Does not wait."""
+        """Records the new fingerprint of an engine whose weights have changed. It does not wait."""
         self.usage.count_as(fingerprint)
         self._announcer.announce_update(fingerprint)
 
     # -- whether keys are there
 
     def exists(self, keys: Sequence[Key], *, request: Hashable = None) -> list[bool]:
-        """Whether each key is there, for sure; within ``lookup_timeout_s`` for each 4,096.
+        """Returns for each key whether it is certainly there.
 
-        ``request``: who asks; hits are counted at its first call. Of the consecutive hits from the
-        start, that is, which is what an engine can use.
+        Each 4,096 keys take at most ``lookup_timeout_s``. ``request`` names who asks. Its hits are
+        counted at its first call, and only those from the start without a gap, since an engine can
+        use no others.
         """
         return [outcome is True for outcome in self._exists(keys, request)]
 
     def match(self, keys: Sequence[Key], *, request: Hashable = None) -> int:
-        """How many of the keys, from the start, are there without a gap. As ``exists``."""
+        """Returns how many keys from the start are there without a gap.
+
+        It works like ``exists``.
+        """
         return _prefix(self._exists(keys, request))
 
     def _exists(
@@ -211,7 +219,7 @@ class Cache:
     def count(
         self, outcomes: Sequence[Any], *, request: Hashable = None, keys: Sequence[Key] = ()
     ) -> None:
-        """Have a lookup that was made by ``ask`` in figures and log; True is a hit."""
+        """Adds a lookup that was made by ``ask`` to the metrics and the log. True is a hit."""
         hits = _prefix(outcomes)
         unavailable = sum(isinstance(outcome, TROUBLE) for outcome in outcomes[hits:])
         with self._lock:
@@ -224,14 +232,16 @@ class Cache:
             log.info("%s", report)
 
     def finished(self, request: Hashable) -> None:
-        """The request will not ask again."""
+        """Forgets a request that will not ask again."""
         with self._lock:
             self._hits.finished(request)
 
     def sizes(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[Any]:
-        """Bytes of each value, None for a miss; by default within ``lookup_timeout_s``."""
+        """Returns the size of each value, or None for a miss, by default within
+        ``lookup_timeout_s``.
+        """
         timeout = timeout or self.config.lookup_timeout_s
-        beyond = [(OFFSET_MAX, 0)]  # the error tells the size, and no byte has to come
+        beyond = [(OFFSET_MAX, 0)]  # The error tells the size, and no byte has to come.
 
         def call(items: Sequence[int]) -> Sequence[Any]:
             return self.client.batch_get_range(
@@ -243,7 +253,7 @@ class Cache:
     # -- bytes
 
     def get(self, keys: Sequence[Key]) -> list[Any]:
-        """Values as bytes, None for a miss; within ``unsized_timeout_s``."""
+        """Returns each value as bytes, or None for a miss, within ``unsized_timeout_s``."""
         timeout = self.config.unsized_timeout_s
         return self._load(keys, lambda i: self.client.batch_get(_of(keys, i), timeout=timeout))
 
@@ -255,7 +265,7 @@ class Cache:
         ranges: Sequence[tuple[int, int | None]] | None = None,
         within: float | None = None,
     ) -> list[Any]:
-        """Values into targets (see ``Client.batch_get_into``): sizes, None for a miss."""
+        """Copies values into targets like ``Client.batch_get_into``. Returns each size, or None."""
         _check_pairs("targets", targets, keys)
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
@@ -285,11 +295,11 @@ class Cache:
         self, keys: Sequence[Key], values: Sequence[Any], *, ttl: float | None = None,
         skip_present: bool = False, **options: Any,
     ) -> list[Any]:  # fmt: skip
-        """Put values, each in one buffer or in several: copies, 0 where ``if_absent`` found one.
+        """Puts values, each in one buffer or in several.
 
-        ``skip_present``: ask first which keys are there, and send only the others; 0 for those
-        that are. ``options``: those of ``Client.put_from``; without a ``cost`` the engine's pace
-        gives it.
+        Returns the number of copies of each, or 0 where ``if_absent`` found the key. With
+        ``skip_present`` it first asks which keys are there, and sends only the others. ``options``
+        are those of ``Client.put_from``; a missing ``cost`` is estimated from the engine's pace.
         """
         _check_pairs("values", values, keys)
         size = sum(map(size_of, values))
@@ -323,7 +333,7 @@ class Cache:
         return outcomes
 
     def delete(self, keys: Sequence[Key]) -> list[Any]:
-        """Delete keys: whether each was there."""
+        """Deletes keys, and returns for each whether it was there."""
         timeout = self.config.transfer_timeout_s
         outcomes = self.ask(keys, lambda i: self.client.batch_delete(_of(keys, i), timeout=timeout))
         done = [_name(k) for k, o in zip(keys, outcomes, strict=True) if o is True]
@@ -336,7 +346,7 @@ class Cache:
     def submit_store(
         self, keys: Sequence[Key], values: Sequence[Any], done: Done | None = None, **options: Any
     ) -> bool:
-        """``store``, later. False: dropped, since too much waits already; ``done`` is not called.
+        """Queues a ``store``. Returns False, and never calls ``done``, if the queue is full.
 
         The values' memory must stay as it is until ``done`` has been called.
         """
@@ -360,7 +370,7 @@ class Cache:
     def submit_load(
         self, keys: Sequence[Key], targets: Sequence[Any], done: Done, **options: Any
     ) -> bool:
-        """``load``, later. False: too much waits already, so it is a miss; ``done`` is not called.
+        """Queues a ``load``. Returns False, and never calls ``done``, if the queue is full.
 
         The targets are written to until ``done`` has been called.
         """
@@ -377,26 +387,29 @@ class Cache:
         request: Hashable = None,
         within: float | None = None,
     ) -> bool:
-        """``exists``, later. False: too much waits already, so all are misses."""
+        """Queues an ``exists``. Returns False if the queue is full; all keys are then misses."""
         keys = list(keys)
         return self._submit(
             self._lookups, keys, 0, partial(self._exists, keys, request, within), done
         )
 
     def submit_presence(self, keys: Sequence[Key], done: Done) -> bool:
-        """As ``submit_exists``, but nothing is counted, marked as used or brought up from disk."""
+        """Works like ``submit_exists``, but counts nothing, marks no use and reads no disk."""
         keys = list(keys)
         return self._submit(self._lookups, keys, 0, partial(self._present, keys), done)
 
     def submit_prefetch(self, keys: Sequence[Key]) -> bool:
-        """Have keys marked and brought up from disk. False: too much waits already."""
+        """Queues marking the keys as used and loading them from disk.
+
+        Returns False if it is full.
+        """
         keys = list(keys)
         return self._submit(self._prefetches, keys, 0, partial(self._look_up, keys), lambda _: None)
 
     def submit_ask(
         self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]], done: Done
     ) -> bool:
-        """``ask``, later, by the threads of lookups. False: too much waits already."""
+        """Queues an ``ask`` for the threads of lookups. Returns False if the queue is full."""
         keys = list(keys)
         return self._submit(self._lookups, keys, 0, partial(self.ask, keys, call), done)
 
@@ -416,10 +429,10 @@ class Cache:
     # -- asking
 
     def ask(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]]) -> list[Any]:
-        """The outcome of each key, for calls that are not among those above.
+        """Runs any other call of the client under the breakers, and returns each key's outcome.
 
-        ``call`` gets indices and returns, or raises as BatchError, the outcomes of these keys; keys
-        of peers in trouble are not among them.
+        ``call`` gets the indices of the keys whose nodes are not in trouble. It returns their
+        outcomes, or raises them as a BatchError.
         """
         refused = self._guard.refused(keys) if self._guard else {}
         if not refused:
@@ -436,7 +449,7 @@ class Cache:
         return results
 
     def patience(self, size: int) -> float:
-        """Seconds for the transfer of so many bytes."""
+        """Returns the timeout in seconds for a transfer of ``size`` bytes."""
         return self.config.transfer_timeout_s + size / self.config.transfer_bytes_per_s_min
 
     # -- what became of keys
@@ -468,8 +481,7 @@ class Cache:
             self._history.note([_name(key) for key in keys], note)
 
     def why_miss(self, key: Key) -> WhyMiss:
-        """Why a key is not there. Asks its owner within ``lookup_timeout_s``, and then for the ring
-        within as much.
+        """Returns why a key is not there. It may take twice ``lookup_timeout_s``.
 
         What this process did with a key is known for the last ``history_keys_max`` keys. What
         other processes did is not: a key that one of them deleted counts as evicted.
@@ -482,7 +494,7 @@ class Cache:
         if isinstance(there, P2PKVError):
             return WhyMiss(Reason.UNREACHABLE, f"{type(there).__name__}: {there}")
         stats = {}
-        with suppress(P2PKVError):  # a new owner's index may answer before the ring tells of it
+        with suppress(P2PKVError):  # A new primary's index may answer before the ring names it.
             stats = self.client.stats(timeout=timeout)
         (place,) = self.client.locate([key])
         generation = place.generation if place is not None else -1
@@ -494,7 +506,10 @@ class Cache:
         return with_disk(explain(note, generation, forgotten, clock.monotonic()), owner)
 
     def figures(self) -> dict[str, int]:
-        """Counts, by name; what only rises ends in ``_total``. Hits and misses are blocks."""
+        """Returns the cache's metrics by name.
+
+        Counters end in ``_total``; hits and misses are blocks.
+        """
         hits = self._hits
         return {
             "hits_total": hits.hits_total,
@@ -510,11 +525,11 @@ class Cache:
     # -- life
 
     def flush(self, timeout_s: float) -> bool:
-        """Wait until all stores that were submitted are done; whether that was reached."""
+        """Waits until all queued stores are done. Returns False if the time ran out first."""
         return self._stores.idle(timeout_s)
 
     def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
-        """Drop what waits and stop the threads. Raises DeadlineExceeded if one goes on."""
+        """Drops the queued work and stops the threads. Raises DeadlineExceeded if one goes on."""
         self._watch.detach()
         _close(self._parts, self.client if self._owned else None, timeout_s)
 
@@ -566,12 +581,14 @@ def _of(values: Sequence[Any], items: Sequence[int]) -> list[Any]:
 
 
 def _prefix(outcomes: Sequence[Any]) -> int:
-    """How many are True from the start."""
+    """Returns how many outcomes from the start are True."""
     return next((i for i, o in enumerate(outcomes) if o is not True), len(outcomes))
 
 
 def size_of(value: Any) -> int:
-    """Bytes of a value or target: a buffer, an (address, length), or several of them."""
+    """Returns the bytes of a value or target: a buffer, an (address, length), or several
+    of them.
+    """
     if value.__class__ is memoryview:
         return int(value.nbytes)
     if is_place(value):
