@@ -1,7 +1,7 @@
-"""A queue of work that may be dropped, and is before anybody waits for it. Pure.
+"""A bounded queue of work that is dropped before anybody has to wait for it. Pure.
 
-A cache that falls behind its engine must not hold the engine's memory: what finds no room is
-refused at once, and what waited too long is not done any more. Both are counted.
+A cache that falls behind its engine must not hold the engine's memory. So a job that does not fit
+is refused at once, and one that waited too long is not run. Both are counted.
 """
 
 from __future__ import annotations
@@ -13,41 +13,41 @@ T = TypeVar("T")
 
 
 class BacklogLimits(NamedTuple):
-    """Of what waits and of what is being done, together."""
+    """The limits on queued and running jobs together."""
 
     jobs_max: int
     bytes_max: int
     age_max_ns: int
-    """What has waited longer is dropped instead of done."""
+    """A job that has waited longer than this is dropped."""
 
 
 class BacklogEntry(NamedTuple, Generic[T]):
     job: T
     size: int
     since: int
-    """When it was offered."""
+    """The time at which the job was offered."""
 
 
 class Backlog(Generic[T]):
-    """First in, first out. ``now`` is monotonic nanoseconds."""
+    """A first-in, first-out queue of jobs. ``now`` is in monotonic nanoseconds."""
 
     def __init__(self, limits: BacklogLimits) -> None:
         self._limits = limits
         self._waiting: deque[BacklogEntry[T]] = deque()
         self._open = True
         self.jobs = 0
-        """Waiting, or being done."""
+        """The number of jobs that are queued or running."""
         self.bytes = 0
         self.dropped_full_total = 0
         self.dropped_old_total = 0
         self.done_total = 0
 
     def __len__(self) -> int:
-        """How many wait."""
+        """Returns the number of queued jobs."""
         return len(self._waiting)
 
     def offer(self, job: T, size: int, now: int) -> bool:
-        """Take it in, or refuse it: there is no room, or the backlog is closed.
+        """Queues the job, or returns False if the backlog is full or closed.
 
         A single job may be larger than ``bytes_max`` where nothing else is there.
         """
@@ -62,7 +62,7 @@ class Backlog(Generic[T]):
         return True
 
     def expire(self, now: int) -> list[T]:
-        """Drop what has waited too long."""
+        """Removes the jobs that have waited too long, and returns them."""
         dropped: list[T] = []
         oldest = now - self._limits.age_max_ns
         while self._waiting and self._waiting[0].since < oldest:
@@ -80,7 +80,7 @@ class Backlog(Generic[T]):
         self.bytes -= entry.size
 
     def take(self) -> BacklogEntry[T] | None:
-        """The next job, to be done; ``done`` is to follow."""
+        """Returns the next job to run, or None. Call ``done`` when it has run."""
         return self._waiting.popleft() if self._waiting else None
 
     def done(self, entry: BacklogEntry[T]) -> None:
@@ -88,7 +88,7 @@ class Backlog(Generic[T]):
         self.done_total += 1
 
     def close(self) -> list[T]:
-        """Refuse what is offered from now on. Returns what was still waiting."""
+        """Refuses all further jobs, and returns those that were still queued."""
         self._open = False
         left = [entry.job for entry in self._waiting]
         for entry in self._waiting:

@@ -1,4 +1,4 @@
-"""Circuit breakers: who has failed several times is not asked for a while. Pure.
+"""Circuit breakers: a peer that has failed several times is not asked for a while. Pure.
 
 The pattern is Michael Nygard's ("Release It!", 2007). A call of an engine is never the one that
 finds out whether a peer is back: probes are made beside the calls, and until one has succeeded
@@ -36,16 +36,16 @@ class BreakerPolicy(NamedTuple):
     """When breakers open, and for how long."""
 
     failures_max: int = 2
-    """Failures in a row that open one."""
+    """This many failures in a row open a breaker."""
     open_first_ns: int = SECOND_NS // 2
-    """Until the first probe; doubled after each that fails."""
+    """The time until the first probe. It doubles after each probe that fails."""
     open_last_ns: int = 10 * SECOND_NS
     probe_ns: int = SECOND_NS
-    """A probe that has not ended after so long has failed."""
+    """A probe that has not ended after this time has failed."""
 
 
 class Breaker:
-    """One peer. ``now`` is monotonic nanoseconds."""
+    """The circuit breaker of one peer. ``now`` is in monotonic nanoseconds."""
 
     __slots__ = ("failures", "policy", "reason", "rounds", "since", "state", "until")
 
@@ -54,17 +54,17 @@ class Breaker:
         self.state = BreakerState.CLOSED
         self.failures = 0
         self.rounds = 0
-        """Probes that failed since it opened."""
+        """The number of probes that have failed since the breaker opened."""
         self.since = 0
-        """When it opened."""
+        """The time at which the breaker opened."""
         self.until = 0
-        """Open: when to probe. Probing: when the probe has failed."""
+        """While open, the time of the next probe. While probing, that probe's deadline."""
         self.reason = ""
 
     def failed(self, reason: str, now: int, random: Random) -> bool:
-        """A call has failed. Tells whether that opened the breaker.
+        """Records a failed call, and returns True if that has opened the breaker.
 
-        While it is open nothing changes: the call was under way before.
+        An open breaker ignores failures, since those calls were under way before it opened.
         """
         if self.state is not BreakerState.CLOSED:
             return False
@@ -77,7 +77,7 @@ class Breaker:
         return True
 
     def probe(self, now: int) -> bool:
-        """Whether to probe now; then ``succeeded`` or ``probe_failed`` is to follow."""
+        """Returns True if a probe is due. The caller must then report its outcome."""
         if self.state is BreakerState.CLOSED or now < self.until:
             return False
         self.state, self.until = BreakerState.PROBING, now + self.policy.probe_ns
@@ -103,10 +103,10 @@ class PeerTrouble(NamedTuple):
 
 
 class Breakers(Generic[P]):
-    """The peers with which there is trouble; all others are asked without a look here.
+    """The breakers of the peers that have failed lately. Healthy peers have none.
 
-    ``peers_max`` bounds how many are kept. A peer that comes on top of that takes the place of the
-    one that has been there longest, which is asked again.
+    At most ``peers_max`` are kept. A further peer takes the place of the oldest, which is then
+    asked again.
     """
 
     def __init__(self, policy: BreakerPolicy, random: Random, peers_max: int = 1024) -> None:
@@ -118,27 +118,27 @@ class Breakers(Generic[P]):
         self.opened_total = 0
 
     def __bool__(self) -> bool:
-        """Whether there is trouble with anybody."""
+        """Returns True if any peer has failed lately."""
         return bool(self._breakers)
 
     def refuses(self, peer: P) -> bool:
-        """Whether the peer is not to be asked."""
+        """Returns True if the peer is not to be asked."""
         breaker = self._breakers.get(peer)
         return breaker is not None and breaker.state is not BreakerState.CLOSED
 
     def trouble(self, peer: P) -> PeerTrouble | None:
-        """Why it is not to be asked; None if it is."""
+        """Returns why the peer is not to be asked, or None if it may be."""
         breaker = self._breakers.get(peer)
         if breaker is None or breaker.state is BreakerState.CLOSED:
             return None
         return PeerTrouble(breaker.reason, breaker.since, breaker.rounds)
 
     def refused(self) -> int:
-        """How many peers are not to be asked."""
+        """Returns the number of peers that are not to be asked."""
         return sum(b.state is not BreakerState.CLOSED for b in self._breakers.values())
 
     def failed(self, peer: P, key: bytes, reason: str, now: int) -> bool:
-        """A call has failed, and ``key`` is one by which to probe. Tells whether it opened."""
+        """Records a failed call, with a ``key`` to probe by. Returns True if the breaker opened."""
         breaker = self._breakers.get(peer)
         if breaker is None:
             if len(self._breakers) >= self._peers_max:
@@ -150,13 +150,13 @@ class Breakers(Generic[P]):
         return opened
 
     def succeeded(self, peers: Iterable[P]) -> None:
-        """They have answered: there is no trouble with them."""
+        """Forgets the failures of these peers, which have answered."""
         for peer in peers:
             self._breakers.pop(peer, None)
             self._keys.pop(peer, None)
 
     def probes(self, now: int) -> list[tuple[P, bytes]]:
-        """Whom to probe now, and by which key."""
+        """Returns the peers to probe now, each with its key."""
         return [(peer, self._keys[peer]) for peer, b in self._breakers.items() if b.probe(now)]
 
     def probe_failed(self, peer: P, reason: str, now: int) -> None:
@@ -165,6 +165,6 @@ class Breakers(Generic[P]):
             breaker.probe_failed(reason, now, self._random)
 
     def next_probe(self) -> int | None:
-        """When one is due; None if there is nothing to probe."""
+        """Returns the time of the next probe, or None if no breaker is open."""
         return min((b.until for b in self._breakers.values() if b.state is not BreakerState.CLOSED),
                    default=None)  # fmt: skip

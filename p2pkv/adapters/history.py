@@ -21,15 +21,15 @@ class KeyOutcome(enum.Enum):
 
 
 class KeyNote(NamedTuple):
-    """The last that was done with a key."""
+    """The last thing that this process did with a key."""
 
-    fate: KeyOutcome
+    outcome: KeyOutcome
     at: int
-    """Monotonic nanoseconds."""
+    """The time of it, in monotonic nanoseconds."""
     ttl_ns: int = 0
-    """0: it does not expire."""
+    """The key's time to live, or 0 if it does not expire."""
     generation: int = -1
-    """Of its bucket at that time; -1: not known."""
+    """The generation of the key's bucket at that time, or -1 if it is unknown."""
     detail: str = ""
 
 
@@ -42,7 +42,7 @@ class KeyHistory:
         self.forgotten_total = 0
 
     def note(self, keys: Iterable[bytes], note: KeyNote) -> None:
-        """The same of many keys."""
+        """Gives all these keys the same note."""
         notes = self._notes
         for key in keys:
             notes[key] = note
@@ -85,8 +85,8 @@ class WhyMiss(NamedTuple):
 def explain_present(
     lookup: KeyNote | None, put: KeyNote | None, owner: Mapping[str, float]
 ) -> WhyMiss:
-    """Why a key that is there was a miss in its last lookup. ``owner``: its node's figures."""
-    if lookup is not None and lookup.fate is KeyOutcome.DECLINED:
+    """Returns why a present key was a miss in its last lookup. ``owner`` has its node's metrics."""
+    if lookup is not None and lookup.outcome is KeyOutcome.DECLINED:
         return WhyMiss(Reason.LATE, "it is there, but loading has been slower than computing")
     if lookup is not None and owner.get("disk_late_total") and not (put and put.at > lookup.at):
         text = "it was on disk and would have come later than computing, unless it was stored since"
@@ -95,7 +95,7 @@ def explain_present(
 
 
 def with_disk(why: WhyMiss, owner: Mapping[str, float]) -> WhyMiss:
-    """With what the owner's disk, if it has one, has to do with it."""
+    """Extends a reason by the state of the primary's disk, if it has one."""
     error = owner.get("disk_errno")
     if error is None or why.reason not in (Reason.EVICTED, Reason.NEVER_STORED):
         return why
@@ -104,7 +104,7 @@ def with_disk(why: WhyMiss, owner: Mapping[str, float]) -> WhyMiss:
 
 
 def explain(note: KeyNote | None, generation: int, forgotten: int, now: int) -> WhyMiss:
-    """Why a key is not there, though its owner answers.
+    """Returns why a key is not there, although its primary answers.
 
     ``generation`` is that of its bucket now, -1 if it is not known; ``forgotten`` is how many keys
     the history had to forget.
@@ -115,11 +115,11 @@ def explain(note: KeyNote | None, generation: int, forgotten: int, now: int) -> 
             text += f" (or did so before the last {forgotten} keys that were forgotten since)"
         return WhyMiss(Reason.NEVER_STORED, text)
     ago = f"{max(0, now - note.at) / 1e9:.1f} s ago"
-    if note.fate is KeyOutcome.DROPPED:
+    if note.outcome is KeyOutcome.DROPPED:
         return WhyMiss(Reason.PUT_DROPPED, f"its put was dropped {ago}: {note.detail}")
-    if note.fate is KeyOutcome.FAILED:
+    if note.outcome is KeyOutcome.FAILED:
         return WhyMiss(Reason.PUT_FAILED, f"its put failed {ago}: {note.detail}")
-    if note.fate is KeyOutcome.DELETED:
+    if note.outcome is KeyOutcome.DELETED:
         return WhyMiss(Reason.DELETED, f"this process deleted it {ago}")
     if note.ttl_ns and now - note.at >= note.ttl_ns:
         text = f"stored {ago} with a time to live of {note.ttl_ns / 1e9:g} s"

@@ -15,7 +15,10 @@ REPORT_NS = 60 * SECOND_NS
 
 
 class HitCounter:
-    """Hits and misses in blocks, by first resolution. Remembers ``requests_max`` requests."""
+    """Counts each block of a request once, as hit or miss.
+
+    It remembers ``requests_max`` requests.
+    """
 
     def __init__(self, requests_max: int) -> None:
         self._requests_max = requests_max
@@ -23,7 +26,7 @@ class HitCounter:
         self.hits_total = 0
         self.misses_total = 0
         self.unavailable_total = 0
-        """Misses because nobody who could have known was asked or answered; also in misses."""
+        """The misses for which no node was asked or answered. ``misses_total`` includes them."""
         self._reported = (0, 0, 0)
         """The three totals at the last report."""
         self._report_at = 0
@@ -31,10 +34,10 @@ class HitCounter:
     def resolved(
         self, request: Hashable, hits: int, misses: int, unavailable: int = 0
     ) -> tuple[int, int]:
-        """An answer for the first ``hits + misses`` blocks of a request, hits first.
+        """Counts an answer for a request's first ``hits + misses`` blocks, of which the hits lead.
 
-        None is a request of its own. A request that asks for more blocks than before is counted
-        for those that are new. Returns the hits and misses that were counted.
+        A request that asks for more blocks than before is counted for the new ones. With None as
+        ``request`` all are counted. Returns the hits and misses that were counted.
         """
         seen = self._seen(request, hits + misses) if request is not None else 0
         new_hits = max(0, hits - seen)
@@ -52,11 +55,11 @@ class HitCounter:
         return seen
 
     def finished(self, request: Hashable) -> None:
-        """The request will not ask again."""
+        """Forgets a request that will not ask again."""
         self._counted.pop(request, None)
 
     def report(self, now: int) -> str:
-        """What was found since the last report, if one is due; else empty.
+        """Returns a log line on what was found since the last one, or "" if none is due.
 
         One is due at the first lookup, at the first hit, and then once a minute.
         """

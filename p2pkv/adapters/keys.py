@@ -30,11 +30,13 @@ from p2pkv.errors import InvalidArgument
 
 PREFIX = "kv:"
 TAG_HASH_BYTES = 8
-"""Of the hash that starts a run: enough to spread runs; the whole hash of each block is in its
-key."""
+"""A tag has this many bytes of its run's first hash.
+
+That is enough to spread the runs, and each block's whole hash is in its key anyway.
+"""
 HASH_BYTES_MAX = 128
 FORMAT = 1
-"""Rises when keys of the same blocks become others."""
+"""The version of the keys' format. It rises whenever the same blocks get other keys."""
 
 Text = Annotated[str, Limit(min_length=1, max_length=512)]
 Count = Annotated[int, Limit(ge=1, le=1 << 20)]
@@ -44,11 +46,12 @@ class Fingerprint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """What two engines must have in common for one to read the other's blocks."""
 
     model: Text
-    """Its name with its revision, or its architecture if ``extra`` has a digest of its weights."""
+    """The model's name and revision, or its architecture if ``extra`` has a digest of its weights.
+    """
     dtype: Text
-    """Of the cache's elements."""
+    """The type of the cache's elements."""
     block_tokens: Count
-    """Tokens in a block."""
+    """The number of tokens in a block."""
     layout: Text
     """How the bytes of a block are ordered, e.g. ``page_first``, with the engine's name if only
     that engine orders them so."""
@@ -56,18 +59,20 @@ class Fingerprint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     pipeline_parallel: Count = 1
     context_parallel: Count = 1
     hash_seed: str = ""
-    """Of the engine's block hashes: with another seed the same prefix has other hashes."""
+    """The seed of the engine's block hashes. With another seed the same prefix has other hashes."""
     extra: tuple[tuple[str, str], ...] = ()
     """Whatever else must agree, as names and values; their order does not count."""
 
     def digest(self) -> str:
-        """16 hexadecimal digits, the same on every machine and with every version of Python."""
+        """Returns 16 hexadecimal digits, the same on every machine and with every version of
+        Python.
+        """
         fields = msgspec.structs.asdict(self)
         fields["extra"] = sorted(self.extra)
         return xxhash.xxh3_64_hexdigest(_encoder.encode([FORMAT, *fields.values()]))
 
     def differences(self, other: Fingerprint) -> list[str]:
-        """The fields in which another differs, for people: why nothing of it is found."""
+        """Returns a line for each field in which the other fingerprint differs."""
         mine, theirs = msgspec.structs.asdict(self), msgspec.structs.asdict(other)
         mine["extra"] = sorted(set(self.extra) - set(other.extra))
         theirs["extra"] = sorted(set(other.extra) - set(self.extra))
@@ -96,11 +101,13 @@ class BlockKeys:
 
     @property
     def prefix(self) -> str:
-        """That of all keys of this fingerprint, of every rank: to scan them, or delete them."""
+        """Returns the prefix of all keys of this fingerprint and any rank, for scans and
+        deletes.
+        """
         return self._head
 
     def of(self, chain: Sequence[bytes], start: int = 0, stop: int | None = None) -> list[bytes]:
-        """The keys of blocks ``start`` to ``stop`` (None: the last) of a sequence.
+        """Returns the keys of a sequence's blocks from ``start`` to ``stop``, or to its end.
 
         ``chain``: the hashes of the sequence's blocks from its very first on. Raises
         InvalidArgument for a hash that is empty or longer than 128 bytes, and for a range that is
@@ -109,7 +116,7 @@ class BlockKeys:
         return side_by_side([self], chain, start, stop)
 
     def of_group(self, first: bytes, blocks: Sequence[bytes]) -> list[bytes]:
-        """The keys of blocks of one run, for who knows the hash of the run's ``first`` block."""
+        """Returns the keys of blocks of one run, given the hash of the run's ``first`` block."""
         if len(blocks) > self.blocks_per_group:
             raise InvalidArgument(
                 f"blocks: {len(blocks)}, limit blocks_per_group = {self.blocks_per_group}"
@@ -150,7 +157,9 @@ def _checked(block: Any) -> bytes:
 
 
 def _check_fingerprint(fingerprint: Fingerprint) -> None:
-    """Its constructor checks nothing; limits stand in the types."""
+    """Raises InvalidArgument for a field out of its limits, which the constructor does
+    not check.
+    """
     try:
         msgspec.convert(msgspec.to_builtins(fingerprint), Fingerprint)
     except msgspec.ValidationError as e:

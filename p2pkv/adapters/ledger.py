@@ -1,8 +1,9 @@
-"""The blocks of the store that routers credit to one engine. Pure.
+"""Tracks which blocks of the store routers credit to one engine. Pure.
 
-Routers count stores against removals, so each block is told once when it comes and once when it
-goes. What nodes report, and a gap in that, only casts doubt: a block goes when its primary says
-that it is not there. So copies, moves and late reports need no rules of their own.
+Routers count stores against removals, so each block is announced once when it comes and once when
+it goes. A node's report of a removal, or a gap in those reports, only makes a block unverified: it
+goes when its primary says that it is not there. So copies, moves and late reports need no rules of
+their own.
 """
 
 from __future__ import annotations
@@ -15,24 +16,24 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.operations.removals import RemovedKeys, key_hash
 
 SWEEP_EVERY_NS = 60 * SECOND_NS
-"""All blocks are checked without a reason, too: older nodes report nothing."""
+"""All blocks are checked this often even without a reason, in case a report was lost."""
 SILENCE_NS = 10 * SECOND_NS
 """A block that nobody answers for is given up after this, which outlasts a failover."""
 
 Keys = Sequence[bytes]
-"""Of one block, a key for each rank."""
+"""The keys of one block, one for each rank."""
 
 
 class Ledger:
-    """Blocks are named by the engine's hashes. Beyond ``blocks_max`` the least recent go."""
+    """Holds blocks by the engine's hashes. Beyond ``blocks_max`` the least recent are removed."""
 
     def __init__(self, blocks_max: int) -> None:
         self._blocks_max = blocks_max
         self._keys: OrderedDict[bytes, Keys] = OrderedDict()
         self._by_hash: dict[int, bytes] = {}
         self._gone: set[bytes] = set()
-        """Routers still believe in these."""
-        self._doubted: OrderedDict[bytes, None] = OrderedDict()
+        """The removed blocks that routers have not been told of yet."""
+        self._unverified: OrderedDict[bytes, None] = OrderedDict()
         self._asked: set[bytes] = set()
         self._silent_since: dict[bytes, int] = {}
         self._sweep: list[bytes] = []
@@ -41,9 +42,13 @@ class Ledger:
     # -- what routers are told
 
     def add(self, blocks: Sequence[bytes], keys: Sequence[Keys]) -> list[bool]:
-        """These blocks of a chain were there a moment ago; for each, whether that is news."""
+        """Adds blocks of a chain that were just seen in the store.
+
+        Returns for each whether it is new.
+        """
         news = [block not in self._keys and block not in self._gone for block in blocks]
-        for block, of_block in zip(reversed(blocks), reversed(keys), strict=True):  # tails go first
+        # Tails are added first, so that they go first.
+        for block, of_block in zip(reversed(blocks), reversed(keys), strict=True):
             self._add(block, of_block)
         while len(self._keys) > self._blocks_max:
             self._remove(next(iter(self._keys)))
@@ -57,20 +62,20 @@ class Ledger:
         for key in keys:
             self._by_hash[key_hash(key)] = block
         self._gone.discard(block)
-        self._asked.discard(block)  # the answer may be from before it was saved again
-        self._doubted[block] = None  # and its removal may have been reported already
+        self._asked.discard(block)  # A pending answer may predate this save.
+        self._unverified[block] = None  # Its removal may have been reported already.
 
     def _remove(self, block: bytes) -> None:
         for key in self._keys.pop(block):
             self._by_hash.pop(key_hash(key), None)
-        self._doubted.pop(block, None)
+        self._unverified.pop(block, None)
         self._asked.discard(block)
         self._silent_since.pop(block, None)
         self._gone.add(block)
 
     def remove_all(self) -> None:
         self._gone.update(self._keys)
-        for part in (self._keys, self._by_hash, self._doubted, self._asked, self._silent_since):
+        for part in (self._keys, self._by_hash, self._unverified, self._asked, self._silent_since):
             part.clear()
 
     def take_gone(self) -> set[bytes]:
@@ -79,34 +84,36 @@ class Ledger:
 
     # -- what the store is asked
 
-    def doubt(self, removals: RemovedKeys) -> None:
-        self._doubt(filter(None, map(self._by_hash.get, removals.hashes)))
+    def mark_unverified(self, removals: RemovedKeys) -> None:
+        self._mark_unverified(filter(None, map(self._by_hash.get, removals.hashes)))
         if removals.gap:
             self._sweep_at = 0
 
     def sweep(self, most: int, now: int) -> None:
-        """Doubt so many more of all blocks, if it is time. A sweep ends before the next begins."""
+        """Marks up to ``most`` further blocks as unverified, if a sweep of all is due or
+        under way.
+        """
         if not self._sweep and now >= self._sweep_at:
             self._sweep, self._sweep_at = list(self._by_hash.values()), now + SWEEP_EVERY_NS
-        self._doubt(block for block in self._sweep[-most:] if block in self._keys)
+        self._mark_unverified(block for block in self._sweep[-most:] if block in self._keys)
         del self._sweep[-most:]
 
-    def _doubt(self, blocks: Iterable[bytes]) -> None:
-        self._doubted.update(dict.fromkeys(blocks))
+    def _mark_unverified(self, blocks: Iterable[bytes]) -> None:
+        self._unverified.update(dict.fromkeys(blocks))
 
     @property
-    def doubted(self) -> int:
-        return len(self._doubted)
+    def unverified(self) -> int:
+        return len(self._unverified)
 
     def ask(self, most: int) -> dict[bytes, Keys]:
-        """Doubted blocks, to be looked up and ``answered`` before the next call."""
-        self._asked = set(islice(self._doubted, most))
+        """Returns up to ``most`` unverified blocks. Look them up, and call ``answered`` next."""
+        self._asked = set(islice(self._unverified, most))
         for block in self._asked:
-            del self._doubted[block]
+            del self._unverified[block]
         return {block: self._keys[block] for block in self._asked}
 
     def answered(self, there: Mapping[bytes, object], now: int) -> None:
-        """``there``: by key True, False, or anything else for no answer."""
+        """Takes the lookup's outcome by key: True, False, or anything else for no answer."""
         asked, self._asked = self._asked, set()
         for block in asked:
             outcomes = [there.get(key) for key in self._keys[block]]
@@ -115,4 +122,4 @@ class Ledger:
             elif False in outcomes or now - self._silent_since.setdefault(block, now) >= SILENCE_NS:
                 self._remove(block)
             else:
-                self._doubted[block] = None
+                self._unverified[block] = None

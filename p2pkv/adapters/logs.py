@@ -1,4 +1,4 @@
-"""Our lines in the log of an engine.
+"""Sends p2pkv's log lines to the log of the engine that embeds it.
 
 vLLM and LMCache set up their own loggers only: what goes to ``p2pkv`` would come without a time,
 or not at all. vLLM and SGLang do not print a logger's name, so ours stands in the text.
@@ -14,7 +14,7 @@ MARK = "p2pkv: "
 
 
 def logger(name: str) -> logging.Logger:
-    """One whose lines say that they are ours."""
+    """Returns a logger whose lines begin with MARK."""
     log = logging.getLogger(name)
     log.addFilter(_mark)
     return log
@@ -26,7 +26,7 @@ def _mark(record: logging.LogRecord) -> bool:
 
 
 def join_engine() -> None:
-    """Send all that p2pkv logs to the log of this process's engine, if it has one.
+    """Sends all that p2pkv logs to the log of this process's engine, if it has one.
 
     A program that has given the logger ``p2pkv`` a handler or a level keeps it.
     """

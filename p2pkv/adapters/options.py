@@ -1,4 +1,4 @@
-"""What the options of all adapters have in common: where the cluster is, and how patient to be."""
+"""The options that all adapters share: where the cluster is, and how long to wait for it."""
 
 from __future__ import annotations
 
@@ -18,35 +18,36 @@ from p2pkv.settings import config_sources
 log = logs.logger(__name__)
 
 SECTION = "p2pkv"
-"""Where our options stand among those of an engine."""
+"""The key under which p2pkv's options stand among those of an engine."""
 CONNECT_MIN_S = 0.001
 
 
 class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Times in seconds, sizes in bytes."""
+    """The base of each adapter's options. Times are in seconds, and sizes in bytes."""
 
     cluster: str | None = None
     etcd_endpoints: str | tuple[str, ...] | None = None
-    """A list, or comma-separated. What is left out is found as ``p2pkv.config`` says."""
+    """A list, or a comma-separated text. If it is left out, ``p2pkv.config`` finds the cluster."""
     seeds: str | tuple[str, ...] | None = None
-    """Control endpoints of some nodes, likewise."""
+    """The control endpoints of some nodes, as a list or a comma-separated text."""
     key_file: str | None = None
-    """The cluster's key, if it has one."""
+    """The file with the cluster's key, if the cluster has one."""
     path: str | None = None
-    """How bytes travel (see ClientConfig)."""
+    """The path by which values travel; see ``ClientConfig.path``."""
     connect_timeout_s: Duration = 5.0
-    """So long the engine's start waits for the cluster; without it, it starts all the same."""
+    """The engine's start waits this long for the cluster, and then goes on without it."""
     cache: dict[str, Any] = {}
     """Fields of CacheConfig, on top of those from the environment."""
 
     @classmethod
     def read(cls, given: Any) -> Self:
-        """The first thing that an adapter does, so from here on the engine's log is ours.
+        """Reads an adapter's options, and joins the engine's log, since an adapter calls this
+        first.
 
         Raises ConfigError, which names field, value and what is allowed.
         """
         logs.join_engine()
-        if not isinstance(given, Mapping):  # its text is not shown: it may hold a password
+        if not isinstance(given, Mapping):  # The value is not shown, since it may hold a password.
             kind = type(given).__name__
             raise ConfigError(f"{SECTION}: must be an object with p2pkv's options, not {kind}")
         for name in given:
@@ -56,7 +57,9 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     @classmethod
     def read_section(cls, extra: Mapping[str, Any]) -> Self:
-        """``read`` of our section of an engine's options; warns of ours that stand beside it."""
+        """Reads p2pkv's section of an engine's options, and warns of options misplaced
+        beside it.
+        """
         options = cls.read(extra.get(SECTION, {}))
         ours = {*cls.__struct_fields__, *CacheConfig.__struct_fields__}
         for name in map(str, extra):
@@ -67,24 +70,24 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         return options
 
     def warn_unused(self, names: Iterable[str], where: str) -> None:
-        """Of those among these options that are set."""
+        """Warns of each of these options that is set, since it has no effect ``where``."""
         defaults = type(self)()
         for name in names:
             if getattr(self, name) != getattr(defaults, name):
                 log.warning("the option %s has no effect %s", name, where)
 
     def client_config(self) -> ClientConfig:
-        """Raises ConfigError."""
+        """Returns the configuration of the client. Raises ConfigError."""
         names = {"cluster", "etcd_endpoints", "seeds", "key_file", "path"}
         given = {name.replace("etcd_", "etcd."): getattr(self, name) for name in names}
         return load(ClientConfig, given)
 
     def cache_config(self) -> CacheConfig:
-        """Raises ConfigError."""
+        """Returns the configuration of the cache. Raises ConfigError."""
         return load(CacheConfig, self.cache)
 
     def open(self, log: logging.Logger) -> Cache:
-        """A cache, and a warning if the cluster does not answer. Raises ConfigError."""
+        """Returns a cache, and warns if the cluster does not answer. Raises ConfigError."""
         where, config = self.client_config(), self.cache_config()
         cache = Cache(Client.from_config(where), config, owned=True, measures=True)
         try:
@@ -97,7 +100,7 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 def described(config: ClientConfig) -> str:
-    """Which cluster, where, and who said so; without secrets."""
+    """Returns the cluster's name, its address and where that was set, without secrets."""
     field = "etcd.endpoints" if config.etcd else "seeds"
     place = config_sources.shown(
         field, ",".join(config.etcd.endpoints if config.etcd else config.seeds)
@@ -107,7 +110,7 @@ def described(config: ClientConfig) -> str:
 
 
 def _place_of(name: str) -> str:
-    """Where a field of another configuration is set; empty if it is none."""
+    """Returns where to set a field of another configuration, or "" if ``name`` is none."""
     if name in CacheConfig.__struct_fields__:
         return 'in "cache": {...}'
     for field in config_sources.fields(ClientConfig):

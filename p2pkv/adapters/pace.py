@@ -1,4 +1,4 @@
-"""Whether a hit is worth loading: how fast blocks come, and how fast the engine makes them.
+"""Decides whether a hit is worth loading, by how fast blocks load and how fast they compute.
 
 Pure, and for one thread at a time. In doubt a hit is loaded, which also spares the GPU.
 """
@@ -13,14 +13,14 @@ from p2pkv.clock import SECOND_NS
 
 SAMPLES_MIN, SAMPLES_MAX = 3, 15
 LOAD_KEPT_NS = 30 * SECOND_NS
-"""Hits that are not loaded measure nothing, so after this time loading is tried again."""
+"""Load times are forgotten after this long, since declined hits measure nothing new."""
 MARGIN_S = 0.02
-"""A smaller difference is noise."""
+"""A load may be this much slower than computing, since a smaller difference is noise."""
 MISSES_MAX = 1024
 
 
 class Pace:
-    """``compute_bytes_per_s``: as in CacheConfig."""
+    """Keeps recent times of loading and computing. See CacheConfig for ``compute_bytes_per_s``."""
 
     def __init__(self, compute_bytes_per_s: int | None = None) -> None:
         self._given = compute_bytes_per_s
@@ -39,18 +39,23 @@ class Pace:
             self._loaded.append((blocks, seconds / blocks, now))
 
     def cost_s(self, size: float) -> float | None:
-        """What a block of so many bytes takes to compute. None: not known."""
+        """Returns the seconds that a block of ``size`` bytes takes to compute, or None if
+        unknown.
+        """
         if self._given:
             return size / self._given or None
         return median(self._computed) or None if len(self._computed) >= SAMPLES_MIN else None
 
     def budget_s(self, blocks: int) -> float | None:
-        """How long so many may take to come. None: any time."""
+        """Returns the seconds that loading these blocks may take, or None for no limit."""
         cost = None if self._given == 0 else self.cost_s(self._block_bytes)
         return cost and blocks * cost + MARGIN_S
 
     def pays(self, blocks: int, now: int) -> bool:
-        """Much shorter loads are no evidence: their time is that of a round trip."""
+        """Returns True unless recent loads show that computing these blocks is faster.
+
+        Much shorter loads are no evidence, since their time is that of a round trip.
+        """
         budget = self.budget_s(blocks)
         each = [s for n, s, at in self._loaded if 2 * n >= blocks and now - at < LOAD_KEPT_NS]
         return budget is None or len(each) < SAMPLES_MIN or blocks * median(each) <= budget

@@ -1,4 +1,4 @@
-"""The breakers of one client, and the thread that probes whom they keep from being asked."""
+"""The circuit breakers of one client, and the thread that probes the peers behind open ones."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ TROUBLE = (
     ConfigError,  # etcd refuses us
     TooManyOpenFiles,
 )
-"""Errors that say something of a peer and nothing of the key."""
+"""These errors say something about a peer, and nothing about the key."""
 
 Peer = Member | None
-"""None: nobody is known to ask, so it is the cluster as a whole that is in trouble."""
+"""None stands for the cluster as a whole, when no primary is known."""
 
 
 class NotAsked(Unreachable):
@@ -52,7 +52,7 @@ class NotAsked(Unreachable):
 
 
 class PeerGuard:
-    """Which peers are not to be asked, as learned from the outcomes of calls.
+    """Learns from the outcomes of calls which peers are not to be asked.
 
     Any thread may use it. A thread that probes is started with the first breaker that opens.
     ``recovered`` is called whenever one closes, and must not wait.
@@ -71,11 +71,11 @@ class PeerGuard:
         self._closed = False
 
     def __bool__(self) -> bool:
-        """Whether there is trouble with anybody; else no key needs a look."""
+        """Returns True if any peer has failed lately. Otherwise no key needs a check."""
         return bool(self._breakers)
 
     def refused(self, keys: Sequence[Any]) -> dict[int, NotAsked]:
-        """The keys that are not to be asked for, by index, and why."""
+        """Returns, by index, the error for each key whose primary is not to be asked."""
         places = self._client.locate(keys)
         peers = {_peer(place) for place in places}
         with self._changed:
@@ -88,7 +88,7 @@ class PeerGuard:
         return {i: errors[peer] for i, peer in found if peer in errors}
 
     def learn(self, keys: Sequence[Any], results: Sequence[Any]) -> None:
-        """Take in the outcomes of keys that were asked for.
+        """Updates the breakers by the outcomes of keys that were asked for.
 
         A peer for whose keys a lookup had a hit has not failed. The backups of a dead node answer
         for the keys that they have, and only a miss has to wait for the failover. Nearly every
@@ -116,14 +116,14 @@ class PeerGuard:
             self._start_probing()
 
     def await_cluster(self, error: P2PKVError) -> None:
-        """The cluster was not reached: probe until it is."""
+        """Opens the breaker of the whole cluster, which is then probed until it answers."""
         with self._changed:
             while not self._breakers.refuses(None):
                 self._breakers.failed(None, b"any key", _reason(error), clock.monotonic())
             self._start_probing()
 
     def _succeeded(self, peer: Peer, answering: Peer) -> None:
-        """``answering``: who serves the keys that were the peer's."""
+        """Closes the peer's breaker. ``answering`` is the node that serves its keys now."""
         was_refused = self._breakers.refuses(peer)
         self._breakers.succeeded((peer,))
         if not was_refused:
@@ -152,7 +152,7 @@ class PeerGuard:
                     self._take(peer, key, outcome)
 
     def _wait(self) -> list[tuple[Peer, bytes]] | None:
-        """Until probes are due. None: it is over."""
+        """Waits until probes are due, and returns them. Returns None once the guard is closed."""
         with self._changed:
             while not self._closed:
                 now = clock.monotonic()
@@ -182,7 +182,7 @@ class PeerGuard:
     # -- looking, ending
 
     def figures(self) -> dict[str, int]:
-        """Counts, by name."""
+        """Returns the breakers' metrics by name."""
         with self._changed:
             return {
                 "peers_refused": self._breakers.refused(),
@@ -190,7 +190,7 @@ class PeerGuard:
             }
 
     def close(self, timeout_s: float) -> bool:
-        """Stop probing. Whether the thread ended in time."""
+        """Stops probing, and returns True if the thread ended in time."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()

@@ -19,7 +19,10 @@ TIMEOUT_S = 0.25
 
 
 class Reporter:
-    """Any thread may count. Its own thread starts with the first count, and nobody waits for it."""
+    """Counts an engine's use, and reports it from a thread that starts with the first count.
+
+    Any thread may count, and none waits for a report.
+    """
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -34,13 +37,17 @@ class Reporter:
         self._thread: threading.Thread | None = None
 
     def count_as(self, fingerprint: Fingerprint, *, tokens: bool = True) -> None:
-        """``tokens``: not where another process of the engine handles the very same keys."""
+        """Counts under this fingerprint from now on.
+
+        Set ``tokens`` to False where another process of the engine counts the very same keys.
+        """
         self._names = fingerprint.digest(), (self.model or fingerprint.model)[-256:]
         self._first_rank = f"{BlockKeys(fingerprint).prefix}0.".encode()
         self._block_tokens = fingerprint.block_tokens if tokens else 0
 
     def count(self, keys: Sequence[Key], **outcomes: int) -> None:
-        """So many of these keys were ``found``, ``missed``, ``loaded``, ``saved``, ``dropped``.
+        """Counts how many of the keys were ``found``, ``missed``, ``loaded``, ``saved``,
+        ``dropped``.
 
         A block has a key for each rank; its tokens count with that of the first.
         """
@@ -74,7 +81,7 @@ class Reporter:
                     self._counts.subtract(counts)
 
     def close(self, timeout_s: float) -> bool:
-        """Reports the rest. Whether the thread ended in time."""
+        """Reports the remaining counts, and returns True if the thread ended in time."""
         with self._lock:
             self._closed.set()
         if self._thread is not None:

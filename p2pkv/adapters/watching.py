@@ -18,13 +18,16 @@ BLOCKS_MAX = 1 << 18
 EVERY_S = 0.5
 TIMEOUT_S = 1.0
 CHUNK = 1024
-"""Blocks or hashes that are handled at once, under the lock that the engine needs too."""
+"""This many blocks or hashes are handled at once, under the lock that the engine needs too."""
 SWEEP_CHUNKS = 8
-"""In one ``look``."""
+"""One ``look`` sweeps this many chunks of blocks."""
 
 
 class Watcher:
-    """Tells which blocks routers must hear of. Only ``look`` waits for the cluster."""
+    """Finds the stores and removals that routers must hear of.
+
+    Only ``look`` waits for the cluster.
+    """
 
     def __init__(self, client: Client, blocks_max: int = BLOCKS_MAX) -> None:
         self._client = client
@@ -35,7 +38,10 @@ class Watcher:
         self._thread = threading.Thread(target=self._run, name="p2pkv-watcher", daemon=True)
 
     def stored(self, blocks: Sequence[bytes], keys: Sequence[Keys], start: int = 0) -> list[range]:
-        """These blocks, from ``start`` of a chain on, were saved or found; the runs of new ones."""
+        """Notes blocks that were saved or found, from ``start`` of a chain on.
+
+        Returns the new runs.
+        """
         with self._lock:
             news = self._ledger.add(blocks, keys)
         runs = []
@@ -47,7 +53,7 @@ class Watcher:
         return runs
 
     def take_removed(self) -> set[bytes]:
-        """Blocks that were told as stored, and are gone."""
+        """Returns the blocks that were announced as stored and have gone since the last call."""
         with self._lock:
             return self._ledger.take_gone()
 
@@ -56,16 +62,19 @@ class Watcher:
             self._ledger.remove_all()
 
     def look(self) -> None:
-        """Ask the nodes what has left, and check the blocks in doubt. By one thread."""
-        with suppress(P2PKVError):  # no ring: the first one is a gap
+        """Asks the nodes what has left, and checks the unverified blocks.
+
+        Only one thread may call it.
+        """
+        with suppress(P2PKVError):  # Without a ring, the next answer counts as a gap.
             hashes, gap = self._client.removals(self._cursor, timeout=TIMEOUT_S)
             for at in range(0, len(hashes) + 1, CHUNK):
                 with self._lock:
-                    self._ledger.doubt(RemovedKeys(hashes[at : at + CHUNK], gap))
+                    self._ledger.mark_unverified(RemovedKeys(hashes[at : at + CHUNK], gap))
         for _ in range(SWEEP_CHUNKS):
             with self._lock:
                 self._ledger.sweep(CHUNK, clock.monotonic())
-        for _ in range(0, self._ledger.doubted, CHUNK):
+        for _ in range(0, self._ledger.unverified, CHUNK):
             if not self._closed.is_set():
                 self._check()
 
@@ -77,7 +86,7 @@ class Watcher:
             self._ledger.answered(there, clock.monotonic())
 
     def _exists(self, keys: list[bytes]) -> Mapping[bytes, object]:
-        """Not through the Cache: these are no lookups to count, and must open no breaker."""
+        """Looks keys up past the Cache, since these lookups must not count or open a breaker."""
         try:
             return dict(zip(keys, self._client.batch_exists(keys, timeout=TIMEOUT_S), strict=True))
         except BatchError as e:
@@ -86,7 +95,7 @@ class Watcher:
             return {}
 
     def start(self) -> None:
-        """Have a thread ``look`` until ``close``."""
+        """Starts a thread that calls ``look`` until ``close``."""
         self._thread.start()
 
     def _run(self) -> None:

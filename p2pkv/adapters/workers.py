@@ -15,11 +15,11 @@ log = logs.logger(__name__)
 
 
 class Job(NamedTuple):
-    """Exactly one of them is called, once, if the job was taken in."""
+    """A piece of work. If it was accepted, exactly one of ``run`` and ``drop`` is called, once."""
 
     run: Callable[[], None]
     drop: Callable[[str], None]
-    """With the reason why it is not run."""
+    """Is called with the reason why the job is not run."""
 
 
 class Workers:
@@ -37,7 +37,10 @@ class Workers:
         self._closed = False
 
     def submit(self, job: Job, size: int) -> bool:
-        """Take a job in; ``size``: the bytes of memory that it keeps. False: there is no room."""
+        """Queues a job that keeps ``size`` bytes of memory.
+
+        Returns False if the backlog is full.
+        """
         with self._changed:
             taken = self._backlog.offer(job, size, clock.monotonic())
             if taken and not self._threads:
@@ -67,15 +70,15 @@ class Workers:
             with self._changed:
                 if entry is not None:
                     self._backlog.done(entry)
-                self._changed.notify_all()  # also if all were dropped: ``idle`` may be waiting
+                self._changed.notify_all()  # ``idle`` may be waiting, even if all were dropped.
 
     def idle(self, timeout_s: float) -> bool:
-        """Wait until nothing waits or runs; whether that was reached."""
+        """Waits until no job is queued or running. Returns False if the time ran out first."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._backlog.jobs, timeout_s)
 
     def figures(self) -> dict[str, int]:
-        """Counts, by name."""
+        """Returns the backlog's metrics by name."""
         with self._changed:
             backlog = self._backlog
             return {
@@ -87,7 +90,7 @@ class Workers:
             }
 
     def close(self, timeout_s: float) -> bool:
-        """Drop what waits, and let what runs end. Whether all threads ended in time."""
+        """Drops the queued jobs and lets the running ones end. Returns True if they did in time."""
         deadline = time.monotonic() + timeout_s
         with self._changed:
             self._closed = True
@@ -102,7 +105,7 @@ class Workers:
 
 
 def _guarded(function: Callable[..., None], *arguments: str) -> None:
-    """A job that fails must not end the thread that does all the others."""
+    """Calls the function and logs its failure, which must not end the thread."""
     try:
         function(*arguments)
     except Exception:

@@ -35,7 +35,7 @@ def test_routers_hear_each_change_once_and_end_up_right(seed):
             reports.append(key_hash(block + b"1"))
             there -= {block} if random.random() < 0.5 else set()
         elif step == 2:
-            ledger.doubt(random.choice([RemovedKeys(reports, False), RemovedKeys([], True)]))
+            ledger.mark_unverified(random.choice([RemovedKeys(reports, False), RemovedKeys([], True)]))
             reports = []
         elif step == 3:
             ledger.answered(answer, 0)
@@ -53,7 +53,7 @@ def test_silence_removes_a_block_only_if_it_lasts():
     ledger = Ledger(9)
     add(ledger, b"a")
     assert check(ledger, None) == check(ledger, True, 1) == set()
-    ledger.doubt(RemovedKeys([], gap=True))
+    ledger.mark_unverified(RemovedKeys([], gap=True))
     assert check(ledger, None, SILENCE_NS) == set()
     assert check(ledger, None, 2 * SILENCE_NS) == {b"a"}
 
