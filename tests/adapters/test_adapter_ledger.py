@@ -35,7 +35,9 @@ def test_routers_hear_each_change_once_and_end_up_right(seed):
             reports.append(key_hash(block + b"1"))
             there -= {block} if random.random() < 0.5 else set()
         elif step == 2:
-            ledger.mark_unverified(random.choice([RemovedKeys(reports, False), RemovedKeys([], True)]))
+            ledger.mark_unverified(
+                random.choice([RemovedKeys(reports, False), RemovedKeys([], True)])
+            )
             reports = []
         elif step == 3:
             ledger.answered(answer, 0)
