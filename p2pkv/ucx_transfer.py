@@ -83,26 +83,26 @@ EVENTS: Final = 256
 
 
 class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One engine."""
+    """The settings of one UCX engine."""
 
     options: dict[str, str] = {}
     """UCX's own, without ``UCX_``: ``{"TLS": "rc", "NET_DEVICES": "mlx5_0:1"}``. They win over the
     environment."""
     timeout_s: Positive = 10.0
-    """Deadline of a batch that is given no other."""
+    """The deadline of a batch that is given no other."""
     chunk_bytes: Annotated[int, Limit(ge=4096)] = 1 * GiB
     """Memory is registered in chunks of at most this size: one that cannot be pinned is named, and
     no adapter has to take a whole arena as one region."""
     pieces_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 16384
-    """Pieces in a batch."""
+    """The most pieces in one batch."""
     batches_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 1024
-    """Batches under way, to all peers together."""
+    """The most batches under way, to all peers together."""
     peers_max: Annotated[int, Limit(ge=1, le=1 << 20)] = 16384
     regions_per_peer_max: Annotated[int, Limit(ge=1, le=1 << 16)] = 256
     spin_us: Annotated[float, Limit(ge=0, le=1000)] = 20.0
-    """Polling for a batch that was just posted, before the event descriptor is waited for."""
+    """A batch that was just posted is polled for this long before the engine sleeps."""
     budget_us: Annotated[float, Limit(ge=10, le=100_000)] = 500.0
-    """Work at a time; then other tasks of the loop run."""
+    """The engine works for this long at a time before other tasks of the loop run."""
     drain_timeout_s: Positive = 2.0
     """How long UCX may take to let go of the memory of a transfer that is given up."""
 
@@ -122,16 +122,20 @@ class UcxEngine:
     def __init__(
         self, config: UcxConfig | None = None, loop: asyncio.AbstractEventLoop | None = None
     ) -> None:
-        """``loop``: another than the running one. Its owner sees to one thread at a time."""
+        """Opens the engine on ``loop``, or on the running one.
+
+        With a ``loop`` of its own, the caller must see to it that one thread at a time uses the
+        engine.
+        """
         self.config = replace(config or UcxConfig())
         self._loop = loop or asyncio.get_running_loop()
         self._thread = None if loop else threading.get_ident()
         self._ffi, self._lib = extension()
         self._native = open_native(self.config.options)
         self.transports = transports_of(described(self._native))
-        """``transport/device`` of all that UCX may use."""
+        """The ``transport/device`` names of all that UCX may use."""
         self.pull_works = bool(one_sided(self.transports))
-        """Whether ``read`` is done by hardware; else let the holder ``write``."""
+        """True if hardware performs ``read``. Otherwise let the holder ``write``."""
         self._address = self._worker_address()
         self._numbers = itertools.count(1)
         self._peers: set[Peer] = set()
@@ -151,7 +155,7 @@ class UcxEngine:
     # -- memory
 
     def register(self, memory: Buffer | tuple[int, int, str]) -> UcxRegion:
-        """Make memory reachable for peers and usable in batches. Any thread.
+        """Makes memory reachable for peers and usable in batches. Any thread may call it.
 
         ``memory`` is a writable contiguous buffer, kept until the region is closed, or
         ``(address, length, device)`` of memory that the caller keeps; device is "host", "cuda",
@@ -165,7 +169,7 @@ class UcxEngine:
 
     @property
     def address(self) -> bytes:
-        """This engine's address, for the peer's ``connect``."""
+        """Returns this engine's address, for the peer's ``connect``."""
         return self._address
 
     def _worker_address(self) -> bytes:
@@ -177,7 +181,7 @@ class UcxEngine:
         return pack_address(bytes(self._ffi.buffer(out, length[0])))
 
     def connect(self, address: bytes, name: str) -> Peer:
-        """The peer whose ``address`` this is; ``name`` is what errors call it.
+        """Returns a Peer for the engine with this ``address``. Errors call it ``name``.
 
         A peer that was restarted has a new address and needs a new Peer. Raises ProtocolError,
         TooLarge.
@@ -225,7 +229,7 @@ class UcxEngine:
         pieces: Sequence[tuple[int, int, int, int]] | Buffer,
         timeout: float | None = None,
     ) -> Transfer:
-        """Write local memory into the peer's; done when the bytes are there.
+        """Writes local memory into the peer's. The transfer is done when the bytes are there.
 
         A piece is ``(local address, remote region's key, remote address, length)``, its local
         memory inside one registered region; or give all pieces as one contiguous buffer of
@@ -242,7 +246,10 @@ class UcxEngine:
         pieces: Sequence[tuple[int, int, int, int]] | Buffer,
         timeout: float | None = None,
     ) -> Transfer:
-        """Read the peer's memory into local memory; as ``write``. See ``pull_works``."""
+        """Reads the peer's memory into local memory, with pieces as for ``write``.
+
+        See ``pull_works``.
+        """
         return self._post(peer, self._lib.P2PKV_UCX_READ, pieces, timeout)
 
     def _post(self, peer: Peer, verb: int, pieces: Any, timeout: float | None) -> Transfer:
@@ -328,7 +335,7 @@ class UcxEngine:
     # -- the end
 
     def counts(self) -> dict[str, int]:
-        """Of ``links``, ``batches`` and ``regions`` in native code, and of ``peers``."""
+        """Returns the numbers of ``links``, ``batches``, ``regions`` and ``peers``."""
         self._check()
         out = self._ffi.new("p2pkv_ucx_counts *")
         self._lib.p2pkv_ucx_engine_counts(self._native, out)
@@ -340,9 +347,10 @@ class UcxEngine:
         }
 
     async def close(self) -> None:
-        """Fail what is under way with PeerLost, unregister all memory, free everything.
+        """Fails the transfers under way with PeerLost, unregisters all memory and frees the engine.
 
-        Takes at most about ``drain_timeout_s``, and the time to unpin memory. Nothing if closed.
+        It takes about ``drain_timeout_s`` at most, plus the time to unpin memory. A second call
+        does nothing.
         """
         if self._closing:
             return
@@ -361,7 +369,7 @@ class UcxEngine:
             log.error("UCX did not finish %d batches before it was closed", unfinished)
 
     def abort(self) -> None:
-        """As ``close``, without the loop, which stands still while memory is unpinned."""
+        """Closes the engine at once. The loop stands still while memory is unpinned."""
         if self._native is not None:
             self._closing, self._native = True, None
             self._loop.remove_reader(self._fd)
@@ -400,7 +408,7 @@ class UcxEngine:
 
 
 def _flat(pieces: Any) -> memoryview[int]:
-    """Four numbers for each piece. Raises InvalidArgument."""
+    """Returns the pieces as one array of four numbers each. Raises InvalidArgument."""
     try:
         if isinstance(pieces, list | tuple):
             numbers = memoryview(array("Q", itertools.chain.from_iterable(pieces)))
@@ -428,7 +436,7 @@ class RemoteRegion:
     def __init__(self, key: int, handle: RegionHandle) -> None:
         self._handle = handle
         self.key = key
-        """Number among the peer's regions; holds across reconnects."""
+        """The region's number among those of the peer. It stays the same across reconnects."""
         self.address = handle.address
         self.length = handle.length
 
@@ -454,7 +462,7 @@ class Transfer(asyncio.Future[int]):
         self._timer: asyncio.TimerHandle | None = None
 
     def cancel(self, msg: Any = None) -> bool:
-        """Begin to cancel. Returns False if it is done already."""
+        """Starts cancelling the transfer. Returns False if it is done already."""
         if self.done():
             return False
         self._give_up(asyncio.CancelledError(*([] if msg is None else [msg])))
@@ -473,7 +481,9 @@ class Transfer(asyncio.Future[int]):
         self._link.close(f"its endpoint was closed after a {VERBS[self._verb]} was given up")
 
     def _end(self, status: int) -> None:
-        """UCX is done with it, or (status 0 and a reason) it is not waited for any longer."""
+        """Completes the future, because UCX is done with the transfer or is no longer
+        waited for.
+        """
         if self._timer is not None:
             self._timer.cancel()
         if self.done():
@@ -506,7 +516,7 @@ class Link:
         self.drain_timer: asyncio.TimerHandle | None = None
 
     def close(self, why: str) -> None:
-        """Give up what is under way; the peer makes a new one at the next use."""
+        """Gives up the transfers under way. The peer makes a new link at its next use."""
         if self.closed:
             return
         self.closed = True
@@ -546,7 +556,10 @@ class Peer:
         self.closed = False
 
     def attach(self, handle: bytes) -> RemoteRegion:
-        """The region whose ``UcxRegion.handle`` this is. Raises ProtocolError, TooLarge."""
+        """Returns the peer's region with this ``UcxRegion.handle``.
+
+        Raises ProtocolError, TooLarge.
+        """
         self._engine._check_peer(self)
         limit = self._engine.config.regions_per_peer_max
         if len(self._remotes) >= limit:
@@ -559,7 +572,7 @@ class Peer:
         return remote
 
     def detach(self, remote: RemoteRegion) -> None:
-        """Forget a region. Raises Conflict while batches under way use it."""
+        """Forgets a region. Raises Conflict while batches under way use it."""
         self._engine._check_peer(self)
         if self._remotes.get(remote.key) is not remote:
             return
@@ -572,12 +585,12 @@ class Peer:
 
     @property
     def connected(self) -> bool:
-        """Whether it has an endpoint at the moment."""
+        """Returns True if the peer has an endpoint at the moment."""
         return self._link is not None
 
     @property
     def transports(self) -> tuple[str, ...]:
-        """``transport/device`` of the endpoint's lanes; empty without one, or before UCX 1.15."""
+        """Returns the ``transport/device`` names that the endpoint uses; none before UCX 1.15."""
         self._engine._check()
         if self._link is None:
             return ()
@@ -586,7 +599,7 @@ class Peer:
         return tuple(self._engine._ffi.string(out).decode().split())
 
     def close(self) -> None:
-        """Close the endpoint; batches under way fail with PeerLost."""
+        """Closes the endpoint. Batches under way fail with PeerLost."""
         if self.closed:
             return
         self._engine._check()

@@ -20,10 +20,11 @@ from p2pkv.tensors.header import ALIGNMENT, ITEMSIZES, TensorHeader, known_dtype
 from p2pkv.tensors.layouts import Layout, packed
 
 GATHER_MIN = 4 << 10
-"""Runs of elements shorter than this are not gathered one by one but copied together first."""
+"""Runs of elements shorter than this are copied together first, instead of being sent one by one.
+"""
 
 HOST = -1
-"""In the place of a device's number."""
+"""The device number that stands for host memory."""
 
 FRAMEWORKS = ("numpy", "torch", "cupy")
 
@@ -31,16 +32,16 @@ T = TypeVar("T")
 
 
 class TensorMemory(NamedTuple):
-    """Where a tensor's elements are. ``keep`` keeps them there."""
+    """Describes where a tensor's elements are. ``keep`` is the object that keeps them there."""
 
     dtype: str
     layout: Layout
     address: int
-    """Of the first element."""
+    """The address of the first element."""
     keep: Any
     readonly: bool = False
     device: int = HOST
-    """The number of the GPU."""
+    """The number of the GPU, or HOST."""
     stream: int = 0
     """The CUDA stream in whose order the elements are written and read."""
 
@@ -49,14 +50,14 @@ class TensorMemory(NamedTuple):
         return TensorHeader.of(self.dtype, self.layout)
 
     def view(self) -> memoryview:
-        """All from the first element to the last, with the gaps between; in host memory."""
+        """Returns the host memory from the first element to the last, with the gaps in between."""
         block: Any = (ctypes.c_char * self.layout.span).from_address(self.address)
         block.keep = self.keep
         return memoryview(block).cast("B")
 
 
 def numpy() -> Any:
-    """The module. Raises ConfigError where it is missing."""
+    """Returns the numpy module. Raises ConfigError if it is not installed."""
     try:
         import numpy
     except ImportError:
@@ -68,7 +69,10 @@ def numpy() -> Any:
 
 
 def memory_of(tensor: Any, *, writing: bool = False) -> TensorMemory:
-    """Where a tensor's elements are; ``writing``: to be changed. Raises InvalidArgument."""
+    """Returns where a tensor's elements are. Raises InvalidArgument for what is no tensor.
+
+    With ``writing`` it also refuses a tensor that cannot be written.
+    """
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(tensor, torch.Tensor):
         memory = _of_torch(tensor, torch, writing)
@@ -142,7 +146,7 @@ def _check_unmasked(interface: dict[str, Any]) -> None:
 
 
 def _of_cuda_interface(tensor: Any) -> TensorMemory:
-    """See numba's CUDA array interface, version 3."""
+    """Reads a tensor by numba's CUDA array interface, version 3."""
     interface = tensor.__cuda_array_interface__
     _check_unmasked(interface)
     dtype = _dtype_of_typestr(interface["typestr"])
@@ -150,14 +154,15 @@ def _of_cuda_interface(tensor: Any) -> TensorMemory:
     size = ITEMSIZES[dtype]
     layout = packed(shape, size) if strides is None else Layout(shape, tuple(strides), size)
     address, readonly = interface["data"]
-    if not layout.nbytes:  # it has no address by which to find its GPU, and needs none
+    if not layout.nbytes:  # An empty array has no address by which to find its GPU, and needs none.
         return TensorMemory(dtype, layout, address, tensor, readonly)
     number = cuda.driver().device_of(address)
     if (cupy := sys.modules.get("cupy")) and isinstance(tensor, cupy.ndarray):
-        with cupy_on(number):  # cupy shows the stream of the current GPU, not of the array's
+        with cupy_on(number):  # cupy shows the stream of the current GPU, not of the array's.
             interface = tensor.__cuda_array_interface__
     stream = interface.get("stream") or cuda.LEGACY_STREAM
-    if stream == cuda.PER_THREAD_STREAM:  # another one on each thread; all wait for the legacy one
+    # That stream differs by thread, but all wait for the legacy one.
+    if stream == cuda.PER_THREAD_STREAM:
         stream = cuda.LEGACY_STREAM
     return TensorMemory(dtype, layout, address, tensor, readonly, number, stream)
 
@@ -191,7 +196,10 @@ def _dtype_of_typestr(text: str) -> str:
 
 
 def host_parts(memory: TensorMemory) -> tuple[TensorHeader, tuple[memoryview, ...]]:
-    """The elements as they are stored, and their header; copied first only where runs are short."""
+    """Returns a host tensor's header, and its elements in stored order.
+
+    The elements are copied only if their runs are short.
+    """
     runs = host_runs(memory)
     if runs is not None:
         return memory.header, runs
@@ -202,7 +210,7 @@ def host_parts(memory: TensorMemory) -> tuple[TensorHeader, tuple[memoryview, ..
 
 
 def host_runs(memory: TensorMemory) -> tuple[memoryview, ...] | None:
-    """Where the elements are, in the order in which they are stored. None: too scattered."""
+    """Returns views of the elements in stored order, or None if they are too scattered."""
     layout, count = memory.layout, memory.layout.run_count
     if layout.reversed or (count > 1 and layout.nbytes < count * GATHER_MIN):
         return None
@@ -214,12 +222,12 @@ def host_runs(memory: TensorMemory) -> tuple[memoryview, ...] | None:
 
 
 def assign(memory: TensorMemory, source: TensorMemory) -> None:
-    """Copy the elements of one tensor to another of the same dtype and shape; on the host."""
+    """Copies the elements of one host tensor to another of the same dtype and shape."""
     numpy().copyto(_raw(memory), _raw(source))
 
 
 def _raw(memory: TensorMemory) -> Any:
-    """As numpy sees it, with elements that are just bytes."""
+    """Returns a numpy array over the tensor, whose elements are plain bytes."""
     shape, strides, itemsize = memory.layout
     if 0 in shape:
         return numpy().empty(shape, f"V{itemsize}")
@@ -231,13 +239,13 @@ def _raw(memory: TensorMemory) -> Any:
 
 
 def over(header: TensorHeader, data: memoryview) -> TensorMemory:
-    """Packed elements, as a tensor's memory."""
+    """Describes packed elements in ``data`` as a tensor's memory."""
     address = address_of(data) if len(data) else 0
     return TensorMemory(header.dtype, header.layout, address, data)
 
 
 def fresh_bytes(size: int) -> memoryview:
-    """Writable memory that begins at a multiple of 64 bytes."""
+    """Returns new, writable memory that begins at a multiple of 64 bytes."""
     np = numpy()
     block = np.empty(size + ALIGNMENT, np.uint8)
     skip = -block.ctypes.data % ALIGNMENT
@@ -248,7 +256,7 @@ def fresh_bytes(size: int) -> memoryview:
 
 
 def framework_of(tensor: Any) -> str:
-    """Which of FRAMEWORKS makes arrays like this one."""
+    """Returns the name in FRAMEWORKS of the framework that makes arrays like this one."""
     for kind in type(tensor).__mro__:
         if (name := kind.__module__.partition(".")[0]) in FRAMEWORKS:
             return name
@@ -256,7 +264,7 @@ def framework_of(tensor: Any) -> str:
 
 
 def host_array(framework: str, header: TensorHeader, data: memoryview) -> Any:
-    """A tensor of numpy or torch over packed elements. Raises InvalidArgument, ConfigError."""
+    """Returns a numpy or torch tensor over packed elements. Raises InvalidArgument, ConfigError."""
     return (_torch_array if framework == "torch" else _numpy_array)(header, data)
 
 
@@ -281,7 +289,7 @@ def _numpy_array(header: TensorHeader, data: memoryview) -> Any:
 
 
 def torch_dtype(torch: Any, name: str) -> Any:
-    """Raises InvalidArgument where this version of torch has none."""
+    """Returns torch's dtype of this name. Raises InvalidArgument if this version has none."""
     dtype = getattr(torch, name, None)
     if not isinstance(dtype, torch.dtype):
         raise InvalidArgument(f"dtype {name}: this version of torch has none")
@@ -299,7 +307,7 @@ def _torch_array(header: TensorHeader, data: memoryview) -> Any:
 
 
 def device_array(framework: str, header: TensorHeader, device: int) -> Any:
-    """An uninitialized tensor of torch or cupy on a GPU, with the strides of what is stored."""
+    """Returns an uninitialized torch or cupy tensor on a GPU, with the stored tensor's strides."""
     shape, strides, itemsize = header.layout
     if framework == "torch":
         torch = imported("torch")
@@ -326,7 +334,7 @@ def cupy_on(device: int) -> Iterator[None]:
 
 
 class Caller:
-    """What frameworks keep for each thread, as the calling thread has it now.
+    """Captures the frameworks' per-thread state of the calling thread, for use on other threads.
 
     That is the current stream of a GPU, and torch's inference mode, outside of which a tensor that
     was made in it cannot be written to.
@@ -345,7 +353,7 @@ class Caller:
             self._contexts += [partial(cupy_on, device), lambda: stream]
 
     def run(self, call: Callable[..., T], *arguments: Any) -> T:
-        """On any thread, as if it were the caller's."""
+        """Runs ``call`` on this thread, under the state that was captured."""
         with ExitStack() as stack:
             for context in self._contexts:
                 stack.enter_context(context())
@@ -353,7 +361,7 @@ class Caller:
 
 
 def imported(framework: str) -> Any:
-    """The module of a framework. Raises ConfigError where it is missing."""
+    """Returns the module of a framework. Raises ConfigError if it is not installed."""
     try:
         return __import__(framework)
     except ImportError:
@@ -361,7 +369,10 @@ def imported(framework: str) -> Any:
 
 
 def place_of(device: Any, like: Any, framework: str | None) -> tuple[str, int]:
-    """Framework and device number (HOST) that are asked for. Raises InvalidArgument."""
+    """Returns the framework and device number that the arguments ask for.
+
+    Raises InvalidArgument.
+    """
     if framework is None:
         asked_torch = type(device).__module__.partition(".")[0] == "torch"
         framework = "torch" if asked_torch else "numpy" if like is None else framework_of(like)
@@ -381,7 +392,7 @@ def place_of(device: Any, like: Any, framework: str | None) -> tuple[str, int]:
 
 
 def _device_like(like: Any) -> int | None:
-    """The device of a tensor. Returns None for an empty array on a GPU that it does not name."""
+    """Returns the device of a tensor, or None for an empty array on a GPU that it does not name."""
     number = memory_of(like).device
     if number != HOST or framework_of(like) != "cupy":
         return number
@@ -389,7 +400,7 @@ def _device_like(like: Any) -> int | None:
 
 
 def _current_device(framework: str) -> int:
-    """The GPU that torch or cupy has chosen for this thread. Raises DeviceError, ConfigError."""
+    """Returns the GPU that the framework has chosen for this thread. Raises DeviceError."""
     gpus = imported(framework).cuda
     try:
         return int(gpus.current_device() if framework == "torch" else gpus.Device().id)
@@ -398,7 +409,7 @@ def _current_device(framework: str) -> int:
 
 
 def _device_number(device: Any) -> int | None:
-    """The number for 1, "cuda:1", or a device of torch or cupy; HOST for "cpu", None for "cuda"."""
+    """Returns the number of a device such as 1 or "cuda:1", HOST for "cpu", and None for "cuda"."""
     if isinstance(device, int) and device >= 0:
         return device
     text = f"cuda:{device.id}" if hasattr(device, "id") else str(device)

@@ -29,17 +29,17 @@ _DISABLE_TIMING = 2
 
 
 Run = tuple[int, int, int]
-"""A copy: address in host memory, address on the GPU, bytes."""
+"""One copy: its address in host memory, its address on the GPU, and its bytes."""
 
 Stream = tuple[int, int]
-"""Device, and stream."""
+"""The number of a GPU, and of a stream on it."""
 
 
 class GpuDriver(Protocol):
     """Copies and memory of GPUs. Every call raises DeviceError when the driver refuses."""
 
     def device_of(self, address: int) -> int:
-        """The number of the GPU on which this address is."""
+        """Returns the number of the GPU that holds this address."""
         ...
 
     def on(self, device: int) -> AbstractContextManager[None]:
@@ -47,37 +47,38 @@ class GpuDriver(Protocol):
         ...
 
     def pinned(self, size: int, device: int) -> memoryview:
-        """Host memory that all GPUs reach without a detour. It is given back with its last view.
+        """Returns pinned host memory that all GPUs reach. It is freed with its last view.
 
         The context of ``device`` allocates it.
         """
         ...
 
     def gather(self, device: int, runs: Sequence[Run], stream: int) -> None:
-        """Begin to copy from a GPU, after all that was put on the stream before.
+        """Starts copying from a GPU, after all that was put on the stream before.
 
         The host memory must stay until that is done, also when an error is raised.
         """
         ...
 
     def scatter(self, device: int, runs: Sequence[Run], stream: int) -> None:
-        """Begin to copy to a GPU, before all that is put on the stream afterwards. See above."""
+        """Starts copying to a GPU, before all that is put on the stream later. See ``gather``."""
         ...
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
-        """What waits until all is done that was put on the stream before this. Call it once."""
+        """Returns a function, to be called once, that waits for all that is on the stream now."""
         ...
 
     def register_host(self, view: memoryview, device: int) -> Callable[[], None]:
-        """Let all GPUs reach host memory, by the context of ``device``. Returns what ends that.
+        """Lets all GPUs reach host memory, and returns the function that ends that.
 
-        That is to be done before the memory is unmapped. No copy may go beyond the view.
+        Call that function before the memory is unmapped. No copy may go beyond the view. The
+        context of ``device`` registers it.
         """
         ...
 
 
 class CudaDriver:
-    """The driver of this machine. Raises ConfigError where there is none."""
+    """Calls this machine's NVIDIA driver. Making it raises ConfigError if there is none."""
 
     def __init__(self, library: str = "libcuda.so.1") -> None:
         try:
@@ -103,7 +104,7 @@ class CudaDriver:
         return memoryview(block).cast("B")
 
     def _free(self, place: ctypes.c_void_p, device: int) -> None:
-        with suppress(DeviceError), self.on(device):  # at the end of the program it may be gone
+        with suppress(DeviceError), self.on(device):  # The driver may be gone at exit.
             self._call("cuMemFreeHost", place)
 
     def gather(self, device: int, runs: Sequence[Run], stream: int) -> None:
@@ -147,7 +148,7 @@ class CudaDriver:
 
     @contextmanager
     def on(self, device: int) -> Iterator[None]:
-        """With the context of this GPU that frameworks use, too."""
+        """Makes the GPU's primary context current, which the frameworks use too."""
         self._call("cuCtxPushCurrent_v2", ctypes.c_void_p(self._context(device)))
         try:
             yield
@@ -155,7 +156,10 @@ class CudaDriver:
             self._call("cuCtxPopCurrent_v2", ctypes.byref(ctypes.c_void_p()))
 
     def _context(self, device: int) -> int:
-        """Without a lock, as finalizers come here too. To retain it twice does no harm."""
+        """Returns the GPU's primary context.
+
+        It takes no lock, since finalizers come here too. Retaining a context twice does no harm.
+        """
         if device not in self._contexts:
             number, context = ctypes.c_int(), ctypes.c_void_p()
             self._call("cuDeviceGet", ctypes.byref(number), device)
@@ -183,25 +187,27 @@ class _Owned:
 
 
 class DeviceCopies:
-    """Copies that may be under way. Whatever goes wrong, ``wait`` before their memory is left."""
+    """Tracks copies that may be under way. Always ``wait`` before their memory is given up."""
 
     def __init__(self) -> None:
         self.kept: list[Any] = []
-        """Memory that they use."""
+        """The memory that the copies use."""
         self._streams: set[Stream] = set()
         self._waits: list[Callable[[], None]] = []
 
     def on(self, stream: Stream) -> None:
-        """Before one is begun: a call that fails may have begun some of its runs."""
+        """Notes a stream before a copy starts on it, since a failing call may have started some
+        runs.
+        """
         self._streams.add(stream)
 
     def mark(self) -> None:
-        """What is put on the streams from now on need not be waited for."""
+        """Marks the present end of the noted streams. Later work on them is not waited for."""
         while self._streams:
             self._waits.append(_marked(*self._streams.pop()))
 
     def wait(self) -> None:
-        """Until all are done, also if a stream fails. Raises DeviceError."""
+        """Waits until all copies are done, even if one stream fails. Raises DeviceError."""
         self.mark()
         failed: DeviceError | None = None
         while self._waits:
@@ -230,7 +236,7 @@ _driver: GpuDriver | None = None
 
 
 def driver() -> GpuDriver:
-    """The one in use. Raises ConfigError where there is none."""
+    """Returns the driver in use. Raises ConfigError if there is none."""
     global _driver
     if _driver is None:
         _driver = CudaDriver()
@@ -239,7 +245,7 @@ def driver() -> GpuDriver:
 
 @contextmanager
 def using(other: GpuDriver) -> Iterator[None]:
-    """Another driver for a while, for tests."""
+    """Uses another driver for a while, as tests do."""
     global _driver
     before, _driver = _driver, other
     try:

@@ -1,12 +1,11 @@
-"""Tensors of GPUs straight from and to the memory of nodes on this host, without pinned memory.
+"""Copies tensors of GPUs straight from and to the memory of nodes on this host.
 
-A put has the node make room, copies there, waits for the GPU, and commits. A get finds the value by
-the node's index, copies from there, waits for the GPU, and then looks whether the header before the
-value is still that of the version that was found: as in ``shared_memory``, only that what is
-between finding and looking is the GPU's work. What cannot be had like this goes through
-``staging``.
+A put has the node allocate, copies there, waits for the GPU, and commits. A get finds the value in
+the node's index, copies from there, waits for the GPU, and then checks that the value's header
+still has the version that was found. That is the rule of ``shared_memory``, with the GPU's work
+between finding and checking. Everything else goes through ``staging``.
 
-Whatever goes wrong in a put, all copies that were begun are waited for before the room goes back.
+Whatever goes wrong in a put, all copies that were started end before the allocation is given back.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class DeviceValues:
     ):
         self._tensors = tensors
         self.failures: list[DeviceError] = [] if failures is None else failures
-        """What the GPU's driver refused; then nothing is tried again."""
+        """The errors of the GPU's driver. After the first, nothing is tried again."""
 
     def part(self, items: Sequence[int]) -> DeviceValues:
         if self.failures:
@@ -47,14 +46,14 @@ class DeviceValues:
         return DeviceValues([self._tensors[i] for i in items], self.failures)
 
     def staged(self) -> list[memoryview]:
-        """In pinned memory of their own."""
+        """Returns copies of the values in pinned memory."""
         size = sum(tensor.staged_bytes for tensor in self._tensors)
         with self._noting_failure():
-            room = cuda.driver().pinned(size, self._tensors[0].device)
+            free = cuda.driver().pinned(size, self._tensors[0].device)
         values: list[memoryview] = []
         for tensor in self._tensors:
-            values.append(room[: tensor.staged_bytes])
-            room = room[tensor.staged_bytes :]
+            values.append(free[: tensor.staged_bytes])
+            free = free[tensor.staged_bytes :]
         self._copy(range(len(values)), lambda i: self._tensors[i].begin(values[i]))
         return values
 
@@ -65,10 +64,10 @@ class DeviceValues:
             values = self.staged()
             memory.write(offsets, sizes, [values[i] for i in made], False)
             return
-        rooms = dict(zip(made, offsets, strict=True))
+        offsets_by_item = dict(zip(made, offsets, strict=True))
 
         def begin(i: int) -> None:
-            tensor, at = self._tensors[i], rooms[i]
+            tensor, at = self._tensors[i], offsets_by_item[i]
             value = memory.view[at : at + tensor.staged_bytes]
             runs = tensor.opened(value, reached.address + at)
             cuda.driver().gather(tensor.device, reached.cut(runs), tensor.stream[1])
@@ -76,7 +75,9 @@ class DeviceValues:
         self._copy(made, begin)
 
     def _copy(self, items: Sequence[int], begin: Callable[[int], None]) -> None:
-        """Begin these copies, and wait for all that were begun, whatever happens."""
+        """Starts the copies of these items, and waits for all that were started, whatever
+        happens.
+        """
         copies = cuda.DeviceCopies()
         with self._noting_failure():
             try:
@@ -88,7 +89,9 @@ class DeviceValues:
 
     @contextmanager
     def _noting_failure(self) -> Iterator[None]:
-        """The client's driver takes any error here for a lost message, and would send it again."""
+        """Records a DeviceError, which the client's driver would take for a lost message and
+        repeat.
+        """
         try:
             yield
         except DeviceError as e:
@@ -102,9 +105,9 @@ def direct_puts(
     memories: Sequence[Any],
     bytes_max: int,
 ) -> list[int]:
-    """Which of these tensors are to be put straight to the memory of their owners, if known.
+    """Returns the indices of the tensors that can go straight into their primaries' memory.
 
-    Not where one key comes twice, as the last one is to stay.
+    There are none if a key comes twice, since its last value has to win.
     """
     if not any(memories) or len(set(keys)) < len(keys):
         return []
@@ -134,7 +137,7 @@ class _Landing(NamedTuple):
 
 
 class DirectGets:
-    """Values that lie where ``places`` say, to go to tensors of a GPU."""
+    """Copies the values at ``places`` into tensors on a GPU."""
 
     def __init__(
         self,
@@ -153,7 +156,7 @@ class DirectGets:
         self._device = device
 
     def run(self) -> list[Any]:
-        """The tensors, which have arrived, and STAGED. Raises DeviceError."""
+        """Returns each tensor once it has arrived, or STAGED for the rest. Raises DeviceError."""
         results: list[Any] = [STAGED] * len(self._keys)
         copies = cuda.DeviceCopies()
         landing: list[_Landing] = []
@@ -164,7 +167,7 @@ class DirectGets:
                     copies.on((found.memory.device, found.memory.stream))
                     _begin(found)
                     landing.append(found)
-        finally:  # the memory of the node must stay mapped until then
+        finally:  # The node's memory must stay mapped until the copies have ended.
             copies.wait()
         for one in landing:
             if _unchanged(one.key, one.place):
@@ -172,7 +175,9 @@ class DirectGets:
         return results
 
     def _prepared(self, i: int, place: ValuePlace) -> _Landing | None:
-        """None: what is there is to be had otherwise, or is wrong, which staging then tells."""
+        """Prepares the copy of one value, or returns None to leave it, and any error, to
+        staging.
+        """
         if not gpu_arena.of(place.memory).reach([(place.offset, place.size)], self._device):
             return None
         if self._outs is not None:

@@ -25,14 +25,14 @@ _BOOL, _FLOAT8 = 6, 7
 
 
 class DlTensor(NamedTuple):
-    """What a capsule says. ``strides`` are in elements; None: C order."""
+    """The content of a capsule. ``strides`` are in elements, and None for C order."""
 
     dtype: str
     shape: tuple[int, ...]
     strides: tuple[int, ...] | None
     address: int
     device: int | None
-    """The number of the GPU; None: host memory."""
+    """The number of the GPU, or None for host memory."""
     stream: int
     readonly: bool
     keep: Any
@@ -74,7 +74,7 @@ _pointer.argtypes, _pointer.restype = (ctypes.py_object, ctypes.c_char_p), ctype
 
 
 def read(tensor: Any) -> DlTensor:
-    """What an object with ``__dlpack__`` is. Raises InvalidArgument.
+    """Describes an object that has ``__dlpack__``. Raises InvalidArgument.
 
     Work on a GPU tensor that its producer has under way comes before anything that is put on
     ``stream`` afterwards. A tensor that does not say whether it may be changed counts as
@@ -87,7 +87,7 @@ def read(tensor: Any) -> DlTensor:
     options: dict[str, Any] = {"stream": LEGACY_STREAM} if on_gpu else {}
     try:
         capsule = tensor.__dlpack__(max_version=VERSION, **options)
-    except TypeError:  # from before DLPack 1.0
+    except TypeError:  # The producer is older than DLPack 1.0.
         capsule = tensor.__dlpack__(**options)
     except (BufferError, RuntimeError) as e:
         raise InvalidArgument(f"tensor: cannot be read by DLPack: {e}") from None
@@ -112,7 +112,7 @@ def _described(capsule: Any, on_gpu: bool) -> DlTensor:
         device=found.device_id if on_gpu else None,
         stream=LEGACY_STREAM,
         readonly=readonly,
-        keep=capsule,  # which gives the tensor back when it goes, as nobody has taken it over
+        keep=capsule,  # The capsule gives the tensor back when it is freed.
     )
 
 

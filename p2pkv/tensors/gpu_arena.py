@@ -29,45 +29,48 @@ from p2pkv.tensors.cuda import GpuDriver, Run
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 256 << 20
-"""To pin that much takes some tens of milliseconds."""
+"""A mapping is registered in chunks of this size, each of which takes tens of milliseconds."""
 
 
 TRIAL_BYTES = 2 << 20
 
 
 class Mapped(Protocol):
-    """A mapping. It is hashable, and can be referred to weakly."""
+    """A mapping of a node's memory. It must be hashable, and allow weak references."""
 
     view: memoryview
 
     @property
     def taken(self) -> Callable[[], int]:
-        """Tells how many bytes from the start have pages. Does not refer to the mapping."""
+        """Returns a function that tells how many leading bytes have pages.
+
+        It does not hold ``self``.
+        """
 
     def allow_writes(self) -> None:
         """Makes the mapping writable, since one registration serves both gets and puts."""
 
 
 class GpuArena:
-    """A mapping that is registered with CUDA as far as it is used. For any thread."""
+    """Registers a mapping with CUDA as far as it is used. Any thread may use it."""
 
     def __init__(self, view: memoryview, driver: GpuDriver, taken: Callable[[], int]) -> None:
         self.driver = driver
         self.address = address_of(view)
         self.refused = ""
-        """Why CUDA does not register the memory."""
+        """The reason why CUDA does not register the memory, or ""."""
         self._view = view
         self._taken = taken
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._ends: dict[int, int] = {}
-        """How far each chunk is registered, from its start on."""
+        """By chunk, the offset up to which it is registered."""
         self._parts: dict[int, Callable[[], None]] = {}
-        """What ends each registration, by where it begins."""
+        """By start offset, the function that ends each registration."""
         self._starts: list[int] = []
 
     def reach(self, places: Iterable[tuple[int, int]], device: int) -> bool:
-        """Register what lies at these (offset, bytes), by way of this GPU. False: CUDA refuses."""
+        """Registers the (offset, size) places through this GPU. Returns False if CUDA refuses."""
         wanted: dict[int, int] = {}
         for offset, size in places:
             for chunk in _chunks_of(offset, size):
@@ -79,12 +82,12 @@ class GpuArena:
         return not self.refused
 
     def _register(self, chunk: int, needed: int, device: int) -> bool:
-        """Have a chunk registered up to ``needed``, and further as far as there are pages."""
+        """Registers a chunk up to ``needed``, and further as far as it has pages."""
         limit = min((chunk + 1) * CHUNK_BYTES, len(self._view))
         start = self._ends.get(chunk, chunk * CHUNK_BYTES)
         if start >= min(needed, limit):
             return True
-        taken = self._taken()  # less than needed: this node takes pages in no order
+        taken = self._taken()  # If it is less than needed, the node takes pages in no order.
         end = min(taken, limit) if taken >= min(needed, limit) else limit
         try:
             self._parts[start] = self.driver.register_host(self._view[start:end], device)
@@ -100,7 +103,7 @@ class GpuArena:
         return True
 
     def cut(self, runs: Sequence[Run]) -> list[Run]:
-        """The same copies, none of them beyond the end of a registration."""
+        """Returns the copies, cut so that none crosses the end of a registration."""
         return [piece for run in runs for piece in self._pieces(*run)]
 
     def _pieces(self, host: int, device: int, size: int) -> Iterator[Run]:
@@ -114,13 +117,13 @@ class GpuArena:
             host, device, size = host + part, device + part, size - part
 
     def end(self) -> None:
-        """Before the memory is unmapped. In a forked process there is nothing to be ended."""
+        """Ends all registrations, before the memory is unmapped. A forked child has none to end."""
         with self._lock:
             parts, self._parts = self._parts, {}
             self.refused = self.refused or "the mapping is not used any more"
         if os.getpid() == self._pid:
             for unregister in parts.values():
-                with suppress(DeviceError):  # at the end of the program the driver may be gone
+                with suppress(DeviceError):  # The driver may be gone at exit.
                     unregister()
         self._view = memoryview(b"")
 
@@ -133,10 +136,9 @@ _known: weakref.WeakKeyDictionary[Mapped, GpuArena] = weakref.WeakKeyDictionary(
 
 
 def of(mapping: Mapped) -> GpuArena:
-    """A mapping as GPUs reach it. Raises ConfigError where there is no driver.
+    """Returns the GpuArena of a mapping. Raises ConfigError if there is no driver.
 
-    It ends with the last reference to the mapping, which is kept mapped until then: who copies
-    holds one.
+    The registrations end with the last reference to the mapping, so whoever copies must hold one.
     """
     driver = cuda.driver()
     known = _known.get(mapping)
@@ -164,7 +166,7 @@ def trial() -> None:
 
 
 def forget() -> None:
-    """End all registrations; what is used again is registered again."""
+    """Ends all registrations. Memory that is used again is registered again."""
     for known in list(_known.values()):
         known.end()
     _known.clear()

@@ -39,7 +39,7 @@ ITEMSIZES: dict[str, int] = {
 
 
 def known_dtype(name: str) -> str:
-    """The same. Raises InvalidArgument for one that cannot be stored."""
+    """Returns ``name``, or raises InvalidArgument if that dtype cannot be stored."""
     if name not in ITEMSIZES:
         raise InvalidArgument(f"dtype {name}: must be one of {', '.join(sorted(ITEMSIZES))}")
     return name
@@ -48,7 +48,7 @@ def known_dtype(name: str) -> str:
 class TensorHeader(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False
 ):
-    """What a stored tensor is."""
+    """The dtype, shape and order of a stored tensor."""
 
     dtype: Annotated[str, Limit(max_length=32)]
     shape: Annotated[
@@ -58,18 +58,18 @@ class TensorHeader(
         tuple[Annotated[int, Limit(ge=0, lt=DIMENSIONS_MAX)], ...],
         Limit(max_length=DIMENSIONS_MAX),
     ] = ()
-    """See ``layouts``."""
+    """The dimensions as they lie in memory; see ``layouts``."""
 
     @classmethod
     def of(cls, dtype: str, layout: Layout) -> TensorHeader:
-        """Raises InvalidArgument for a dtype that cannot be stored."""
+        """Returns the header for a tensor. Raises InvalidArgument if it cannot be stored."""
         if len(layout.shape) > DIMENSIONS_MAX:
             raise InvalidArgument(f"{len(layout.shape)} dimensions, limit {DIMENSIONS_MAX}")
         return cls(known_dtype(dtype), layout.shape, layout.order)
 
     @property
     def layout(self) -> Layout:
-        """Of the elements as they are stored."""
+        """Returns the layout of the elements as they are stored."""
         return packed(self.shape, ITEMSIZES[self.dtype], self.order)
 
     def encode(self) -> bytes:
@@ -85,7 +85,10 @@ _decoder = msgspec.msgpack.Decoder(TensorHeader)
 
 
 def header_bytes(start: memoryview | bytes, name: str) -> int:
-    """How long the header is that begins so. Raises TensorMismatch, CorruptValue."""
+    """Returns the length of the header that begins with ``start``.
+
+    Raises TensorMismatch or CorruptValue.
+    """
     if len(start) < PREFIX.size or bytes(start[: len(MAGIC)]) != MAGIC:
         raise TensorMismatch(f"{name}: its value is no tensor")
     _, version, length = PREFIX.unpack_from(start)
@@ -97,7 +100,7 @@ def header_bytes(start: memoryview | bytes, name: str) -> int:
 
 
 def decode(value: memoryview | bytes, size: int, name: str) -> TensorHeader:
-    """The header of a value of ``size`` bytes, of which at least the header is given.
+    """Returns the header of a value of ``size`` bytes, of which ``value`` holds at least that.
 
     Raises TensorMismatch, CorruptValue.
     """

@@ -17,21 +17,24 @@ DIMENSIONS_MAX = 64
 
 
 class Layout(NamedTuple):
-    """Where the elements are, from the first one's address on."""
+    """Describes where a tensor's elements are, relative to the address of the first."""
 
     shape: tuple[int, ...]
     strides: tuple[int, ...]
-    """From one element to the next of each dimension, in bytes."""
+    """The bytes from one element to the next, in each dimension."""
     itemsize: int
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all elements."""
+        """Returns the bytes of all elements."""
         return prod(self.shape) * self.itemsize
 
     @property
     def span(self) -> int:
-        """Bytes from the first element to the end of the last. Strides must not be negative."""
+        """Returns the bytes from the first element to the end of the last.
+
+        No stride may be negative.
+        """
         if 0 in self.shape:
             return 0
         return self.itemsize + sum(
@@ -40,12 +43,12 @@ class Layout(NamedTuple):
 
     @property
     def reversed(self) -> bool:
-        """Whether some dimension runs backwards through memory."""
+        """Returns True if some dimension runs backwards through memory."""
         return any(s < 0 and n > 1 for n, s in zip(self.shape, self.strides, strict=True))
 
     @property
     def overlaps(self) -> bool:
-        """Whether elements share memory, or lie interwoven as no slicing of a dense tensor does."""
+        """Returns True if elements share memory, or interleave as in no slice of a dense tensor."""
         end = self.itemsize
         for dimension in reversed(_dimensions(self.shape, self.strides)):
             stride = abs(self.strides[dimension])
@@ -56,7 +59,7 @@ class Layout(NamedTuple):
 
     @property
     def order(self) -> tuple[int, ...]:
-        """The dimensions as they lie in memory. Empty: as they are in the shape (C order)."""
+        """Returns the dimensions as they lie in memory, or an empty tuple for C order."""
         if 0 in self.shape:
             return ()
         large = _dimensions(self.shape, self.strides)
@@ -66,18 +69,18 @@ class Layout(NamedTuple):
 
     @property
     def run_count(self) -> int:
-        """How many ``runs`` gives, which may be too many to be listed."""
+        """Returns the number of ``runs``, without listing them."""
         return 0 if 0 in self.shape else prod(self.shape[i] for i in self._split()[1])
 
     def _split(self) -> tuple[int, list[int]]:
-        """Bytes of a run, and the dimensions outside of it."""
+        """Returns the bytes of one run, and the dimensions outside of it."""
         length, outer = self.itemsize, _dimensions(self.shape, self.strides)
         while outer and self.strides[outer[-1]] == length:
             length *= self.shape[outer.pop()]
         return length, outer
 
     def runs(self) -> tuple[int, list[int]]:
-        """Bytes of each contiguous run, the longest there are, and where each begins, in order."""
+        """Returns the length of the longest contiguous runs, and the offset of each in order."""
         if 0 in self.shape:
             return 0, []
         length, outer = self._split()
@@ -91,13 +94,13 @@ class Layout(NamedTuple):
 
 
 def _dimensions(shape: Sequence[int], strides: Sequence[int]) -> list[int]:
-    """Those of more than one element, the largest stride first."""
+    """Returns the dimensions of more than one element, the largest stride first."""
     large = [i for i, n in enumerate(shape) if n > 1]
     return sorted(large, key=lambda i: -abs(strides[i]))
 
 
 def packed(shape: Sequence[int], itemsize: int, order: Sequence[int] = ()) -> Layout:
-    """The layout without gaps, with the dimensions in this order (empty: C order)."""
+    """Returns the layout without gaps for this order of dimensions. An empty one means C order."""
     strides = [0] * len(shape)
     step = itemsize
     for dimension in reversed(order or range(len(shape))):
@@ -107,6 +110,6 @@ def packed(shape: Sequence[int], itemsize: int, order: Sequence[int] = ()) -> La
 
 
 def check_order(order: Sequence[int], dimensions: int) -> None:
-    """Raises InvalidArgument unless it names each dimension once, or is empty."""
+    """Raises InvalidArgument unless ``order`` names each dimension once, or is empty."""
     if order and sorted(order) != list(range(dimensions)):
         raise InvalidArgument(f"order = {list(order)}: must name {dimensions} dimensions once each")

@@ -1,4 +1,4 @@
-"""Tensors of GPUs on their way: through pinned host memory, in groups that overlap.
+"""Moves tensors of GPUs through pinned host memory, in groups whose steps overlap.
 
 While one group is being put, the next is being copied from the GPU; while one is being copied to
 the GPU, the next is being fetched. A group is what fits into a stage, or one tensor that is larger.
@@ -23,10 +23,10 @@ from p2pkv.tensors.header import TensorHeader, decode
 
 STAGE_BYTES = 32 << 20
 STAGES_KEPT = 4
-"""Stages that wait for their next use, in the whole process."""
+"""The process keeps at most this many unused stages."""
 
 GROUP_KEYS = 16
-"""Tensors that are fetched together where their sizes are not known before."""
+"""This many tensors are fetched together if their sizes are not known in advance."""
 
 DEVICE_RUNS_MAX = 256
 """A tensor with more runs of elements is made contiguous on the GPU, where its framework can."""
@@ -49,13 +49,16 @@ def _give_back(stages: Sequence[memoryview]) -> None:
 
 
 def forget_stages() -> None:
-    """Give back the pinned memory that waits for its next use."""
+    """Frees the pinned memory of the unused stages."""
     with _lock:
         _stages.clear()
 
 
 def groups(sizes: Sequence[int], keys_max: int, bytes_max: int) -> list[slice]:
-    """Neighbours of ``bytes_max`` together, at most ``keys_max`` of them; or one alone."""
+    """Cuts the items into groups of at most ``keys_max`` items and ``bytes_max`` bytes.
+
+    A larger item forms a group alone.
+    """
     result: list[slice] = []
     first, total = 0, 0
     for i, size in enumerate(sizes):
@@ -76,7 +79,8 @@ class OutgoingTensor:
 
     def __init__(self, tensor: Any, limits: Limits) -> None:
         memory = arrays.memory_of(tensor)
-        check_value_size(memory.layout.nbytes, limits)  # before a scattered one is copied together
+        # This comes before a scattered tensor is copied together.
+        check_value_size(memory.layout.nbytes, limits)
         self.device = memory.device
         self.staged_bytes = 0
         if memory.device == HOST:
@@ -88,12 +92,14 @@ class OutgoingTensor:
         self.staged_bytes = len(self._header) + self._memory.layout.nbytes
 
     def begin(self, stage: memoryview) -> None:
-        """Begin to copy from the GPU, behind what is under way on the tensor's stream."""
+        """Starts copying the tensor into ``stage``, behind the work on the tensor's stream."""
         runs = self.opened(stage, address_of(stage))
         cuda.driver().gather(self._memory.device, runs, self._memory.stream)
 
     def opened(self, value: memoryview, address: int) -> list[Run]:
-        """Write the header of the value that lies at ``address``; the copies that are left."""
+        """Writes the header into the value at ``address``, and returns the copies for the
+        elements.
+        """
         start = len(self._header)
         value[:start] = self._header
         return runs_of(self._memory, address + start)
@@ -115,9 +121,9 @@ def _with_few_runs(tensor: Any, memory: TensorMemory) -> TensorMemory:
 
 
 class Uploads:
-    """The values of tensors that are to be put, group by group: ``next`` until it gives None.
+    """Stages the tensors of a put group by group. Call ``next`` until it returns None.
 
-    ``abandon`` when something went wrong before.
+    Call ``abandon`` if something goes wrong before.
     """
 
     def __init__(self, tensors: Sequence[OutgoingTensor]) -> None:
@@ -129,10 +135,13 @@ class Uploads:
         self._at = 0
         self._copies = cuda.DeviceCopies()
         self._values: list[Parts] = []
-        """Of the group that is being copied."""
+        """The values of the group that is being copied."""
 
     def next(self) -> tuple[slice, list[Parts]] | None:
-        """The next group and its values. The one before has been put then."""
+        """Returns the next group with its values, or None.
+
+        The previous group must have been put.
+        """
         if self._at == len(self._groups):
             _give_back(self._stages)
             self._stages = []
@@ -147,7 +156,10 @@ class Uploads:
         return group
 
     def abandon(self) -> None:
-        """Wait for what is under way. The stages are not used again: bytes may still be leaving."""
+        """Waits for the copies under way.
+
+        The stages are dropped, since bytes may still be leaving.
+        """
         self._copies.wait()
         self._stages = []
 
@@ -155,13 +167,13 @@ class Uploads:
         tensors = self._all[self._groups[group]]
         size = sum(one.staged_bytes for one in tensors)
         device = next((one.device for one in tensors if one.staged_bytes), HOST)
-        room = self._stage(group, size, device) if size else memoryview(b"")
+        free = self._stage(group, size, device) if size else memoryview(b"")
         self._values = []
         for one in tensors:
             if not one.staged_bytes:
                 self._values.append(one.parts)
                 continue
-            value, room = room[: one.staged_bytes], room[one.staged_bytes :]
+            value, free = free[: one.staged_bytes], free[one.staged_bytes :]
             self._values.append(value)
             self._copies.on(one.stream)
             one.begin(value)
@@ -176,7 +188,7 @@ class Uploads:
 
 
 class Downloads:
-    """Values of tensors that are to go to GPUs, group by group.
+    """Moves the values of a get to tensors on GPUs, group by group.
 
     For each of ``groups``: ``begin``, fetch its values into what ``make`` gives, ``land`` them.
     Then ``finish``; or ``abandon`` when something went wrong. Without ``outs`` the tensors are made
@@ -192,14 +204,14 @@ class Downloads:
         self.groups = groups(sizes, count if self._targets else GROUP_KEYS, STAGE_BYTES)
         self._stages: list[memoryview] = []
         self._copies, self._copies_before = cuda.DeviceCopies(), cuda.DeviceCopies()
-        """Of this group, and of the one before."""
+        """The copies of this group, and those of the one before."""
         self._group = -1
         self._used = 0
         self._refusal: DeviceError | None = None
-        """Why ``make`` got no pinned memory."""
+        """The error by which ``make`` got no pinned memory."""
 
     def begin(self) -> None:
-        """Have a stage for the next group: its tensors of the time before have arrived."""
+        """Starts the next group, once the copies that last used its stage have arrived."""
         self._group += 1
         self._copies, self._copies_before = self._copies_before, self._copies
         self._copies.wait()
@@ -208,7 +220,7 @@ class Downloads:
             self._stages.append(_take_stage(self._device))
 
     def make(self, size: int) -> memoryview:
-        """Memory for one value."""
+        """Returns pinned memory for one value."""
         stage, at = self._stages[self._group % 2], self._used
         if at + size > len(stage):
             return self._pinned(size)
@@ -216,7 +228,7 @@ class Downloads:
         return stage[at : at + size]
 
     def _pinned(self, size: int) -> memoryview:
-        """If CUDA pins nothing, the value is read into plain memory, and ``land`` raises.
+        """Returns pinned memory. If CUDA pins nothing it returns plain memory, and ``land`` raises.
 
         An error in the middle of an answer would be taken for the node's.
         """
@@ -228,7 +240,7 @@ class Downloads:
         return arrays.fresh_bytes(size)
 
     def land(self, part: slice, names: Sequence[str], values: Sequence[Any]) -> list[Any]:
-        """Begin to copy the group's values to their GPU; the tensors, None, or what went wrong."""
+        """Starts copying the group's values to their GPU. Returns each tensor, None or error."""
         if self._refusal is not None:
             raise self._refusal
         results: list[Any] = []
@@ -255,7 +267,8 @@ class Downloads:
         if memory.header == header and not scattered(memory):
             self._copy(memory, data)
             return out
-        framework = arrays.framework_of(out)  # it copies on the GPU, from a tensor as it is stored
+        # The framework rearranges the stored tensor on the GPU.
+        framework = arrays.framework_of(out)
         between = self._made(framework, header, data)
         self._copies.on((memory.device, memory.stream))
         if framework == "torch":
@@ -277,13 +290,16 @@ class Downloads:
         cuda.driver().scatter(memory.device, runs_of(memory, address_of(data)), memory.stream)
 
     def finish(self) -> None:
-        """Wait until all tensors have arrived."""
+        """Waits until all tensors have arrived."""
         self._wait()
         _give_back(self._stages)
         self._stages = []
 
     def abandon(self) -> None:
-        """Wait for what is under way. The stages are not used again: bytes may still be coming."""
+        """Waits for the copies under way.
+
+        The stages are dropped, since bytes may still be coming.
+        """
         self._wait()
         self._stages = []
 
@@ -302,12 +318,12 @@ def check_same(name: str, header: TensorHeader, memory: TensorMemory) -> None:
 
 
 def scattered(memory: TensorMemory) -> bool:
-    """Whether it has so many runs of elements that they are not copied one by one."""
+    """Returns True if the tensor has too many runs of elements to copy them one by one."""
     return memory.layout.reversed or memory.layout.run_count > DEVICE_RUNS_MAX
 
 
 def runs_of(memory: TensorMemory, address: int) -> list[Run]:
-    """The copies between a GPU's tensor and its packed elements at ``address``."""
+    """Returns the copies between a GPU's tensor and its packed elements at ``address``."""
     length, starts = memory.layout.runs()
     begin = memory.address
     return [(address + i * length, begin + start, length) for i, start in enumerate(starts)]
