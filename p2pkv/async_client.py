@@ -40,7 +40,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     def _connect(self) -> None:
         driver = self._driver = AsyncDriver(self._config, self._ops.router)
         self._direct = driver.direct
-        self._dropped = watch(self, driver.drop)
+        self._dropped = watch(self, driver.drop, warn=not self._owned_by_node)
 
     def _finish(self, begun: Begun | None, operation: Operation[T]) -> Awaitable[T]:
         """Run the rest of a direct call. All calls share one channel, so it is the same one."""
@@ -48,8 +48,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def close(self) -> None:
         """Close the sockets. Calls that are under way end with ClosedClient or Unreachable."""
-        await self._driver.aclose()
-        if self._dropped is not None:
+        if not self._owned_by_node:
+            await self._driver.aclose()
             self._dropped.detach()
 
     async def __aenter__(self) -> Self:

@@ -21,7 +21,7 @@ from weakref import finalize
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
-from p2pkv.drivers.blocking_driver import SocketDriver, SyncDriver
+from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import ConfigError, Conflict, Miss
@@ -32,7 +32,7 @@ from p2pkv.operations.calls import Key, Operations, ScanCursor, encode_prefix
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.prefixes import Prefix
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
-from p2pkv.operations.routing import Location, Router
+from p2pkv.operations.routing import Location, Router, RoutingTable
 from p2pkv.placement.discovery import require_address
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
@@ -110,7 +110,8 @@ class BaseClient:
 
     _driver: Any
     _direct: Direct
-    _dropped: finalize[..., Any] | None = None
+    _dropped: finalize[..., Any]
+    _owned_by_node = False
 
     def __init__(
         self,
@@ -141,12 +142,18 @@ class BaseClient:
         return client
 
     @classmethod
-    def _hosted(cls, config: ClientConfig, router: Router, driver: Any) -> Self:
-        """One that uses the sockets of a node in this process."""
-        client = cls.__new__(cls)
+    def _embedded(cls, config: ClientConfig, table: RoutingTable | None) -> Self:
+        """Create a client that a node in this process owns, and closes with ``_abort``."""
+        client, router = cls.__new__(cls), Router()
+        client._owned_by_node, router.table = True, table
         client._setup(config, router)
-        client._driver, client._direct = driver, Direct.none(config, router)
+        client._connect()
         return client
+
+    def _abort(self, reason: str) -> None:
+        """Close the client from any thread. Its calls raise ClosedClient with this reason."""
+        self._driver.abort(reason)
+        self._dropped.detach()
 
     def _setup(self, config: ClientConfig, router: Router) -> None:
         self._config = config
@@ -220,14 +227,15 @@ class Client(BaseClient, TensorCalls):
     client has deleted it.
     """
 
-    _driver: SyncDriver
+    _driver: SocketDriver
     _lanes: Lanes | None = None
 
     def _connect(self) -> None:
         driver = self._driver = SocketDriver(self._config, self._ops.router)
         self._direct = driver.direct
         self._lanes = Lanes(self._ops) if self._config.lanes > 1 else None
-        self._dropped = watch(self, partial(aside, partial(_close, self._lanes, driver)))
+        close = partial(aside, partial(_close, self._lanes, driver))
+        self._dropped = watch(self, close, warn=not self._owned_by_node)
 
     def _finish(self, begun: Begun | None, operation: Operation[T]) -> T:
         """Run the rest of a direct call, on the channel on which it has sent its requests."""
@@ -609,8 +617,8 @@ class Client(BaseClient, TensorCalls):
 
     def close(self) -> None:
         """Close the sockets. Calls under way in other threads keep theirs until they return."""
-        _close(self._lanes, self._driver)
-        if self._dropped is not None:
+        if not self._owned_by_node:
+            _close(self._lanes, self._driver)
             self._dropped.detach()
 
     def __enter__(self) -> Self:
@@ -621,7 +629,7 @@ class Client(BaseClient, TensorCalls):
         self.close()
 
 
-def _close(lanes: Lanes | None, driver: SyncDriver) -> None:
+def _close(lanes: Lanes | None, driver: SocketDriver) -> None:
     if lanes is not None:
         lanes.close()
     driver.close()

@@ -15,15 +15,16 @@ from collections.abc import Coroutine, Iterable
 from contextlib import aclosing, closing, nullcontext, suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from p2pkv import clock, ring
 from p2pkv.async_client import AsyncClient
-from p2pkv.client import TIMEOUT_S
+from p2pkv.client import TIMEOUT_S, BaseClient
 from p2pkv.config import ClientConfig, NodeConfig, build, default
 from p2pkv.disk.blocks import Disk
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.errors import Conflict, P2PKVError
+from p2pkv.embedded_clients import EmbeddedClients
+from p2pkv.errors import ClosedClient, Conflict, P2PKVError
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.membership.failure_detector import PACKET, FailureDetector
@@ -89,6 +90,8 @@ from p2pkv.types import Member, NodeId
 
 log = logging.getLogger("p2pkv.node")
 
+C = TypeVar("C", bound=BaseClient)
+
 HOUSEKEEPING_S = 0.1
 FAREWELL_S = 2.0
 """A node that ends waits so long for each answer of etcd."""
@@ -103,8 +106,8 @@ CONTACTS_LATE = 1.6
 class Node:
     """One node of a cluster. ``async with Node(config) as node:`` serves until the block ends.
 
-    It holds ``memory_limit_bytes``, serves its share of the buckets, and offers the client's calls
-    in process: ``node.client()``. Raises ConfigError, ClusterMismatch, AuthorityUnavailable from
+    It holds ``memory_limit_bytes``, serves its share of the buckets, and offers a client to the
+    program: ``node.client()``. Raises ConfigError, ClusterMismatch, AuthorityUnavailable from
     ``start``.
     """
 
@@ -122,6 +125,7 @@ class Node:
         self._renewed = asyncio.Event()
         self._ready: asyncio.Future[None] | None = None
         self._main: asyncio.Task[None] | None = None
+        self._clients: EmbeddedClients | None = None
         self._last_stats: wire.NodeStats | None = None
         """What ``stats`` tells while there is no store."""
 
@@ -302,9 +306,11 @@ class Node:
                 for warning in joining.warnings(self.config, view):
                     log.warning("%s", warning)
                 self._compose(authority, member, meta, arena, view)
+                clients = self._clients = EmbeddedClients()
                 try:
                     await self._serve(authority)
                 finally:
+                    clients.close()
                     self._site.close()
                     self._stop_serving_all()
                     self._last_stats = self.stats()
@@ -425,7 +431,7 @@ class Node:
         )
 
     def _compose_server(self, member: Member, meta: Meta, arena: Arena) -> None:
-        """What answers requests, and the driver by which this node asks others and itself."""
+        """What answers requests, and the driver by which this node asks other nodes."""
         config, listeners = self.config, self._listeners
         self._handlers = Handlers(
             self._journal,
@@ -444,7 +450,7 @@ class Node:
             config, self._handlers, self._sessions, self._cluster_view, listeners.server,
             self._welcome(member, arena),
         )  # fmt: skip
-        self._router = Router(me=member)
+        self._router = Router()
         as_client = {
             "cluster": config.cluster,
             "seeds": [self.endpoint],
@@ -456,8 +462,6 @@ class Node:
             self._router,
             listeners.context,
             member,
-            self._frontend.local,
-            lambda _: [],
             self._fabric.engine if self._fabric is not None else None,
         )
         self._load = Load(self._store, listeners.data, self._driver)
@@ -666,7 +670,6 @@ class Node:
         )  # for the gates
         while True:
             now = clock.monotonic()
-            self._frontend.keep_alive(now)
             self._journal.reap(now)
             self._sessions.note_transfers(self._listeners.transfers())
             self._sessions.reap(now)
@@ -782,11 +785,21 @@ class Node:
         return self._monitor.stats()
 
     def client(self, timeout: float = TIMEOUT_S) -> AsyncClient:
-        """The client's calls, from within this process: no socket for this node's own share."""
-        return AsyncClient._hosted(*self.hosting(float(timeout)))
+        """Return a client of this node's cluster, with the node's key, limits and checksum policy.
+
+        Calls with the same ``timeout`` share one client. The node closes it when it stops, so the
+        client's own ``close`` does nothing. Raises ClosedClient unless the node is running.
+        """
+        return self._client(AsyncClient, timeout)
+
+    def _client(self, kind: type[C], timeout: float) -> C:
+        if self._clients is None:
+            raise ClosedClient("the node is not running")
+        config, router, _ = self.hosting(float(timeout))
+        return self._clients.get(kind, config, router.table)
 
     def hosting(self, timeout: float) -> tuple[ClientConfig, Router, AsyncDriver]:
-        """What a client in this process is made of."""
+        """Return the configuration of this node's clients, and the node's own router and driver."""
         config = {
             "cluster": self.config.cluster,
             "seeds": [self.endpoint],

@@ -6,25 +6,19 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError, Future
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from p2pkv.client import TIMEOUT_S, Client
 from p2pkv.config import NodeConfig
-from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ClosedClient, ForkedClient
 from p2pkv.node import Node
-from p2pkv.protocol.requests import Operation
 
 T = TypeVar("T")
 
-STOPPED_CHECK_S = 1.0
-"""How often a waiting call looks whether the loop that should answer it is still there."""
-
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """uvloop's loop where it is installed, else asyncio's."""
+    """Return a new event loop: uvloop's if that is installed, and otherwise asyncio's."""
     try:
         import uvloop
     except ImportError:
@@ -33,75 +27,12 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
-
-
-class LoopDriver:
-    """Runs operations on the node's loop; the calling thread waits."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, driver: AsyncDriver) -> None:
-        self._loop = loop
-        self._driver = driver
-        self._pid = os.getpid()
-
-    def run(self, operation: Operation[T]) -> T:
-        if os.getpid() != self._pid:
-            raise ForkedClient("the node of this client runs in the parent process")
-        if self._driver.closed or self._loop.is_closed():
-            raise ClosedClient("the node of this client has stopped")
-        if _running_loop() is self._loop:
-            raise RuntimeError("a blocking call on the node's own event loop would wait for itself")
-        using_buffers, ended, future = threading.Lock(), False, None
-
-        async def run() -> T:
-            with using_buffers:
-                if ended:
-                    raise asyncio.CancelledError
-                return await self._driver.run(operation)
-
-        try:
-            future = self._submit(run())
-            return self._result(future)
-        finally:  # after an interrupt, too, the buffers are the caller's again
-            ended = True
-            if future is not None:
-                future.cancel()
-            with using_buffers:
-                pass
-
-    def _submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
-        try:
-            return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
-        except RuntimeError:  # the loop was closed this moment
-            coroutine.close()
-            raise ClosedClient("the node of this client has stopped") from None
-
-    def _result(self, future: Future[T]) -> T:
-        while not self._loop.is_closed():
-            try:
-                return future.result(STOPPED_CHECK_S)
-            except CancelledError:
-                break
-            except TimeoutError:  # no result yet, or the operation's own
-                if future.done():
-                    return future.result()
-        raise ClosedClient("the node of this client has stopped")
-
-    def close(self) -> None:
-        """The sockets are the node's."""
-
-
 class NodeThread:
-    """``Node`` for programs without an event loop.
+    """Runs a ``Node`` for a program that has no event loop.
 
-    ``with NodeThread(config) as node: kv = node.client()`` serves the node's share until the block
-    ends and gives a ``Client`` whose calls need no socket for that share. Raises what
-    ``Node.start`` raises. A node that was started serves until ``stop``, or until the process ends,
-    whether or not this object is kept.
+    ``with NodeThread(config) as node:`` serves the node's buckets until the block ends, and raises
+    what ``Node.start`` raises. A node that was started serves until ``stop`` is called or the
+    process ends, whether or not the program keeps this object.
     """
 
     def __init__(self, config: NodeConfig) -> None:
@@ -113,13 +44,14 @@ class NodeThread:
 
     @property
     def node(self) -> Node:
-        """The node; belongs to the thread's loop."""
+        """The running node, which belongs to the thread's event loop. Raises ClosedClient if the
+        node is not running."""
         if self._node is None:
             raise ClosedClient("the node is not running")
         return self._node
 
     def start(self) -> None:
-        """Join the cluster; returns when the node answers requests."""
+        """Join the cluster, and return once the node answers requests."""
         self._thread.start()
         try:
             self._call(self._start)
@@ -133,9 +65,8 @@ class NodeThread:
         self._node = node
 
     def client(self, timeout: float = TIMEOUT_S) -> Client:
-        """The client's calls in process, for any thread."""
-        config, router, driver = self.node.hosting(float(timeout))
-        return Client._hosted(config, router, LoopDriver(self._loop, driver))
+        """Return a blocking client that any thread may use. See ``Node.client``."""
+        return self.node._client(Client, timeout)
 
     def drain(self, timeout_s: float | None = None) -> bool:
         """See ``Node.drain``."""
@@ -145,7 +76,7 @@ class NodeThread:
         return self._call(lambda: node.drain(timeout_s))
 
     def stop(self) -> None:
-        """Leave at once. See ``Node.stop``. In a forked process this does nothing."""
+        """Leave at once, as ``Node.stop`` does. In a forked process this does nothing."""
         if os.getpid() != self._pid:
             return
         node, self._node = self._node, None
@@ -163,7 +94,7 @@ class NodeThread:
         try:
             self._loop.run_forever()
         finally:
-            while tasks := asyncio.all_tasks(self._loop):  # calls that the node will not answer
+            while tasks := asyncio.all_tasks(self._loop):  # The stopped node will not finish them.
                 for task in tasks:
                     task.cancel()
                 self._loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))

@@ -14,7 +14,7 @@ ORDER = """
     < config < _native
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication
-    < drivers < replicas < server | tensors < client < async_client
+    < drivers < replicas < server | tensors < client < async_client | embedded_clients
     < monitoring < node < node_thread < hosted | etcd_server < commands < cli | adapters | testing
 """
 """A module imports from its own package and from what stands before a ``<``."""

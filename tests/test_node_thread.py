@@ -1,17 +1,21 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
+from keyside import OLD, key_file
 
 from p2pkv import EtcdConfig, Node, NodeConfig, NodeThread
-from p2pkv.errors import AuthorityUnavailable, ClosedClient, ForkedClient, P2PKVError, TooLarge
+from p2pkv.config import replace
+from p2pkv.errors import AuthorityUnavailable, ClosedClient, P2PKVError, TooLarge
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.node_thread import LoopDriver
 from p2pkv.protocol.requests import Operation, Pause
 
 
@@ -71,16 +75,17 @@ def test_a_call_that_waits_while_the_node_stops_ends(etcd: EtcdCluster) -> None:
     kv = node.client(timeout=60)
     started = threading.Event()
 
-    def waits() -> Operation[None]:
+    def retries() -> Operation[None]:
         started.set()
-        yield Pause(60_000_000_000)
+        for _ in range(6000):
+            yield Pause(10_000_000)
 
     with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(kv._driver.run, waits())
+        call = pool.submit(kv._driver.run, retries())
         assert started.wait(10)
         node.stop()
         with pytest.raises(ClosedClient, match="has stopped"):
-            call.result(10)
+            call.result(30)
 
 
 def test_calls_that_race_with_the_end_get_an_answer_or_a_clear_error(etcd: EtcdCluster) -> None:
@@ -107,25 +112,36 @@ def test_calls_that_race_with_the_end_get_an_answer_or_a_clear_error(etcd: EtcdC
     assert all(isinstance(e, P2PKVError) for e in ended), ended
 
 
-def test_an_own_node_cannot_be_waited_for_on_its_own_loop(etcd: EtcdCluster) -> None:
-    with NodeThread(config_of(etcd, "own-loop")) as node:
-        kv = node.client()
+@pytest.mark.filterwarnings("error")
+def test_the_node_owns_its_clients_and_opens_no_new_one_for_each_call(etcd: EtcdCluster) -> None:
+    with NodeThread(config_of(etcd, "owned")) as node:
+        with node.client() as kv:
+            kv.put("k", b"v")
+        assert kv.get("k") == b"v", "other users of the client must not lose it"
+        first = weakref.ref(kv)
+        del kv
+        assert node.client() is first()
+        assert node.client(timeout=7).get("k") == b"v"
+        gc.collect()
+        assert first() is None, "clients with ever new timeouts must not pile up"
 
-        async def blocking() -> None:
-            kv.get("k")
 
-        with pytest.raises(RuntimeError, match="would wait for itself"):
-            node._call(blocking)
-        assert kv.get("k") is None
-
-
-def test_a_fork_cannot_use_the_parents_node(etcd: EtcdCluster) -> None:
-    with NodeThread(config_of(etcd, "fork")) as node:
-        kv = node.client()
-        assert isinstance(kv._driver, LoopDriver)
-        kv._driver._pid += 1  # what a forked process sees
-        with pytest.raises(ForkedClient):
-            kv.get("k")
+async def test_the_client_has_the_key_and_the_ring_of_its_node(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    node = Node(replace(config_of(etcd, "keyed"), key_file=key_file(tmp_path / "key", OLD)))
+    with pytest.raises(ClosedClient, match="not running"):
+        node.client()
+    async with node:
+        kv = node.client(timeout=60)
+        assert await kv.put("k", b"v") == 1
+        assert await kv.get("k") == b"v"
+        (location,) = node.client(timeout=30).locate(["k"])
+        assert location.member == node.member
+    with pytest.raises(ClosedClient, match="has stopped"):
+        await kv.get("k")
+    with pytest.raises(ClosedClient, match="has stopped"):
+        node.client()
 
 
 def test_a_node_that_cannot_start_raises_and_leaves_no_thread() -> None:
@@ -149,7 +165,8 @@ def test_draining_gives_everything_to_the_others(etcd: EtcdCluster) -> None:
 
 async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCluster) -> None:
     began = time.monotonic()
-    async with Node(config_of(etcd, "figures")) as node:
+    config = replace(config_of(etcd, "figures"), published_index=False)  # so gets are requests
+    async with Node(config) as node:
         kv = node.client()
         await kv.put("k", b"12345")
         await kv.get("k")

@@ -32,7 +32,6 @@ from p2pkv.protocol.requests import (
     Operation,
     Pause,
     Peer,
-    Reply,
     Request,
 )
 from p2pkv.protocol.wire import Welcome
@@ -40,8 +39,6 @@ from p2pkv.types import Member
 from p2pkv.ucx_transfer import UcxEngine
 
 T = TypeVar("T")
-Local = Callable[[Request, Callable[[Reply], None]], None]
-"""Answers a request in process, at once or later."""
 
 COPY_THREADS = 2
 TIME_SLICE_NS = MILLISECOND_NS
@@ -78,7 +75,10 @@ class _Deadlines(dict[Countdown, int]):
 
 
 class AsyncDriver:
-    """All calls share one channel. ``local`` answers what is meant for ``member`` itself."""
+    """Runs operations over one channel, which all calls share.
+
+    A node passes its own ZeroMQ ``context``, its identity as ``member``, and its UCX ``engine``.
+    """
 
     def __init__(
         self,
@@ -86,17 +86,14 @@ class AsyncDriver:
         router: Router,
         context: zmq.Context[Any] | None = None,
         member: Member | None = None,
-        local: Local | None = None,
-        find: Callable[[float], list[str]] | None = None,
         engine: UcxEngine | None = None,
     ) -> None:
         self.closed = False
+        self._why_closed = "the client is closed"
         self._config = config
         self._own_context = context is None
         published = Published(config, OFF_LOOP_MIN)
         self._shared = Shared(config, router, published, context, member, engine)
-        self._local = local
-        self._find = find
         self._finding: asyncio.Task[Found] | None = None
         # Not the loop's own pool: the program may have filled it.
         self._threads = ThreadPoolExecutor(COPY_THREADS, "p2pkv-copy")
@@ -111,7 +108,7 @@ class AsyncDriver:
         ended, are none any more. Raises RuntimeError while that runs."""
         self._shared.check_process("AsyncClient")
         if self.closed:
-            raise ClosedClient("the client is closed")
+            raise ClosedClient(self._why_closed)
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             if self._loop is not None and self._loop.is_running():
@@ -200,8 +197,6 @@ class AsyncDriver:
 
     async def _search(self, deadline_ns: int) -> Found:
         left = discovery.seconds_until(deadline_ns)
-        if self._find is not None:
-            return self._find(left)
         if self._finding is None or self._finding.done():  # one search serves all calls
             self._finding = asyncio.create_task(discovery.find(self._config, deadline_ns))
         finding = self._finding
@@ -220,7 +215,7 @@ class AsyncDriver:
         channel, deadlines = self._channel, self._deadlines
         countdown, timeouts = Countdown(len(exchange.requests)), Timeouts(exchange, monotonic())
         calls = [Call(request, countdown.count, timeouts.first_ns) for request in exchange.requests]
-        self._submit(calls)
+        channel.submit(calls)
         looked = False
         try:
             while countdown.left:
@@ -240,16 +235,6 @@ class AsyncDriver:
         channel.compare(calls, exchange.hedge)
         return outcomes(calls)
 
-    def _submit(self, calls: list[Call]) -> None:
-        if self._local is None:
-            self._channel.submit(calls)
-            return
-        for call in calls:
-            if call.request.to == self._shared.member:
-                self._local(call.request, call.answer)
-            else:
-                self._channel.submit((call,))
-
     # -- for nodes
 
     def post(self, request: Request, told: Callable[[Answer], object]) -> Call:
@@ -261,7 +246,7 @@ class AsyncDriver:
         if self.closed:
             call.answer(CLOSED)
         elif self._loop or self._be_here():
-            self._submit([call])
+            self._channel.submit([call])
         return call
 
     def give_up(self, posted: Call) -> None:
@@ -327,6 +312,11 @@ class AsyncDriver:
                 loop.call_soon_threadsafe(self.close, False)
                 return
         self.close(wait=False)
+
+    def abort(self, reason: str) -> None:
+        """Close the driver as ``drop`` does. Calls then raise ClosedClient with this reason."""
+        self._why_closed = reason
+        self.drop()
 
     def _begin_closing(self) -> bool:
         """False: it is closed, or that of another process."""

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Collection
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from p2pkv.clock import SECOND_NS, monotonic
@@ -45,14 +45,6 @@ NODES_ASSUMED = 16
 """The descriptors of a channel are reckoned for this many nodes until the ring is known."""
 UNUSED_S = 30.0
 """A channel is closed once nobody has used it for this long, or up to twice as long."""
-
-
-class SyncDriver(Protocol):
-    """Carries out an operation's effects, blocking."""
-
-    def run(self, operation: Operation[T]) -> T: ...
-
-    def close(self) -> None: ...
 
 
 class BlockingChannel(Channel):
@@ -130,6 +122,8 @@ class SocketDriver:
         self._searching = threading.RLock()
         self._table = router.table
         self._interrupted = self._ended = False
+        self._aborted = ""
+        """The reason that ``abort`` was given, or an empty string before that call."""
         self.direct = Direct(config, router, shared.published, shared.abandoned, self._call)
 
     def _call(
@@ -156,8 +150,8 @@ class SocketDriver:
     def run(self, operation: Operation[T]) -> T:
         """Run an operation to its end. Raises what it raises, ClosedClient, ForkedClient."""
         self._shared.check_process("Client")
-        if self._channels.closed:
-            raise ClosedClient("the client is closed")
+        if self._aborted or self._channels.closed:
+            raise ClosedClient(self._aborted or "the client is closed")
         try:
             first = operation.send(None)
         except StopIteration as stop:  # nobody had to be asked
@@ -243,6 +237,8 @@ class SocketDriver:
             self._channels.give(checkout)
 
     def _carry_out(self, channel: BlockingChannel, effect: Effect) -> Any:
+        if self._aborted:
+            raise ClosedClient(self._aborted)
         if isinstance(effect, Exchange):
             return channel.exchange(effect)
         if isinstance(effect, Pause):
@@ -272,6 +268,11 @@ class SocketDriver:
             self._upkeep.stop()
             self._shared.published.close()
             self._channels.close()
+
+    def abort(self, reason: str) -> None:
+        """End all calls with ClosedClient at their next step, and close the driver on a thread."""
+        self._aborted = reason
+        aside(self.close)
 
     def _end(self) -> None:
         """The context waits for all its sockets. One that was being made when an interrupt came

@@ -70,11 +70,6 @@ class Direct:
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self._get = _pack(Get([], checksums=self._reading)) if self._reading else b""
 
-    @classmethod
-    def none(cls, config: ClientConfig, router: Router) -> Direct:
-        """One that leaves everything to operations."""
-        return cls(config, router, Published(config), Abandoned(router), lambda *_: None)
-
     def put(self, keys: Any, values: Any, options: PutOptions, timeout: float | None) -> Outcome:
         """Not while a node has to be told something first, or the ring is in doubt."""
         if self._abandoned or self._router.silent:

@@ -50,20 +50,25 @@ def _run(end: Callable[[], object]) -> None:
         log.warning("what was dropped could not be closed in order", exc_info=True)
 
 
-def watch(owner: object, end: Callable[[], object]) -> weakref.finalize[..., Any]:
+def watch(
+    owner: object, end: Callable[[], object], warn: bool = True
+) -> weakref.finalize[..., Any]:
     """Call ``end`` once nobody uses ``owner`` any more, in whatever thread that is noticed.
 
     ``end`` must not know the owner, and must not wait. To be detached when the owner is closed. At
-    the interpreter's exit, and in a forked process, nothing is done.
+    the interpreter's exit, and in a forked process, nothing is done. With ``warn``, dropping the
+    owner also issues a ResourceWarning.
     """
-    watching = weakref.finalize(owner, _drop, end, type(owner).__name__, os.getpid())
+    watching = weakref.finalize(owner, _drop, end, type(owner).__name__, os.getpid(), warn)
     watching.atexit = False
     return watching
 
 
-def _drop(end: Callable[[], object], name: str, pid: int) -> None:
-    if os.getpid() == pid:
-        end()
+def _drop(end: Callable[[], object], name: str, pid: int, warn: bool) -> None:
+    if os.getpid() != pid:
+        return
+    end()
+    if warn:
         warnings.warn(f"{name} was dropped without being closed", ResourceWarning, stacklevel=3)
 
 

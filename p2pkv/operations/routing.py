@@ -247,8 +247,7 @@ class Reads(Protocol):
 class Router:
     """Keeps the newest ring that a client has seen, and what it knows of the nodes' health."""
 
-    def __init__(self, near: NearCache | None = None, me: Member | None = None) -> None:
-        self._me = me
+    def __init__(self, near: NearCache | None = None) -> None:
         self.hot = HotKeys()
         self.near = near
         self.hedging = Hedging()
@@ -283,12 +282,12 @@ class Router:
 
     def is_local(self, member: Member) -> bool:
         """Returns True if the member is known to be on this host."""
-        return member == self._me or bool(self.published and self.published.memory_of(member))
+        return bool(self.published and self.published.memory_of(member))
 
     def is_able(self, member: Member, ability: str) -> bool:
         """Returns whether a node has announced an ability that all nodes of this version have."""
         welcome = self.welcomes.of.get(member)
-        return member == self._me or bool(welcome and welcome.limits.get(ability))
+        return bool(welcome and welcome.limits.get(ability))
 
     def absence(self, peer: Peer, now: int) -> Absence | None:
         """Returns the recent failures of a peer, or None if it answered when it was last asked."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import ctypes
 import re
-import weakref
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final
@@ -98,30 +97,6 @@ class ArenaRun:
     def __init__(self, view: memoryview, done: Callable[[], None]) -> None:
         self.view = view
         self.done = done
-
-
-class Lending:
-    """Notices when the last user of a lent view lets go of it, on whatever thread:
-    ``ArenaRun.done`` is called there."""
-
-    def __init__(self) -> None:
-        self._lent: dict[int, weakref.ref[memoryview]] = {}
-
-    def __len__(self) -> int:
-        return len(self._lent)
-
-    def lend(self, run: ArenaRun) -> memoryview:
-        """The run's view; the run itself forgets it."""
-        view, done = run.view, run.done
-        run.view = memoryview(b"")
-        lent, mark = self._lent, id(view)
-
-        def returned(_: object) -> None:
-            lent.pop(mark, None)
-            done()
-
-        lent[mark] = weakref.ref(view, returned)
-        return view
 
 
 class _PyBuffer(ctypes.Structure):

@@ -1,11 +1,11 @@
-"""How requests reach a node beside data connections: by control connections, and in process.
+"""Serves a node's control connections.
 
-Sessions begin and end here; every answer carries the revision of the ring that it was given under.
+Sessions begin and end here. Every answer carries the ring revision under which it was given.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -15,25 +15,20 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.protocol import wire
-from p2pkv.protocol.buffers import ArenaRun, Lending
-from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Deferred, Response
-from p2pkv.protocol.wire import Checksums, Fault, Kind
+from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.server.answers import Handler
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import OWNER_BYTES, Session, Sessions
-from p2pkv.transport.zeromq import new_client_id, new_session
 from p2pkv.transport.zmtp import ServerSocket
-from p2pkv.types import Member
 
 _TOO_OLD: Response = Kind.ERROR, wire.version_refusal("this process"), ()
 
 
 class Frontend:
-    """Decodes requests, finds their session, and takes the answers back the same way.
+    """Decodes the requests of the control socket, finds their sessions, and sends the answers.
 
-    ``welcome`` is what a new session is told, but for its token. ``on_message`` is for the control
-    socket, ``local`` for callers in this process.
+    Every new session receives ``welcome``, with a token of its own.
     """
 
     def __init__(
@@ -46,7 +41,7 @@ class Frontend:
         welcome: wire.Welcome,
     ) -> None:
         self.garbage = 0
-        """Messages on control connections that could not be decoded."""
+        """The number of messages on control connections that could not be decoded."""
         self._config = config
         self._handlers = handlers
         self._sessions = sessions
@@ -56,22 +51,11 @@ class Frontend:
         abilities = {wire.HINTS: 1, wire.USES: 1, wire.DISK: int(bool(config.disk_path))}
         abilities |= {wire.HOT: int(config.hot_copies), wire.OBSTACLES: 1}
         self._welcome = msgspec.structs.replace(welcome, limits=welcome.limits | abilities)
-        self._lending = Lending()
-        self._own = self._own_session(welcome.member)
-
-    def _own_session(self, member: Member) -> Session:
-        session = self._sessions.begin(new_session(new_client_id(b"l")), member, clock.monotonic())
-        assert session is not None
-        return session
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """What clients ask to find the node that they want, and tell it of writes that are not."""
+        """The handlers by which clients fetch the ring, and cancel writes that they gave up on."""
         return {Kind.ROUTES: self._on_routes, Kind.CANCEL: self._on_cancel}
-
-    def keep_alive(self, now: int) -> None:
-        """The session of callers in this process has no other sign of life."""
-        self._sessions.begin(self._own.id, self._own.member, now)
 
     def _on_routes(self, session: Session, body: wire.Routes, frames: Any, now: int) -> Response:
         table = self._cluster_view.table()
@@ -87,14 +71,12 @@ class Frontend:
         self._sessions.cancel(body.session, body.requests, now)
         return Kind.PONG, wire.Empty(), ()
 
-    # -- control connections
-
     def knows(self, session_id: bytes) -> bool:
-        """Whether there is such a session."""
+        """Return whether a session with this id exists."""
         return self._sessions.get(session_id) is not None
 
     def on_message(self, session_id: bytes, frames: list[wire.Buffer]) -> None:
-        """Answer a message of ZeroMQ, now or later."""
+        """Answer a ZeroMQ message, now or later."""
         now = clock.monotonic()
         try:
             head = wire.decode(frames[0], self._config.limits.head_bytes_max)
@@ -155,27 +137,5 @@ class Frontend:
         return Kind.WELCOME, welcome, ()
 
     def revision(self) -> int:
-        """Of the ring, as this node knows it."""
+        """Return the revision of the ring as this node knows it."""
         return int(self._cluster_view.revision)
-
-    # -- callers in this process
-
-    def local(self, request: Request, answer: Callable[[Reply], None]) -> None:
-        """A request of this process to its own node."""
-        now = clock.monotonic()
-        request.prepare()
-        body: Any = request.body
-        if request.kind == Kind.GET and body.checksums == Checksums.SENT:
-            body = msgspec.structs.replace(body, checksums=Checksums.NONE)  # nothing is sent
-        head = wire.Head(request.kind, 0, 0, body)
-        response = self._handlers.respond(self._own.id, head, request.payload, now)
-        self._handlers.traffic.count(head.kind, body, "local", now, response)
-        if isinstance(response, Deferred):
-            response.then(lambda late: answer(self._reply(late)))
-        else:
-            answer(self._reply(response))
-
-    def _reply(self, response: Response) -> Reply:
-        kind, body, payload = response
-        frames = [self._lending.lend(p) if isinstance(p, ArenaRun) else p for p in payload]
-        return Reply(kind, body, frames, self.revision())

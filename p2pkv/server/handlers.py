@@ -1,6 +1,6 @@
 """What a node does with a request. Knows no transport: decoded request in, body and views out.
 
-ZeroMQ, in-process callers and the data connections share it. Everything runs to its end in one call
+ZeroMQ and the data connections share it. Everything runs to its end in one call
 on the node's event loop, so no handler ever sees another's half-done work. Native threads go on
 meanwhile, so a handler holds what it reads.
 """

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.blocking_driver import SyncDriver
+from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
 from p2pkv.operations.arguments import Key, encode_keys, pairs_of
 from p2pkv.operations.calls import Operations
@@ -223,7 +223,7 @@ class TensorCalls:
     """Tensors, for the blocking client."""
 
     _ops: Operations
-    _driver: SyncDriver
+    _driver: SocketDriver
 
     def put_tensor(self, key: Key, tensor: Any, *, if_absent: bool = False,
                    write_once: bool = False, soft_pin: bool = False, hard_pin: bool = False,

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import pytest
@@ -723,18 +723,10 @@ async def test_a_dead_peer_costs_nothing_while_nobody_asks_it(async_driver: Driv
     assert opened == 1
 
 
-async def test_requests_to_oneself_are_answered_in_process() -> None:
-    calls: list[Request] = []
-
-    def local(request: Request, answer: Callable[[Reply], None]) -> None:
-        calls.append(request)
-        answer(Reply(Kind.PONG, wire.Empty(), ()))
-
-    config = ClientConfig(seeds=("tcp://127.0.0.1:1",), limits=LIMITS)
-    driver = AsyncDriver(config, Router(), member=PEER, local=local, find=lambda _: ["found"])
-    answers = await driver.run(exchanges([ping()], [ping(), ping(STRANGER)]))
-    assert (kinds(answers[:1]), answers[1]) == ([Kind.PONG], Lost("no address of x@1 is known"))
-    assert len(calls) == 2
+async def test_a_request_to_a_member_without_an_address_is_lost() -> None:
+    driver = AsyncDriver(ClientConfig(seeds=("tcp://127.0.0.1:1",), limits=LIMITS), Router())
+    answers = await driver.run(exchanges([ping(STRANGER)]))
+    assert answers == [Lost("no address of x@1 is known")]
     driver.close()
 
 

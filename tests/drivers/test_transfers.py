@@ -37,8 +37,8 @@ def node() -> Iterator[NodeThread]:
 
 @pytest.fixture
 def other(node: NodeThread) -> Iterator[Any]:
-    """Another client. Nothing may stay behind when those of the test have gone."""
-    with a_client(node, "hosted") as other:
+    """Another client, which reserves no memory. The test's clients must leave none in use."""
+    with a_client(node, "tcp") as other:
         yield other
         other.delete_range("")
         wait_until(lambda: not figure(other, "memory_used_bytes"), "all memory is free")

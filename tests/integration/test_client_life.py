@@ -25,8 +25,8 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.cluster import Cluster, wait_for
 
-AT_REST = 2 * 3
-"""Sessions of two nodes: each has its own, that of the other, and that of who asks."""
+AT_REST = 2 * 2
+"""Sessions of two nodes: each has that of the other node, and that of the asking client."""
 
 
 @pytest.fixture(scope="module")

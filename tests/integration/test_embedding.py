@@ -319,20 +319,33 @@ print(os.get_blocking(ours.fileno()))
     assert run(cluster, script) == "True\n"
 
 
-def test_an_interrupted_call_of_a_hosted_client_has_ended_when_it_raises(cluster: Cluster) -> None:
+def test_the_client_of_a_node_survives_interrupts_and_is_refused_after_a_fork(
+    cluster: Cluster,
+) -> None:
     script = """
-from p2pkv.protocol.requests import Pause
-events = []
-def copies():
-    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
-    time.sleep(0.3)
-    events.append("copied")
-    yield Pause(10**10)
 with node() as own:
-    try:
-        own.client()._driver.run(copies())
-    except KeyboardInterrupt:
-        events.append("raised")
-assert events == ["copied", "raised"], events
+    kv, value, target = own.client(timeout=60), os.urandom(1 << 20), bytearray(1 << 20)
+    kv.put("k", value)
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    for _ in range(10):
+        try:
+            signal.setitimer(signal.ITIMER_REAL, random.uniform(0.001, 0.01))
+            for _ in range(100):
+                kv.put("k", value)
+                kv.get_into("k", target)
+            signal.setitimer(signal.ITIMER_REAL, 0)
+        except KeyboardInterrupt:
+            pass
+    if (child := os.fork()) == 0:
+        refused = 0
+        for call in (lambda: kv.get("k"), lambda: kv.put("k", b"child"), own.client):
+            try:
+                call()
+            except p2pkv.ForkedClient:
+                refused += 1
+        own.stop()
+        os._exit(refused)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+    assert kv.get("k") == value
 """
     run(cluster, script)

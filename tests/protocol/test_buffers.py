@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import gc
 import mmap
 import random
 from array import array
@@ -13,7 +12,7 @@ import numpy as np
 import pytest
 
 from p2pkv.errors import InvalidArgument
-from p2pkv.protocol.buffers import OFF_GIL_MIN, ArenaRun, Lending, bytes_of, copy
+from p2pkv.protocol.buffers import OFF_GIL_MIN, bytes_of, copy
 
 
 class Plain(ctypes.Structure):
@@ -102,19 +101,3 @@ def test_a_copy_is_the_same_bytes(size: int, kind: type) -> None:
 def test_nothing_is_copied_into_memory_that_is_read_only(size: int) -> None:
     with pytest.raises(TypeError):
         copy(memoryview(bytes(size)), memoryview(bytearray(size)))
-
-
-def test_a_lent_view_is_returned_when_its_last_user_lets_go() -> None:
-    lending, returned = Lending(), []
-    run = ArenaRun(memoryview(bytearray(b"abc")), lambda: returned.append("run"))
-    view = lending.lend(run)
-    other = view
-    assert (bytes(view), bytes(run.view), len(lending)) == (b"abc", b"", 1)
-    del view
-    gc.collect()
-    assert returned == []
-    assert bytes(other) == b"abc"
-    del other
-    gc.collect()
-    assert returned == ["run"]
-    assert len(lending) == 0

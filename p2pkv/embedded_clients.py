@@ -1,0 +1,64 @@
+"""The clients that a node hands to the program that embeds it.
+
+They are ordinary clients whose seed is the node, so every rule of a client holds for them. Only
+their lifetime differs: the node closes them when it stops, and the program does not have to.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from p2pkv.client import BaseClient
+from p2pkv.config import ClientConfig
+from p2pkv.errors import ClosedClient, ForkedClient
+from p2pkv.operations.routing import RoutingTable
+
+C = TypeVar("C", bound=BaseClient)
+
+STOPPED = "the node of this client has stopped"
+
+
+class EmbeddedClients:
+    """Keeps one client for each class and timeout. Any thread may ask for one.
+
+    Programs write ``node.client().get(key)``, which must not open new connections each time. So
+    the client that was handed out last stays open. Others are closed when the program drops them.
+    """
+
+    def __init__(self) -> None:
+        self._clients = WeakValueDictionary[tuple[type, float], BaseClient]()
+        self._last: BaseClient | None = None
+        self._lock = threading.Lock()
+        self._pid = os.getpid()
+        self._closed = False
+
+    def get(self, kind: type[C], config: ClientConfig, table: RoutingTable | None) -> C:
+        """Return the client for ``config``. A new client starts with ``table`` as its ring.
+
+        Raises ClosedClient once the node has stopped, and ForkedClient in a forked process.
+        """
+        if os.getpid() != self._pid:
+            raise ForkedClient("the node runs in the parent process: make a Client after the fork")
+        with self._lock:
+            client = self._clients.get((kind, config.timeout_s))
+            if not isinstance(client, kind):
+                client = self._clients[kind, config.timeout_s] = kind._embedded(config, table)
+            self._last = client
+        if self._closed:  # Checked last, because ``close`` may have missed a client this new.
+            self.close()
+            raise ClosedClient(STOPPED)
+        return client
+
+    def close(self) -> None:
+        """Close all clients. Their calls under way end with an error instead of retrying.
+
+        It waits for no lock: a signal handler may stop the node while its thread holds one.
+        """
+        self._closed = True
+        for reference in self._clients.valuerefs():
+            if (client := reference()) is not None:
+                client._abort(STOPPED)
+        self._last = None
