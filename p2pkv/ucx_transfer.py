@@ -81,6 +81,9 @@ log = logging.getLogger(__name__)
 
 EVENTS: Final = 256
 
+Region = UcxRegion
+"""Released versions export the class under this name."""
+
 
 class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings of one UCX engine."""
@@ -613,6 +616,7 @@ __all__ = [
     "Busy",
     "Peer",
     "PeerLost",
+    "Region",
     "RemoteRegion",
     "Transfer",
     "TransferTimeout",
