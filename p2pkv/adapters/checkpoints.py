@@ -17,14 +17,14 @@ from p2pkv.adapters import sampling
 from p2pkv.adapters.settings import digest_of
 
 BUDGET_BYTES = 512 << 20
-"""So much of a checkpoint is read. A smaller one is read whole."""
+"""At most this much of a checkpoint is read. A smaller one is read whole."""
 READ_BYTES_MAX = 8 << 20
 THREADS = 8
 """Reads of a network file system mostly wait."""
 HEADER_BYTES_MAX = 100 << 20
 """The limit of the safetensors format."""
 FORMATS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.gguf")
-"""In the order in which engines prefer them."""
+"""The file patterns of checkpoints, in the order in which engines prefer them."""
 NO_WEIGHTS = ("training_args", "optimizer", "scheduler", "scaler", "rng_state")
 """Trainers leave files whose names begin so beside the weights."""
 COMPANIONS = ("*processor_config.json", "*quant*.json")
@@ -148,8 +148,11 @@ def _in_safetensors(file: Path) -> Iterator[_Place]:
 
 
 def _in_torch_archive(file: Path) -> Iterator[_Place]:
-    """``torch.save`` writes a ZIP archive with an uncompressed member for each tensor. The member
-    with their names is a pickle, which is hashed and never loaded."""
+    """Yields the place of each tensor in an archive of ``torch.save``.
+
+    That is a ZIP archive with an uncompressed member for each tensor. The member with their names
+    is a pickle, which is hashed and never loaded.
+    """
     with zipfile.ZipFile(file) as archive, file.open("rb") as stream:
         for member in archive.infolist():
             name = member.filename.partition("/")[2]
@@ -180,9 +183,10 @@ def _sample(place: _Place, quota: int) -> Iterator[bytes]:
 
 
 def _check_unchanged(paths: list[Path], since_ns: int) -> None:
-    """A rollout overwrites files, renames a folder, or turns a symbolic link on the way to it.
+    """Raises UnknownWeights if a file, or a link on the way to it, has changed since then.
 
-    Each of these sets a ctime, which no copying tool can set back.
+    A rollout overwrites files, renames a directory, or turns a symbolic link. Each of these sets a
+    ctime, which no copying tool can set back.
     """
     links = {link for path in paths for link in _links_to(path.absolute())}
     times = {path: path.stat().st_ctime_ns for path in paths}

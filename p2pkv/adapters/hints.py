@@ -110,7 +110,10 @@ class _Reader:
         return None
 
     def _fetch(self, payload: Mapping[str, Any]) -> str | None:
-        """The store knows where its blocks are, so ``source_control_endpoint`` is never read."""
+        """Reads a fetch action, and returns what is wrong with it, or None.
+
+        The store knows where its blocks are, so ``source_control_endpoint`` is never read.
+        """
         hashes, no_retain = payload.get("block_hashes"), payload.get("no_retain")
         if payload.get("mode", "copy") != "copy" or not (no_retain is None or no_retain is False):
             return f'{FETCH} needs the mode "copy", without no_retain'
@@ -132,8 +135,10 @@ class PendingRetains:
         self._by_request: dict[str, Hints] = {}
 
     def arrived(self, request: str, hints: Hints) -> None:
-        """A release cancels the retains of other envelopes. It spares those of its own, which
-        comes once for each sample of a prompt."""
+        """Takes a request's hints, and lets its releases cancel the retains of other envelopes.
+
+        Those of its own envelope are spared, since that comes once for each sample of a prompt.
+        """
         for other in self._by_request.values() if hints.releases else ():
             if other.message_id != hints.message_id:
                 for lease in hints.releases:
@@ -233,7 +238,7 @@ class PinLeases:
 
     @property
     def next_at(self) -> int | None:
-        """The time at which there is something to do; None if there is no lease."""
+        """Returns the time at which there is something to do, or None if there is no lease."""
         if self._unheld:
             return 0
         return min((lease.next_at for lease in self._leases.values()), default=None)
@@ -305,8 +310,11 @@ class PinLeases:
         return admitted, refused
 
     def pinned(self, lease: PinLease, outcomes: Mapping[bytes, bool | None], now: int) -> None:
-        """An admitted key's outcome is True if it is pinned, False if it surely has no pin, and
-        None if that is unknown. All but the first are tried again."""
+        """Takes the outcomes of a lease's pins, and schedules all that are not True for a retry.
+
+        An outcome is True if the key is pinned, False if it surely is not, and None if that is
+        unknown.
+        """
         for key, outcome in outcomes.items():
             if outcome is False:
                 self._refund(key)

@@ -12,7 +12,7 @@ from p2pkv.errors import P2PKVError
 
 EVERY_NS = 60 * clock.SECOND_NS
 REMIND_NS = 300 * clock.SECOND_NS
-"""For trouble that lasts, whether or not anybody calls."""
+"""Lasting trouble is logged again after this time, whether or not anybody calls."""
 KINDS_MAX = 256
 
 
@@ -25,33 +25,33 @@ class Notices:
     def __init__(self, log: Logger, every_ns: int = EVERY_NS) -> None:
         self._log = log
         self._every = every_ns
-        self._told: dict[tuple[str, str], tuple[int, int]] = {}
-        """For each kind, when it was told, and how often it came since."""
+        self._logged: dict[tuple[str, str], tuple[int, int]] = {}
+        """By kind of trouble, when it was last logged and how often it came since."""
         self._lock = threading.Lock()
 
     def tell(self, what: str, kind: str, text: str) -> None:
-        """``what`` was called, and ``kind`` of trouble came of it."""
+        """Logs that the call ``what`` met a ``kind`` of trouble, unless that was logged lately."""
         now = clock.monotonic()
         with self._lock:
-            at, more = self._told.get((what, kind), (now - self._every, 0))
+            at, more = self._logged.get((what, kind), (now - self._every, 0))
             if now - at < self._every:
-                self._told[what, kind] = (at, more + 1)
+                self._logged[what, kind] = (at, more + 1)
                 return
-            if len(self._told) >= KINDS_MAX:
-                self._told.clear()
-            self._told[what, kind] = (now, 0)
+            if len(self._logged) >= KINDS_MAX:
+                self._logged.clear()
+            self._logged[what, kind] = (now, 0)
         again = f" (and {more} times more since this was told last)" if more else ""
         self._log.warning("%s: %s%s", what, text, again)
 
     def tell_outcomes(self, what: str, outcomes: Sequence[Any]) -> None:
-        """The errors among the outcomes of keys, the first of each kind."""
+        """Logs the first error of each kind among the outcomes of keys."""
         for kind in set(map(type, outcomes)):
             if issubclass(kind, P2PKVError):
                 first = next(o for o in outcomes if type(o) is kind)
                 self.tell(what, kind.__name__, str(first))
 
     def tell_loads(self, outcomes: Sequence[Any], sizes: Sequence[int]) -> None:
-        """Why values that a lookup had found did not come with these sizes."""
+        """Logs why values that a lookup had found did not arrive with these sizes."""
         if outcomes == sizes:
             return
         what = "found and not loaded"
@@ -71,5 +71,5 @@ class Notices:
         self.tell("hits are computed", "slow", f"loading has been slower of late; {way_out}")
 
     def tell_dropped(self, job: str, why: str) -> None:
-        """Work that was not done."""
+        """Logs that a job was dropped."""
         self.tell(f"a {job} was dropped", why, why)

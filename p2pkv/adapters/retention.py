@@ -182,7 +182,9 @@ class Retention:
         self._leases.pinned(lease, outcomes, clock.monotonic())
 
     def _refuse(self, keys: Sequence[bytes], why: str) -> None:
-        """Keys that cannot be pinned are at least marked as used, so they are evicted later."""
+        """Counts keys that cannot be pinned, and marks them as used so that they are
+        evicted later.
+        """
         if keys:
             self._cache.submit_prefetch(keys)
             self._count(retain_refused_values=len(keys))

@@ -23,11 +23,11 @@ from p2pkv.adapters.settings import digest_of
 log = logs.logger(__name__)
 
 MEMORY_BUDGET_BYTES = 64 << 20
-"""So much of a model's memory is read to learn whether it has changed."""
+"""At most this much of a model's memory is read to learn whether it has changed."""
 SPOT_CHECK_TENSORS, SPOT_CHECK_BYTES = 8, 4096
 """A spot check reads so many parameters, and so much of each."""
 PATCH_CHECK_NUMBERS = 4096
-"""So many numbers of a loaded tensor are looked at to learn whether it is a sparse update."""
+"""This many numbers of a loaded tensor are checked to learn whether it is a sparse update."""
 UNREADABLE = "unreadable"
 NO_CHECKPOINT = Checkpoint({}, 256 << 10)
 
@@ -68,7 +68,9 @@ class Weights:
         """The tensors that have passed ``load_weights`` since the last digest."""
         self._hidden = self._hides_weights()
         self._doubt = unique() if checkpoint is None and self._hidden else ""
-        """Not empty while neither the tensors nor the memory tell what the model holds."""
+        """A random token while neither tensors nor memory tell what the model holds, and ""
+        otherwise.
+        """
         self._complete_load = self._state() if checkpoint is not None else None
         """The digests of tensors and memory after the last complete load."""
         self._just_loaded = False
@@ -208,7 +210,9 @@ def loaded_digest(tensor: Any, quota: int) -> str:
 
 
 def _is_patch(tensor: Any) -> bool:
-    """vLLM sends a sparse update as whole tensors, in which NaN stands for "unchanged"."""
+    """Returns True for a sparse update, which vLLM sends as whole tensors with NaN for
+    "unchanged".
+    """
     flat = tensor.detach().reshape(-1)
     some = flat[:: flat.numel() // PATCH_CHECK_NUMBERS | 1]
     return bool(tensor.is_floating_point() and some.float().isnan().any())

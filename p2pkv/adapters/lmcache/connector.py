@@ -32,7 +32,7 @@ PING_TIMEOUT_S = 1.0
 
 
 class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
-    """Raises ConfigError for options that are not acceptable; no call raises for the store."""
+    """Stores LMCache's chunks in p2pkv. Bad options raise ConfigError; trouble later is a miss."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, local_cpu_backend: Any, config: Any,
@@ -61,7 +61,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         return True
 
     def batched_contains(self, keys: list[Any]) -> int:
-        """How many chunks, from the start, are there without a gap. One round trip."""
+        """Returns how many chunks from the start are there without a gap, in one round trip."""
         return self._cache.match(list(map(self._names.of, keys)))
 
     def support_batched_async_contains(self) -> bool:
@@ -89,7 +89,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         return True
 
     async def batched_get(self, keys: list[Any]) -> list[Any]:
-        """A memory object for each chunk, None for a miss. All in one batch."""
+        """Returns a memory object for each chunk, or None for a miss, from one batch."""
         objects = [new for _ in keys if (new := self._allocate()) is not None]
         headers = [bytearray(self._header_bytes) for _ in objects]
         rows = zip(headers, objects, strict=True)
@@ -116,20 +116,22 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         return True
 
     async def batched_get_non_blocking(self, lookup_id: str, keys: list[Any]) -> list[Any]:
-        """The memory objects of the chunks from the start up to the first miss."""
+        """Returns the memory objects of the chunks before the first miss."""
         found = await self.batched_get(keys)
         hits = found.index(None) if None in found else len(found)
         _release(found[hits:])
         return found[:hits]
 
     def _allocate(self) -> Any:
-        """Memory for a whole chunk; None if there is none at once."""
+        """Returns memory for a whole chunk, or None if none is free now."""
         return self._memory.allocate(
             self.meta_shapes, self.meta_dtypes, self.meta_fmt, busy_loop=False
         )
 
     def _take(self, object_: Any, header: bytearray, outcome: Any) -> Any:
-        """The object with what has come, shaped for it; else it is released, and None."""
+        """Returns the object shaped for the chunk that has come, or releases it and
+        returns None.
+        """
         try:
             if isinstance(outcome, int):
                 shaped = self._shaped(object_, header, outcome)
@@ -170,7 +172,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         return True
 
     async def batched_put(self, keys: list[Any], memory_objs: list[Any]) -> None:
-        """Store chunks that are not there yet; trouble is logged. All in one batch."""
+        """Stores the chunks that are not there yet, in one batch. Trouble is only logged."""
         names = list(map(self._names.of, keys))
         values = [_parts(self._header(o), memoryview(o.byte_array)) for o in memory_objs]
         for each in memory_objs:
@@ -206,9 +208,10 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         submit: Callable[[Callable[[Sequence[Any]], None]], bool],
         given_up: Callable[[Sequence[Any]], None],
     ) -> Sequence[Any] | None:
-        """What a thread of the cache says; None if it had no room for it.
+        """Submits work to a thread of the cache, and returns its outcomes, or None if it was
+        refused.
 
-        ``given_up`` gets it if nobody waits any more.
+        ``given_up`` gets the outcomes if nobody waits for them any more.
         """
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[Sequence[Any]] = loop.create_future()
@@ -229,7 +232,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
             raise
 
     async def list(self) -> list[str]:
-        """The names of at most 100,000 chunks."""
+        """Returns the names of at most 100,000 chunks."""
         return await asyncio.to_thread(_names_below, self._cache, self._names.prefix)
 
     def remove_sync(self, key: Any) -> bool:
@@ -239,7 +242,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         return True
 
     async def ping(self) -> int:
-        """0 if a node of the cluster answers, else -1."""
+        """Returns 0 if a node of the cluster answers, and -1 otherwise."""
         try:
             await asyncio.to_thread(self._cache.connect, PING_TIMEOUT_S)
         except P2PKVError as e:
@@ -248,11 +251,11 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         return 0
 
     def why_miss(self, key: Any) -> Any:
-        """Why a chunk is not there, for who looks for the cause by hand."""
+        """Returns why a chunk is not there, for somebody who looks for the cause by hand."""
         return self._cache.why_miss(self._names.of(key))
 
     def figures(self) -> dict[str, int]:
-        """Those of the cache: hits, misses, peers that are not asked."""
+        """Returns the cache's metrics: hits, misses, and peers that are not asked."""
         return self._cache.figures()
 
     async def close(self) -> None:
@@ -295,7 +298,7 @@ def _names_below(cache: Cache, prefix: str) -> list[str]:
 
 
 def _call(loop: asyncio.AbstractEventLoop, act: Callable[[Any], None], argument: Any) -> None:
-    """On the loop; here if it has ended, where nobody waits any more."""
+    """Calls ``act`` on the loop, unless that has ended, and so nobody waits any more."""
     try:
         loop.call_soon_threadsafe(act, argument)
     except RuntimeError:

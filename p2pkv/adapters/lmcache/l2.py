@@ -52,7 +52,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         self._lookups: Tasks[Any] = Tasks(create_event_notifier(), ids)
         self._loads: Tasks[Any] = Tasks(create_event_notifier(), ids)
         self._lock = threading.Lock()
-        """Of the locks."""
+        """Guards the count of locks."""
         self._locks = Locks(round(options.lock_ttl_s * clock.SECOND_NS))
         self._cluster = options.client_config().cluster
         self._cache: Cache = options.open(log)
@@ -116,7 +116,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         return task
 
     def _lock_found(self, names: list[bytes]) -> None:
-        """One that cannot be pinned, as over the quota, is a hit all the same."""
+        """Pins the chunks that a lookup found. One that cannot be pinned is still a hit."""
         outcomes = self._cache.ask(names, lambda items: self._pin(names, items)) if names else []
         self._notices.tell_outcomes("lock", outcomes)
         with self._lock:
@@ -134,7 +134,10 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         return self._lookups.pop(task_id)
 
     def submit_unlock(self, keys: list[Any]) -> None:
-        """What cannot be unpinned now unpins itself."""
+        """Releases the locks of these chunks.
+
+        A pin that cannot be removed now expires by itself.
+        """
         with self._lock:
             free = self._locks.unlock(map(self._names.of, keys), clock.monotonic())
         if free:
@@ -195,7 +198,10 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         self._notify_keys_deleted([keys[i] for i in gone], [sizes[i] for i in gone])
 
     def report_status(self) -> dict[str, Any]:
-        """Healthy as long as it works: a cluster that does not answer is misses, not an error."""
+        """Returns the adapter's status.
+
+        It stays healthy without a cluster, which only means misses.
+        """
         with self._lock:
             locked, reaped = len(self._locks), self._locks.reaped_total
         return {
@@ -208,7 +214,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         }
 
     def why_miss(self, key: Any) -> Any:
-        """Why a chunk is not there, for who looks for the cause by hand."""
+        """Returns why a chunk is not there, for somebody who looks for the cause by hand."""
         return self._cache.why_miss(self._names.of(key))
 
     def close(self) -> None:
@@ -221,7 +227,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
 
 
 def bitmap(flags: Sequence[bool]) -> Any:
-    """LMCache's, with these bits."""
+    """Returns LMCache's Bitmap with these bits."""
     bits = Bitmap(len(flags))
     for i, flag in enumerate(flags):
         if flag:

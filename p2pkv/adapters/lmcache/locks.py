@@ -27,7 +27,7 @@ class Locks:
         return len(self._held)
 
     def lock(self, keys: Iterable[bytes], now: int) -> None:
-        """These have been pinned."""
+        """Adds one lock to each of these keys, which have been pinned."""
         self._reap(now)
         for key in keys:
             count, _ = self._held.pop(key, (0, 0))
@@ -37,7 +37,7 @@ class Locks:
             self.reaped_total += 1
 
     def unlock(self, keys: Iterable[bytes], now: int) -> list[bytes]:
-        """One lock less on each. Returns those that nobody holds any more, to be unpinned."""
+        """Takes one lock off each key. Returns the keys without locks, which are to be unpinned."""
         self._reap(now)
         free = []
         for key in keys:

@@ -23,7 +23,7 @@ _NO_TAG = str.maketrans({"{": "%7B", "}": "%7D"})
 
 
 class ObjectNames:
-    """For LMCache's server: an ObjectKey's key. LMCache allows no ``@`` in a model or a salt."""
+    """Names the ObjectKeys of LMCache's server. LMCache allows no ``@`` in a model or a salt."""
 
     def __init__(self, namespace: str) -> None:
         self.prefix = f"lmc-l2:{namespace}/"
@@ -37,9 +37,9 @@ class ObjectNames:
 
 
 class EngineNames:
-    """For LMCache in a process: a CacheEngineKey's key.
+    """Names the CacheEngineKeys of LMCache inside an engine.
 
-    How bytes are encoded is part of it: nobody reads what he could not decode.
+    A name includes the encoding of the bytes, so that nobody reads what they could not decode.
     """
 
     def __init__(self, namespace: str, serde: str, with_header: bool) -> None:
@@ -47,9 +47,11 @@ class EngineNames:
         self.prefix = f"lmc:{namespace}/{encoding}/"
 
     def of(self, key: Any) -> bytes:
-        """LMCache appends each tag as ``@name%value``, and escapes nothing in a name or a value.
+        """Returns the store's key for a chunk.
 
-        So the tags have a single reading only if their escaped text holds a single ``%``.
+        LMCache appends each tag as ``@name%value``, and escapes nothing in a name or a value. So
+        the tags have a single reading only if their escaped text holds a single ``%``; otherwise a
+        digest is added.
         """
         text = self.prefix + key.to_string()
         tags = [(name, f"{value}") for name, value in getattr(key, "tags", None) or ()]
@@ -73,7 +75,7 @@ def _with_digest(text: str, tags: Sequence[tuple[str, str]] = ()) -> bytes:
 
 
 def _escaped(text: str) -> bytes:
-    """A request in JSON can bring half of a surrogate pair, which strict UTF-8 refuses."""
+    """Returns escaped text as UTF-8, also with half a surrogate pair, which JSON can bring."""
     return text.translate(_NO_TAG).encode(errors="surrogatepass")
 
 

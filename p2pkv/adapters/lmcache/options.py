@@ -20,7 +20,7 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     ttl_s: Positive | None = None
     """After which chunks expire; None: never."""
     lock_ttl_s: Positive = 30.0
-    """So long a chunk that was looked up is kept from eviction, unless it is unlocked before."""
+    """A chunk that was looked up is kept from eviction for this long, unless it is unlocked."""
 
 
 def read(params: Any) -> Options:

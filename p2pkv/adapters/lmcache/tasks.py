@@ -30,11 +30,11 @@ class Tasks(Generic[R]):
         return int(self._notifier.fileno())
 
     def begin(self) -> int:
-        """The id of a new task; ``finish`` is to follow."""
+        """Returns the id of a new task. Call ``finish`` when it is done."""
         return next(self._ids)
 
     def finish(self, task: int, result: R) -> None:
-        """Nothing is announced any more after ``close``: the descriptor may be another's."""
+        """Stores and announces a result, unless closed: the descriptor may then be another's."""
         with self._lock:
             if not self._open:
                 return
@@ -44,7 +44,7 @@ class Tasks(Generic[R]):
             self._notifier.notify()
 
     def pop(self, task: int) -> R | None:
-        """The result, once; None if there is none yet."""
+        """Returns a task's result once, or None if there is none yet."""
         with self._lock:
             return self._results.pop(task, None)
 

@@ -69,10 +69,10 @@ class Base:
         prepare: Callable[..., Any] | None,
         call: Call,
     ) -> list[Any]:
-        """The outcome of each key: a result, or a P2PKVError, whose cause is logged.
+        """Runs ``call`` on a batch. Returns each key's result or P2PKVError, and logs the errors.
 
-        ``columns`` are the other arguments for each key, of which ``prepare`` makes one, or raises
-        InvalidArgument: then this key has it as its outcome, and the others go on.
+        ``columns`` hold the other arguments of each key, and ``prepare`` makes one value of them.
+        If that raises InvalidArgument, this key has the error as its outcome, and the others go on.
         """
         try:
             cache = self._ready()
@@ -121,7 +121,7 @@ class Base:
         prepare: Callable[..., Any] | None,
         call: Call,
     ) -> list[Any]:
-        """One of them is bad: find out which, and do the others."""
+        """Finds the keys with bad arguments one by one, and runs the call for the others."""
         outcomes: list[Any] = [None] * len(keys)
         good: list[int] = []
         names: list[bytes] = []
@@ -148,11 +148,11 @@ class Base:
     # -- values
 
     def _value(self, value: Any) -> memoryview:
-        """A value in one buffer. Raises InvalidArgument."""
+        """Returns the bytes of a value in one buffer. Raises InvalidArgument."""
         return self._parts((value,))[0]
 
     def _parts(self, parts: Sequence[Any]) -> list[memoryview]:
-        """A value in several buffers. Raises InvalidArgument."""
+        """Returns the bytes of a value in several buffers. Raises InvalidArgument."""
         views = [bytes_of(part, "value") for part in parts]
         size = sum(view.nbytes for view in views)
         if not 0 < size <= self._limits.value_bytes_max:
@@ -161,7 +161,7 @@ class Base:
         return views
 
     def _options(self, config: ReplicateConfig | None) -> dict[str, Any]:
-        """The options of a put."""
+        """Translates a ReplicateConfig into the options of a put."""
         if config is None:
             return {}
         if config.replica_num > 1:

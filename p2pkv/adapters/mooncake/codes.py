@@ -11,7 +11,7 @@ from p2pkv.errors import P2PKVError
 
 
 class ErrorCode(enum.IntEnum):
-    """Those of Mooncake's codes that are returned here, under its names."""
+    """The error codes of Mooncake that this package returns, under Mooncake's names."""
 
     OK = 0
     INTERNAL_ERROR = -1
@@ -58,24 +58,23 @@ _CODES: list[tuple[type[P2PKVError], ErrorCode]] = [
 
 
 def code_of(error: P2PKVError) -> int:
-    """The code that stands for an error."""
+    """Returns Mooncake's code for an error."""
     return int(next((code for kind, code in _CODES if isinstance(error, kind)), -1))
 
 
 def codes(outcomes: Iterable[Any]) -> list[int]:
-    """0 where a call has a result, whatever it is, else its code."""
+    """Returns the code of each outcome that is an error, and 0 for any other."""
     return [code_of(o) if isinstance(o, P2PKVError) else 0 for o in outcomes]
 
 
 def put_codes(outcomes: Iterable[Any], if_absent: bool) -> list[int]:
-    """``codes`` of puts: one that was to replace a value and did not, as that was put write-once,
-    has no result."""
+    """Returns the codes of puts. Failing to replace a write-once value counts as an error."""
     kept = 0 if if_absent else int(ErrorCode.OBJECT_ALREADY_EXISTS)
     return [code_of(o) if isinstance(o, P2PKVError) else kept if o == 0 else 0 for o in outcomes]
 
 
 def sizes(outcomes: Iterable[Any]) -> list[int]:
-    """The result itself, a number of bytes; a miss and an error as their codes."""
+    """Returns each outcome's number of bytes, or the code of its miss or error."""
     return [
         o if isinstance(o, int)
         else int(ErrorCode.OBJECT_NOT_FOUND) if o is None

@@ -33,8 +33,7 @@ class Contribution:
         return self._node.node.endpoint
 
     def end(self, timeout_s: float | None = None) -> bool:
-        """Hand over what it holds, if others are there to take it, and leave; whether all of it
-        was handed over."""
+        """Drains and stops the node. Returns True if other nodes have taken all its values."""
         try:
             return self._node.drain(timeout_s)
         finally:
@@ -42,7 +41,7 @@ class Contribution:
 
 
 def contribute(size: int, client: ClientConfig) -> Contribution:
-    """Start a node of ``size`` bytes. Raises ConfigError, AuthorityUnavailable, ClusterMismatch.
+    """Starts a node of ``size`` bytes. Raises ConfigError, AuthorityUnavailable, ClusterMismatch.
 
     Its name is the host's (or ``P2PKV_NODE_ID``) with the lowest number that no living program of
     the host has: a program that is started again takes the name of the one that it was, and the
@@ -75,7 +74,7 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
 
 
 def _bucket_count(client: ClientConfig) -> int | None:
-    """That of the cluster, if it exists: a node with another is refused."""
+    """Returns the cluster's bucket count, which a new node must share, or None if it is new."""
     assert client.etcd is not None
     with ThreadPoolExecutor(1) as pool:  # the caller may be on an event loop
         view = pool.submit(asyncio.run, discover(client.etcd, client.cluster)).result()

@@ -14,7 +14,7 @@ class BufferHandle(bytearray):
     """A value that was fetched: a buffer, with its address and its size."""
 
     def ptr(self) -> int:
-        """Valid as long as the handle lives."""
+        """Returns the buffer's address, which is valid as long as the handle lives."""
         return address_of(memoryview(self)) if self else 0
 
     def size(self) -> int:
@@ -29,7 +29,7 @@ class MooncakeHostMemAllocator:
         self._lock = threading.Lock()
 
     def alloc(self, size: int) -> int:
-        """The address of ``size`` fresh bytes, all zero; 0 if there are none to be had."""
+        """Returns the address of ``size`` new bytes, all zero, or 0 if there is no memory."""
         try:
             block = mmap.mmap(-1, size)
         except (OSError, ValueError, OverflowError):
@@ -40,7 +40,7 @@ class MooncakeHostMemAllocator:
         return address
 
     def free(self, ptr: int) -> None:
-        """Give memory back, which must not be registered any more.
+        """Frees memory, which must no longer be registered.
 
         An address that was not given out is ignored.
         """

@@ -21,7 +21,7 @@ FIELDS = (
     "rdma_devices", "master_server_addr", "engine", "enable_ssd_offload", "ssd_offload_path",
     "tenant_id", "enable_client_http_server", "client_http_port",
 )  # fmt: skip
-"""In the order in which they may be given; the first seven must be."""
+"""The arguments of ``setup`` in their positional order. The first seven are required."""
 REQUIRED = 7
 DICT_ONLY = ("ipc_socket_path", "device_name")
 LMCACHE_MASTER = "master_server_address"
@@ -46,7 +46,7 @@ class Options(NamedTuple):
 
 
 def given(args: tuple[Any, ...], more: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields, from a dictionary, or from arguments by place and name.
+    """Returns the fields of ``setup``, which takes a dictionary or single arguments.
 
     Raises TypeError, as every call does, for arguments that are not there, missing or given twice.
     """
@@ -101,7 +101,7 @@ def _size_of_field(fields: Mapping[str, Any], name: str) -> int:
 
 
 def read_size(value: Any, name: str) -> int:
-    """Bytes, from a number or a text such as ``16MB``. Raises ConfigError."""
+    """Returns the bytes that a number or a text such as ``16MB`` means. Raises ConfigError."""
     if isinstance(value, str):
         return parse_size(value, name)
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value < 1 << 62:
@@ -110,7 +110,7 @@ def read_size(value: Any, name: str) -> int:
 
 
 def find(options: Options) -> ClientConfig:
-    """Where the cluster is: as for every client (``p2pkv.config``). Raises ConfigError.
+    """Finds the cluster as every client does (``p2pkv.config``). Raises ConfigError.
 
     An address that names etcd (``etcd://host:2379;host:2379``) or nodes (``tcp://host:4711``)
     counts only where environment and file name neither: it may have been written for Mooncake.
@@ -129,7 +129,7 @@ def find(options: Options) -> ClientConfig:
 
 
 def _place(address: str) -> dict[str, str]:
-    """What an address says of the cluster, if it says anything."""
+    """Returns the settings that an address stands for, or none if it names no cluster."""
     scheme, _, rest = address.partition("://")
     hosts = [part for part in re.split("[;,]", rest) if part]
     if scheme == "etcd" and hosts:

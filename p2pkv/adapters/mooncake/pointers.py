@@ -18,7 +18,7 @@ Addresses = Sequence[int]
 VLLM_WORKER = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker"
 """Registers vLLM's cache wherever that lies, and after a refusal runs on, caching nothing."""
 MOVED_VLLM_WORKER = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.worker"
-"""The same module since vLLM 0.35."""
+"""The name of vLLM's worker module since vLLM 0.35."""
 FOR_GPUS = (
     "p2pkv takes host memory only by Mooncake's interface. For vLLM on a GPU set "
     '"kv_connector": "P2PKVConnector", "kv_connector_module_path": "p2pkv.adapters.vllm"'
@@ -29,10 +29,10 @@ class PointerCalls(ValueCalls):
     """An address outside of registered memory is refused with -600, for its key alone."""
 
     def register_buffer(self, buffer_ptr: int, size: int) -> int:
-        """Let addresses within this memory be used. 0, or -600: it is no memory that can be read,
-        or overlaps what is registered.
+        """Registers memory, so that addresses within it can be used.
 
-        Under vLLM's connector the memory of a GPU raises ConfigError, which ends its start.
+        Returns 0, or -600 if the memory cannot be read or overlaps registered memory. Under vLLM's
+        connector, the memory of a GPU raises ConfigError, which ends the engine's start.
         """
         try:
             self._ready()
@@ -47,7 +47,7 @@ class PointerCalls(ValueCalls):
         return 0
 
     def unregister_buffer(self, buffer_ptr: int) -> int:
-        """0, or -600 where no registered memory begins there."""
+        """Unregisters memory. Returns 0, or -600 if no registered memory begins at this address."""
         try:
             self._memory.unregister(buffer_ptr)
         except P2PKVError as e:
@@ -59,13 +59,13 @@ class PointerCalls(ValueCalls):
     def put_from(
         self, key: str, buffer_ptr: int, size: int, config: ReplicateConfig | None = None
     ) -> int:
-        """``put`` of ``size`` bytes there."""
+        """Stores the ``size`` bytes at this address, as ``put`` does."""
         return self.batch_put_from([key], [buffer_ptr], [size], config)[0]
 
     def upsert_from(
         self, key: str, buffer_ptr: int, size: int, config: ReplicateConfig | None = None
     ) -> int:
-        """``put_from`` that replaces."""
+        """Works like ``put_from``, but replaces an existing value."""
         return self.batch_upsert_from([key], [buffer_ptr], [size], config)[0]
 
     def put_from_with_metadata(
@@ -77,13 +77,16 @@ class PointerCalls(ValueCalls):
         metadata_size: int,
         config: ReplicateConfig | None = None,
     ) -> int:
-        """``put`` of the metadata and, after it, the data, as one value."""
+        """Stores the metadata followed by the data as one value, as ``put`` does."""
         return self.batch_put_from_multi_buffers(
             [key], [[metadata_buffer_ptr, buffer_ptr]], [[metadata_size, size]], config
         )[0]
 
     def get_into(self, key: str, buffer_ptr: int, size: int) -> int:
-        """The value's size, once it lies there; or a negative code, where ``size`` is less, too."""
+        """Copies a value to this address, and returns its size.
+
+        It returns a negative code on failure, also if the value is larger than ``size``.
+        """
         return self.batch_get_into([key], [buffer_ptr], [size])[0]
 
     # -- batches
@@ -95,7 +98,7 @@ class PointerCalls(ValueCalls):
         sizes: Sequence[int],
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        """``put_from`` of many: the code of each."""
+        """Runs ``put_from`` for many keys, and returns the code of each."""
         return self._put_from("batch_put_from", keys, buffer_ptrs, sizes, config, True)
 
     def batch_upsert_from(
@@ -105,7 +108,7 @@ class PointerCalls(ValueCalls):
         sizes: Sequence[int],
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        """``upsert_from`` of many."""
+        """Runs ``upsert_from`` for many keys, and returns the code of each."""
         return self._put_from("batch_upsert_from", keys, buffer_ptrs, sizes, config, False)
 
     def _put_from(
@@ -129,7 +132,7 @@ class PointerCalls(ValueCalls):
     def batch_get_into(
         self, keys: Sequence[str], buffer_ptrs: Addresses, sizes: Sequence[int]
     ) -> list[int]:
-        """``get_into`` of many: size or code of each."""
+        """Runs ``get_into`` for many keys, and returns the size or code of each."""
         return self._get_into("batch_get_into", keys, buffer_ptrs, sizes)
 
     def _get_into(
@@ -150,7 +153,7 @@ class PointerCalls(ValueCalls):
         all_sizes: Sequence[Sequence[int]],
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        """``put`` of values that lie in several places, gathered: the code of each."""
+        """Stores values that each lie in several places, and returns the code of each."""
         what = "batch_put_from_multi_buffers"
         return self._put_from(what, keys, all_buffer_ptrs, all_sizes, config, True)
 
@@ -161,7 +164,7 @@ class PointerCalls(ValueCalls):
         all_sizes: Sequence[Sequence[int]],
         prefer_alloc_in_same_node: bool = False,
     ) -> list[int]:
-        """``get_into`` of values that are scattered over several places: size or code of each."""
+        """Scatters each value over several places, and returns the size or code of each."""
         return self._get_into("batch_get_into_multi_buffers", keys, all_buffer_ptrs, all_sizes)
 
     # -- addresses to memory
@@ -171,7 +174,7 @@ class PointerCalls(ValueCalls):
         return self._value(place) if isinstance(place, memoryview) else self._parts(place)
 
     def _target(self, address: Any, size: Any) -> memoryview | list[memoryview]:
-        """One address and size, or several. Raises InvalidArgument."""
+        """Returns the registered memory at one address, or at several. Raises InvalidArgument."""
         if isinstance(address, (int, Integral)):  # int first: it is the faster check
             return self._memory.view(int(address), size)
         if len(address) != len(size):
@@ -188,7 +191,7 @@ class PointerCalls(ValueCalls):
         all_src_offsets: Sequence[Sequence[Sequence[int]]],
         all_sizes: Sequence[Sequence[Sequence[int]]],
     ) -> list[list[list[int]]]:
-        """For each buffer, each of its keys, and each range of that: bytes copied, or a code.
+        """Copies ranges of values. Returns the bytes or code of each range, by buffer and key.
 
         A range is ``size`` bytes of the value from ``src_offset`` on, which go to ``dst_offset``
         of the buffer.
@@ -215,7 +218,10 @@ class PointerCalls(ValueCalls):
         places: Sequence[tuple[int, int]],
         sources: Sequence[tuple[int, int]],
     ) -> list[int]:
-        """Bytes of values (offset and size) to memory (address and size): sizes, or codes."""
+        """Copies (offset, size) ranges of values to (address, size) places.
+
+        Returns sizes or codes.
+        """
 
         def prepare(place: tuple[int, int], source: tuple[int, int]) -> tuple[Any, Any]:
             if min(source) < 0:
@@ -237,7 +243,7 @@ _BAD = codes([InvalidArgument()])[0]
 def _frame(
     all_keys: Sequence[Any], *lists: Sequence[Sequence[Sequence[int]]]
 ) -> list[list[list[int]]]:
-    """A result for each range, all bad as yet. Where lists differ in length, the longest counts."""
+    """Returns an error code for each range, as the first result. The longest list counts."""
     return [
         [
             [_BAD] * max((len(each[b][k]) for each in lists if b < len(each) and k < len(each[b])),
@@ -256,7 +262,11 @@ def _ranges(
     all_src: Sequence[Sequence[Sequence[int]]],
     all_sizes: Sequence[Sequence[Sequence[int]]],
 ) -> Iterator[tuple[int, int, int, str, tuple[int, int], tuple[int, int]]]:
-    """Of the lists that fit together: buffer, key, range; name, place in memory, part of value."""
+    """Yields each range whose lists fit together.
+
+    An item has the indices of buffer, key and range, the key, the place in memory, and the part of
+    the value.
+    """
     for b, pointer in enumerate(buffer_ptrs):
         if not len(all_keys[b]) == len(all_dst[b]) == len(all_src[b]) == len(all_sizes[b]):
             continue
@@ -269,7 +279,7 @@ def _ranges(
 
 
 def _unreadable(address: Any, size: Any) -> bool:
-    """Whether it is an address that the host cannot read, as those of a GPU are."""
+    """Returns True for an address that the host cannot read, such as one on a GPU."""
     try:
         if isinstance(address, int) and isinstance(size, int) and min(address, size) > 0:
             check_mapped(address, size)

@@ -21,11 +21,11 @@ class ReplicaCalls(MooncakeTensorCalls):
     """The cluster decides where copies are: tasks to copy or to move one are refused."""
 
     def get_replica_desc(self, key: str) -> list[ReplicaDescriptor]:
-        """The copies of an object; empty for a miss and for every failure."""
+        """Returns the replicas of an object, or an empty list for a miss and for any failure."""
         return self.batch_get_replica_desc([key])[key]
 
     def batch_get_replica_desc(self, keys: Sequence[str]) -> dict[str, list[ReplicaDescriptor]]:
-        """The copies of each key."""
+        """Returns the replicas of each key."""
         sizes = self._sizes("get_replica_desc", keys)
         result: dict[str, list[ReplicaDescriptor]] = {key: [] for key in keys}
         there = [
@@ -41,9 +41,10 @@ class ReplicaCalls(MooncakeTensorCalls):
         return result
 
     def batch_replica_clear(self, keys: Sequence[str], segment_name: str = "") -> list[str]:
-        """Remove objects, or those alone whose primary is ``segment_name``: which were.
+        """Removes objects, only those of ``segment_name`` if it is given, and returns their keys.
 
-        That is the id of a node, or ``get_hostname()`` for the memory that this store gives.
+        ``segment_name`` is the id of their primary, or ``get_hostname()`` for this store's own
+        memory.
         """
         nodes = self._nodes_of(segment_name)
         places = {
@@ -63,15 +64,15 @@ class ReplicaCalls(MooncakeTensorCalls):
         raise NotImplementedError
 
     def create_copy_task(self, key: str, targets: Sequence[str]) -> tuple[Uuid, int]:
-        """Refused with -600."""
+        """Refuses with -600, since the cluster places the copies itself."""
         return self._no_task("create_copy_task")
 
     def create_move_task(self, key: str, source: str, target: str) -> tuple[Uuid, int]:
-        """Refused with -600."""
+        """Refuses with -600, since the cluster places the copies itself."""
         return self._no_task("create_move_task")
 
     def query_task(self, task_id: Uuid) -> tuple[QueryTaskResponse | None, int]:
-        """There is none: -704."""
+        """Returns -704, since there are no tasks."""
         return None, int(ErrorCode.OBJECT_NOT_FOUND)
 
     def _no_task(self, what: str) -> tuple[Uuid, int]:

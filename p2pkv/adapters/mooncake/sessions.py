@@ -43,7 +43,7 @@ class SessionCalls(PointerCalls):
     def batch_put_session_start(
         self, keys: Sequence[str], sizes: Sequence[int], config: ReplicateConfig | None = None
     ) -> list[int]:
-        """Begin to write values of these sizes: the code of each."""
+        """Starts writing values of these sizes, and returns the code of each."""
         options = self._options(config)
 
         def begin(_: Cache, names: list[bytes], wanted: list[Any]) -> list[Any]:
@@ -75,7 +75,7 @@ class SessionCalls(PointerCalls):
         all_sizes: Sequence[Sequence[int]],
         all_dst_offsets: Sequence[Sequence[int]],
     ) -> list[int]:
-        """Write ranges of values: the bytes that were written of each, or its code."""
+        """Writes ranges of values, and returns the bytes written or the code of each."""
         outcomes = self._batch(
             "batch_put_from_multi_buffer_ranges",
             keys,
@@ -88,7 +88,10 @@ class SessionCalls(PointerCalls):
     def _pieces(
         self, key: str, pointers: Addresses, sizes: Sequence[int], offsets: Sequence[int]
     ) -> list[tuple[memoryview, memoryview]]:
-        """Where bytes go, and where they are. Raises InvalidArgument, before any is copied."""
+        """Returns the target and source of each range.
+
+        Raises InvalidArgument before any is copied.
+        """
         if not len(pointers) == len(sizes) == len(offsets):
             raise InvalidArgument(
                 f"{len(pointers)} addresses, {len(sizes)} sizes, {len(offsets)} offsets"
@@ -107,7 +110,7 @@ class SessionCalls(PointerCalls):
         return pieces
 
     def batch_put_session_end(self, keys: Sequence[str]) -> list[int]:
-        """Store what was written: the code of each. A key that fails is not written any more."""
+        """Stores what was written, and returns each key's code. A failed key's session ends too."""
         staged = [self._unstage(key) for key in keys]
 
         def store(cache: Cache, names: list[bytes], values: list[Any]) -> list[Any]:
@@ -127,7 +130,7 @@ class SessionCalls(PointerCalls):
         return codes(outcomes)
 
     def batch_put_session_revoke(self, keys: Sequence[str]) -> list[int]:
-        """Forget what was written: 0, or -704 where nothing was."""
+        """Discards what was written. Returns 0 for each key, or -704 if it had no session."""
         return [
             0 if self._unstage(key) is not None else int(ErrorCode.OBJECT_NOT_FOUND) for key in keys
         ]
@@ -141,7 +144,7 @@ class SessionCalls(PointerCalls):
     # -- reading
 
     def batch_get_session_start(self, keys: Sequence[str]) -> list[int]:
-        """Begin to read values in ranges: 0 where a key is there, else its code."""
+        """Starts reading values in ranges. Returns 0 for each key that is there, or its code."""
         sizes = self._sizes("batch_get_session_start", keys)
         found = codes(Miss() if size is None else size for size in sizes)
         with self._sessions_lock:
@@ -155,7 +158,7 @@ class SessionCalls(PointerCalls):
         all_sizes: Sequence[Sequence[int]],
         all_src_offsets: Sequence[Sequence[int]],
     ) -> list[int]:
-        """Read ranges of values: the bytes of each, or its code.
+        """Reads ranges of values, and returns the bytes or the code of each key.
 
         A key that was evicted meanwhile is -704: a session keeps nothing from eviction.
         """
@@ -191,7 +194,7 @@ class SessionCalls(PointerCalls):
         ]
 
     def batch_get_session_end(self, keys: Sequence[str]) -> int:
-        """0, also for keys that are not being read."""
+        """Ends the reading of these keys. Returns 0, also for keys that were not being read."""
         with self._sessions_lock:
             self._reading.difference_update(keys)
         return 0

@@ -53,7 +53,7 @@ class MooncakeDistributedStore(ReplicaCalls):
     # -- life
 
     def setup(self, *args: Any, **more: Any) -> int:
-        """Connect to the cluster: 0, or a negative code, whose cause is logged.
+        """Connects to the cluster. Returns 0, or a negative code, whose cause is logged.
 
         Takes ``local_hostname, metadata_server, global_segment_size, local_buffer_size, protocol,
         rdma_devices, master_server_addr, engine=None, enable_ssd_offload=False,
@@ -67,7 +67,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         return self._begin("setup", lambda: self._set_up(opts.read(fields)))
 
     def setup_dummy(self, mem_pool_size: int, local_buffer_size: int, server_address: str) -> int:
-        """Connect without giving memory; ``alloc_from_mem_pool`` has ``mem_pool_size`` bytes."""
+        """Connects without giving memory. ``alloc_from_mem_pool`` gets ``mem_pool_size`` bytes."""
 
         def begin() -> None:
             fields = {
@@ -81,7 +81,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         return self._begin("setup_dummy", begin)
 
     def init_all(self, protocol: str, device_name: str, mount_segment_size: int) -> int:
-        """``setup`` with what the environment says."""
+        """Runs ``setup`` with the host's name from the environment."""
         host = os.environ.get("LOCAL_HOSTNAME", "localhost")
         return self.setup(host, opts.NO_ADDRESS, mount_segment_size, 0, protocol, device_name, "")
 
@@ -120,20 +120,22 @@ class MooncakeDistributedStore(ReplicaCalls):
         log.info("cluster %r is reached", config.cluster)
 
     def _await_share(self, client: Client) -> None:
-        """A cluster that has just got its first node has no bucket yet."""
+        """Waits until the cluster serves, since one that has just got its first node has
+        no bucket.
+        """
         try:
             client.exists(self._prefix, timeout=SETUP_TIMEOUT_S)
         except P2PKVError as e:
             log.warning("set up, but not all of the cluster serves yet: %s", e)
 
     def _name_of_host(self, given: str) -> str:
-        """The host's name with a port: that of its node, if it has one and none is given."""
+        """Returns the host's name, with its node's port if it has a node and names no port."""
         if ":" in given or not self._nodes:
             return given
         return f"{given}:{next(iter(self._nodes.values())).endpoint.rpartition(':')[2]}"
 
     def close(self) -> int:
-        """Hand over what the cluster has of this process, and disconnect: 0.
+        """Hands this process's values to other nodes, disconnects, and returns 0.
 
         Memory is not registered any more afterwards. It may be called again, and ``setup`` after
         it.
@@ -153,16 +155,19 @@ class MooncakeDistributedStore(ReplicaCalls):
         self._hostname = ""
 
     def get_hostname(self) -> str:
-        """``local_hostname`` as given to ``setup``, with a port; empty before."""
+        """Returns the ``local_hostname`` of ``setup`` with a port, or "" before ``setup``."""
         return self._hostname
 
     def _nodes_of(self, segment_name: str) -> set[str]:
-        """Mooncake names the memory that a store gives after its host."""
+        """Returns the nodes behind a segment's name.
+
+        Mooncake names a store's memory after its host.
+        """
         own = self._nodes if segment_name == self._hostname else ()
         return {segment_name, *own}
 
     def get_offload_rpc_read_count(self) -> int:
-        """0: nothing is offloaded."""
+        """Returns 0, since nothing is offloaded."""
         return 0
 
     # -- memory for the cluster
@@ -178,7 +183,10 @@ class MooncakeDistributedStore(ReplicaCalls):
     def allocate_and_mount_segment(
         self, size: int, protocol: str = "tcp", location: str = ""
     ) -> dict[str, Any]:
-        """Give ``size`` bytes more: ``ret``, ``segment_ids``, ``allocated_size``."""
+        """Gives the cluster ``size`` more bytes.
+
+        Returns ``ret``, ``segment_ids``, ``allocated_size``.
+        """
         try:
             with self._life:
                 self._ready()
@@ -192,9 +200,9 @@ class MooncakeDistributedStore(ReplicaCalls):
     def unmount_and_free_segment(
         self, segment_ids: Sequence[str], grace_period_seconds: int = 0
     ) -> int:
-        """Take memory back that was given; what lies there is handed over first.
+        """Takes back memory that was given, after its values were handed to other nodes.
 
-        ``grace_period_seconds``: at most so long; 0: the node's ``drain_timeout_s``.
+        That may take ``grace_period_seconds``, or the node's ``drain_timeout_s`` if that is 0.
         """
         with self._life:
             unknown = [name for name in segment_ids if name not in self._nodes]
@@ -206,24 +214,24 @@ class MooncakeDistributedStore(ReplicaCalls):
         return 0
 
     def unmount_segment(self, segment_ids: Sequence[str], grace_period_seconds: int = 0) -> int:
-        """As ``unmount_and_free_segment``."""
+        """Works like ``unmount_and_free_segment``."""
         return self.unmount_and_free_segment(segment_ids, grace_period_seconds)
 
     def mount_segment(
         self, path: str, size: int, offset: int = 0, protocol: str = "tcp", location: str = ""
     ) -> dict[str, Any]:
-        """Refused with -600: a node makes its memory itself (``allocate_and_mount_segment``)."""
+        """Refuses with -600, since a node makes its own memory (``allocate_and_mount_segment``)."""
         error = ConfigError(f"path = {path!r}: memory of others cannot be given to the cluster")
         return {"ret": self._refuse("mount_segment", error), "segment_ids": []}
 
     def unmount_local_disk_segment(self, grace_period_seconds: int = 0) -> int:
-        """0: there is none."""
+        """Returns 0, since there is no such segment."""
         return 0
 
     # -- memory for the caller
 
     def alloc_from_mem_pool(self, size: int) -> int:
-        """The address of ``size`` bytes, registered; 0 if ``setup_dummy`` gave less."""
+        """Returns the address of ``size`` registered bytes, or 0 if the pool has too few left."""
         with self._life:
             if not 0 < size <= self._pool_left:
                 return 0

@@ -23,15 +23,15 @@ class MooncakeTensorCalls(SessionCalls):
     """
 
     def put_tensor(self, key: str, tensor: Any) -> int:
-        """0 or a code; the old one is kept where the key is there."""
+        """Stores a tensor unless the key exists, and returns 0 or a code."""
         return self._put_tensors("put_tensor", [key], [tensor])[0]
 
     def batch_put_tensor(self, keys: Sequence[str], tensors_list: Sequence[Any]) -> list[int]:
-        """``put_tensor`` of many."""
+        """Runs ``put_tensor`` for many keys."""
         return self._put_tensors("batch_put_tensor", keys, tensors_list)
 
     def pub_tensor(self, key: str, tensor: Any, config: ReplicateConfig | None = None) -> int:
-        """``put_tensor`` with a configuration."""
+        """Works like ``put_tensor``, with a configuration."""
         return self._put_tensors("pub_tensor", [key], [tensor], config)[0]
 
     def batch_pub_tensor(
@@ -40,21 +40,21 @@ class MooncakeTensorCalls(SessionCalls):
         tensors_list: Sequence[Any],
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        """``pub_tensor`` of many."""
+        """Runs ``pub_tensor`` for many keys."""
         return self._put_tensors("batch_pub_tensor", keys, tensors_list, config)
 
     def upsert_tensor(self, key: str, tensor: Any) -> int:
-        """``put_tensor`` that replaces."""
+        """Works like ``put_tensor``, but replaces an existing value."""
         return self._put_tensors("upsert_tensor", [key], [tensor], replace=True)[0]
 
     def batch_upsert_tensor(self, keys: Sequence[str], tensors_list: Sequence[Any]) -> list[int]:
-        """``upsert_tensor`` of many."""
+        """Runs ``upsert_tensor`` for many keys."""
         return self._put_tensors("batch_upsert_tensor", keys, tensors_list, replace=True)
 
     def upsert_pub_tensor(
         self, key: str, tensor: Any, config: ReplicateConfig | None = None
     ) -> int:
-        """``pub_tensor`` that replaces."""
+        """Works like ``pub_tensor``, but replaces an existing value."""
         return self._put_tensors("upsert_pub_tensor", [key], [tensor], config, replace=True)[0]
 
     def batch_upsert_pub_tensor(

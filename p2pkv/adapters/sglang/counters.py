@@ -11,7 +11,7 @@ from typing import Any
 from p2pkv import clock
 
 TRANSFERS_MAX = 4096
-"""So many are kept if nobody asks."""
+"""At most this many transfers are kept while nobody asks."""
 
 Transfer = tuple[int, float]
 """Pages, and GiB a second."""
@@ -37,14 +37,17 @@ class SGLangCounters:
         yield count
 
     def reading(self) -> Any:
-        """A context whose value is to be called with pages and bytes at the end."""
+        """Returns a context that times a read.
+
+        Call its value with the pages and bytes at the end.
+        """
         return self._timed(self._read)
 
     def writing(self) -> Any:
         return self._timed(self._written)
 
     def take(self, metrics: Any) -> Any:
-        """Fill in SGLang's StorageMetrics, and forget."""
+        """Moves the transfers so far into SGLang's StorageMetrics, and returns those."""
         with self._lock:
             read, written = list(self._read), list(self._written)
             self._read.clear()

@@ -26,7 +26,7 @@ log = logs.logger("p2pkv.adapters.sglang")
 
 class EngineState(NamedTuple):
     content: Content | None
-    """None if pages are named by the model's name."""
+    """The digests of weights and settings, or None if pages are named by the model's name."""
     loads: bool
     saves: bool
 
@@ -140,7 +140,7 @@ class Engine:
         self._listeners.pop(listener, None)
 
     def note_load(self) -> None:
-        """Call this before pages are loaded."""
+        """Notes that pages are about to be loaded."""
         self._has_loaded = True
 
     @property
@@ -168,7 +168,9 @@ class Engine:
                     self._unseen_change = unique()
 
     def update_ends(self) -> None:
-        """An update may take many requests, so this one need not be its last."""
+        """Reads the weights after a request of an update, unless more of its requests are
+        to come.
+        """
         with self._guarded():
             if self._is_off or self._scheduler.is_amid_update:
                 return
@@ -183,7 +185,9 @@ class Engine:
             self._publish()
 
     def flushed(self) -> None:
-        """A trainer that writes to the model's memory itself tells of it only by a flush."""
+        """Follows a flush of the cache, the only sign of a trainer that writes the
+        weights itself.
+        """
         with self._guarded():
             if self._is_off:
                 return

@@ -25,13 +25,13 @@ class WantedPool(NamedTuple):
 
 
 class Hits(NamedTuple):
-    """In pages."""
+    """The usable length of a prefix, in pages."""
 
     usable: int
     """The longest prefix that all pools can serve."""
     kv: int
     pools: dict[str, int]
-    """For each pool the longest prefix that it could serve."""
+    """By pool, the longest prefix that it could serve."""
     restorable: Sequence[int]
     """Every length that all pools can serve: of windows there may be gaps between."""
 
@@ -42,7 +42,7 @@ NOTHING = Hits(0, 0, {}, ())
 def fold(
     kv: Sequence[bool], there: Mapping[str, Sequence[bool]], wanted: Sequence[WantedPool]
 ) -> Hits:
-    """From whether each page is there, by pool; a pool that is not known has none."""
+    """Returns the prefix that all pools can serve, given which pages each has in the store."""
     pages = leading(kv)
     lengths = set(range(1, pages + 1))
     pools = {}
@@ -57,7 +57,7 @@ def fold(
 
 
 def served(there: Sequence[bool], pool: WantedPool) -> set[int] | None:
-    """The lengths of prefixes that a pool can serve; None: it does not matter."""
+    """Returns the prefix lengths that a pool can serve, or None if the pool does not matter."""
     if pool.policy == ALL_PAGES:
         return set(range(1, leading(there) + 1))
     if pool.policy == BLOCK_GROUPS:
@@ -74,12 +74,12 @@ def served(there: Sequence[bool], pool: WantedPool) -> set[int] | None:
 
 
 def whole(flags: Sequence[bool], each: int) -> list[bool]:
-    """For pages that are stored as so many values: whether all of them are there."""
+    """Returns for each page whether all of its ``each`` values are there."""
     return [all(flags[i : i + each]) for i in range(0, len(flags), each)]
 
 
 def leading(there: Sequence[bool]) -> int:
-    """How many are there from the start."""
+    """Returns how many flags from the start are True."""
     return next((i for i, is_there in enumerate(there) if not is_there), len(there))
 
 

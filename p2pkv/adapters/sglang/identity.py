@@ -47,17 +47,17 @@ class PoolFacts(NamedTuple):
     layout: str
     page_tokens: int
     page_bytes: tuple[int, ...]
-    """Of each piece of a page."""
+    """The bytes of each piece of a page."""
 
 
 def page_keys(
     config: Any, facts: PoolFacts, naming: Naming, pieces: int = 1, content: Content | None = None
 ) -> list[BlockKeys]:
-    """The keys of this rank's pages of one pool.
+    """Returns the key makers for this rank's pages of one pool. Raises ConfigError.
 
-    ``config``: SGLang's HiCacheStorageConfig. ``pieces``: groups of heads that are stored apart, so
-    that engines with another tensor parallelism find theirs; then there are as many keys.
-    Without ``content`` the model's name stands for it. Raises ConfigError.
+    ``config`` is SGLang's HiCacheStorageConfig. There is one key maker for each of the ``pieces``,
+    the groups of heads that are stored apart so that engines of another tensor parallelism find
+    theirs. Without ``content`` the model's name stands for weights and settings.
     """
     model = model_name(config, naming, content)
     digests = ((WEIGHTS, content.weights), (SETTINGS, content.settings)) if content else ()
@@ -98,21 +98,21 @@ def model_name(config: Any, naming: Naming, content: Content | None = None) -> s
 
 
 def tensor_rank(config: Any, facts: PoolFacts) -> tuple[int, int]:
-    """How many ranks have different pages of this pool, and which of them this one is."""
+    """Returns how many ranks have different pages of this pool, and which of them this one is."""
     if internals.is_replicated(config) and not _sharded(facts):
         return 1, 0
     return config.tp_size, config.tp_rank
 
 
 def _sharded(facts: PoolFacts) -> bool:
-    """Of a model whose pages are the same on all ranks: whether this pool's are not."""
+    """Returns True if this pool's pages differ by rank, although the model's own do not."""
     draft = facts.name.startswith("draft") and "indexer" not in facts.name
     compressed = "MLA" in facts.kind or "DeepSeek" in facts.kind
     return facts.name == SHARDED_ALWAYS or (draft and not compressed)
 
 
 def never_loaded(config: Any, facts: PoolFacts) -> str:
-    """Why an engine with this pool will load nothing, and the way out; empty if it will.
+    """Returns why an engine with this pool will load nothing and what to do, or "".
 
     Of ranks that have the same pages only one writes. SGLang 0.5.23 lets the others write those of
     a draft model only if the backend's name is "mooncake" (``should_backup``).
@@ -129,7 +129,7 @@ def never_loaded(config: Any, facts: PoolFacts) -> str:
 
 
 def page_hash(page: str) -> bytes:
-    """The bytes of a page's name: hexadecimal digits, if it is SGLang's own."""
+    """Returns a page's name as bytes. SGLang's own names are hexadecimal digits."""
     try:
         data = bytes.fromhex(page)
     except ValueError:
@@ -138,9 +138,9 @@ def page_hash(page: str) -> bytes:
 
 
 def names(keys: Sequence[BlockKeys], pages: Sequence[str], before: Sequence[str]) -> list[bytes]:
-    """The keys of consecutive pages, those of one page's pieces together.
+    """Returns the keys of consecutive pages, with the pieces of each page side by side.
 
-    ``before``: the pages ahead of them from the start of the sequence, as far as they are known.
+    ``before`` has the pages ahead of them from the start of the sequence, as far as they are known.
     """
     group = keys[0].blocks_per_group
     known = before[len(before) - len(before) % group :] if group > 1 else ()

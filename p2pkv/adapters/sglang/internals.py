@@ -177,7 +177,9 @@ class Scheduler:
         return [Model(runner) for each in workers for _, runner in each.weight_update_runners()]
 
     def forget_encoded_media(self) -> None:
-        """0.5.23 keeps the output of a vision encoder through a flush, also after an update."""
+        """Clears the vision encoder's cache, which SGLang 0.5.23 keeps through a flush or an
+        update.
+        """
         encoded = import_module("sglang.srt.managers.mm_schedule").embedding_cache
         if encoded is not None:
             encoded.clear()

@@ -34,7 +34,7 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 def read(extra: Mapping[str, Any]) -> tuple[Options, bool]:
-    """The options, and whether SGLang uses the zero-copy interface. Raises ConfigError."""
+    """Returns the options, and whether SGLang uses the zero-copy interface. Raises ConfigError."""
     options = Options.read_section(extra)
     zero_copy = bool(extra.get(ZERO_COPY, 0))
     if BATCH_PAGES % options.blocks_per_group:

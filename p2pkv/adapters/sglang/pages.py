@@ -43,15 +43,18 @@ class DirectPages:
         self.facts = facts(name, pool, "direct", tuple(size for _, size in first))
 
     def values(self, indices: Any, pages: int) -> list[list[Place]]:
-        """The parts of each value. Raises InvalidArgument."""
+        """Returns the parts of each value. Raises InvalidArgument."""
         return self._places(indices, pages)
 
     def targets(self, indices: Any, pages: int) -> tuple[list[Any], Sequence[Any]]:
-        """Where values are to be put, and what ``loaded`` needs then. Raises InvalidArgument."""
+        """Returns the target of each value, and what ``loaded`` needs later.
+
+        Raises InvalidArgument.
+        """
         return list(self.values(indices, pages)), ()
 
     def loaded(self, indices: Any, kept: Sequence[Any], there: Sequence[bool]) -> None:
-        """These pages have come."""
+        """Finishes the pages that have arrived in their targets."""
 
     def _places(self, indices: Any, pages: int) -> list[list[Place]]:
         if pages * self.page_tokens != len(indices):
@@ -114,7 +117,7 @@ Pages = DirectPages | FlatPages
 
 
 def pages_of(name: str, pool: HostPool, direct: bool, pieces: int = 1) -> Pages:
-    """By address if that is asked for and the pool can tell addresses in its layout."""
+    """Returns access to a pool's pages: by address if ``direct`` and its layout allow it."""
     if direct:
         try:
             return DirectPages(name, pool, pieces)
@@ -137,7 +140,7 @@ def facts(name: str, pool: Any, way: str, sizes: tuple[int, ...]) -> PoolFacts:
 
 
 def buffers(pool: Any) -> list[Place]:
-    """The memory of a pool, pieces that overlap as one."""
+    """Returns the memory of a pool, with overlapping pieces merged."""
     found = getattr(pool, "get_hybrid_pool_buffer", None)
     tensors = [*(found() if found is not None else ()), *_listed(getattr(pool, "kv_buffer", None))]
     spans = sorted((int(t.data_ptr()), _bytes(t)) for t in tensors if t is not None and _bytes(t))
@@ -152,7 +155,7 @@ def buffers(pool: Any) -> list[Place]:
 
 
 def as_buffer(tensor: Any) -> memoryview:
-    """The bytes of a host tensor, flat; of a copy if it is not contiguous."""
+    """Returns the flat bytes of a host tensor, which are a copy if it is not contiguous."""
     import torch
 
     return memoryview(tensor.contiguous().view(-1).view(torch.uint8).numpy())

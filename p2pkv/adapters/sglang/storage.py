@@ -78,7 +78,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._view = PoolView({}, OUTSIDE_AN_ENGINE)
         self._memory: set[tuple[int, int]] = set()
         self._counts_only = False
-        """Whether SGLang's own pool has no memory: the others have all that is stored."""
+        """True if SGLang's own pool has no memory, so that the other pools have all that is stored.
+        """
         self._notices = Notices(log)
         self._counters = SGLangCounters()
         self._cache: Cache = options.open(log)
@@ -147,12 +148,14 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     # -- hints
 
     def consumes_kv_hints(self) -> bool:
-        """SGLang 1.0 asks this. It would warn of a backend that takes hints without zero copy."""
+        """Tells SGLang 1.0 whether hints are followed. It warns of hints without zero copy."""
         return self._direct and self._cache.config.retain_bytes_max > 0
 
     def _follow_hints(self, pages: Sequence[str], extra_info: Any) -> None:
-        """A lookup brings a request's hints, before its pages are computed. It fetches all of them
-        anyway, so ``kv.fetch`` adds nothing."""
+        """Follows the hints that come with a request's lookup, before its pages are computed.
+
+        The lookup fetches all pages anyway, so ``kv.fetch`` adds nothing.
+        """
         envelope = (getattr(extra_info, "extra_info", None) or {}).get("kv_hints")
         if envelope is None:
             return
@@ -170,7 +173,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self.batch_exists([key]) == 1
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
-        """How many of the pages, from the start, are there without a gap. One round trip."""
+        """Returns how many pages from the start are there without a gap, in one round trip."""
         self._follow_hints(keys, extra_info)
         return self._quietly("batch_exists", lambda: self._match(keys, before(extra_info)), 0)
 
@@ -189,7 +192,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def batch_exists_v2(
         self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None
     ) -> Any:
-        """The same for several pools at once, also in one round trip."""
+        """Works like ``batch_exists`` for several pools at once, also in one round trip."""
         self._follow_hints(keys, extra_info)
         wanted = list(pool_transfers or ())
         found = self._quietly(
@@ -225,7 +228,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def batch_get_v1(
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
-        """Whether each page has come."""
+        """Loads pages into the host pool, and returns for each whether it has come."""
         missed = [False] * len(keys)
         jobs = [(KV, keys, host_indices)]
         return self._quietly(
@@ -235,7 +238,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def batch_set_v1(
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
-        """Whether each page is stored, by whomever."""
+        """Saves pages, and returns for each whether it is now stored, by this engine or another."""
         failed = [False] * len(keys)
         jobs = [(KV, keys, host_indices)]
         return self._quietly(
@@ -307,7 +310,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return results
 
     def _put_missing(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[bool]:
-        """Whether each value is there afterwards; those that were are not sent."""
+        """Stores the values that are missing, and returns for each whether it is there now."""
         if not keys:
             return []
         outcomes = self._cache.store(
@@ -319,7 +322,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     def _by_page(
         self, pools: Sequence[HostPool | None], jobs: Sequence[Any], values: Sequence[bool]
     ) -> list[list[bool]]:
-        """For each job whether each page has all its values."""
+        """Returns, for each page of each job, whether all its values succeeded."""
         results, begin = [], 0
         for pool, (name, pages, _) in zip(pools, jobs, strict=True):
             if pool is None:
@@ -333,7 +336,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     # -- bytes, in tensors
 
     def get(self, key: str, target_location: Any = None, target_sizes: Any = None) -> Any:
-        """The tensor, filled; None for a miss."""
+        """Fills the target tensor and returns it, or returns None for a miss."""
         return self.batch_get([key], [target_location])[0]
 
     def batch_get(
@@ -359,7 +362,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self, keys: list[str], values: Any = None, target_locations: Any = None,
         target_sizes: Any = None,
     ) -> bool:  # fmt: skip
-        """Whether all are stored."""
+        """Stores the tensors, and returns True if all are stored."""
         return self._quietly("batch_set", lambda: self._put_tensors(keys, list(values)), False)
 
     def _put_tensors(self, pages: Sequence[str], tensors: Sequence[Any]) -> bool:
@@ -371,7 +374,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     # -- looking, ending
 
     def clear(self) -> bool:
-        """Delete all pages that have this engine's fingerprints, of every rank.
+        """Deletes all pages that have this engine's fingerprints, of every rank.
 
         SGLang also calls this when an engine changes its role, which costs the others nothing.
         """
@@ -386,7 +389,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._quietly("clear", act, False)
 
     def get_stats(self) -> Any:
-        """SGLang's StorageMetrics since the last call; None unless it collects them."""
+        """Returns SGLang's StorageMetrics since the last call, or None unless it collects them."""
         if not self._config.enable_storage_metrics:
             return None
         from sglang.srt.observability.metrics_collector import StorageMetrics
@@ -394,11 +397,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         return self._counters.take(StorageMetrics())
 
     def figures(self) -> dict[str, int]:
-        """Those of the cache: hits, misses, peers that are not asked; and those of hints."""
+        """Returns the metrics of the cache and of the hints."""
         return self._cache.figures() | self._retention.figures()
 
     def why_miss(self, key: str) -> Any:
-        """Why a page is not there, for who looks for the cause by hand."""
+        """Returns why a page is not there, for somebody who looks for the cause by hand."""
         return self._cache.why_miss(self._view.pools[KV].names([key], ())[0])
 
     def close(self) -> None:
@@ -410,7 +413,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
     # -- trouble
 
     def _quietly(self, what: str, call: Callable[[], T], otherwise: T) -> T:
-        """An exception ends SGLang's thread, or its request, so none may leave."""
+        """Returns the call's result, or logs its exception, which would end SGLang's thread."""
         try:
             return call()
         except P2PKVError as e:
@@ -422,7 +425,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
 
 
 def before(extra_info: Any) -> Sequence[str]:
-    """The pages ahead of a call's, as far as SGLang tells."""
+    """Returns the pages that precede those of a call, as far as SGLang tells."""
     return (extra_info.prefix_keys or ()) if extra_info is not None else ()
 
 

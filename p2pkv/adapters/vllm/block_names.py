@@ -16,7 +16,7 @@ MEDIA_HASH = re.compile(r"(.*:)?[0-9a-f]{64,}")
 """vLLM puts a tag, or the name of a LoRA, before the hash of a medium."""
 NO_LORA = ""
 FOREIGN_LOADS_MAX = 100_000
-"""So many loads by other connectors are remembered. Beyond that, every cached block is doubted."""
+"""This many loads by other connectors are remembered. Beyond it, no cached block is trusted."""
 
 
 class Origin(NamedTuple):
@@ -52,11 +52,12 @@ class _Rehashed:
 
 
 class BlockNames:
-    """``hash_tokens``: the tokens that one of vLLM's hashes covers.
+    """Gives the blocks of requests their names, and decides which may be shared.
 
-    ``reusable``: False for a model whose blocks must serve no other request. ``media_hashed``:
-    False for an engine that numbers media. ``loras``: None leaves LoRA blocks with vLLM's hashes.
-    ``warn`` is given each reason for not sharing blocks, once.
+    One of vLLM's hashes covers ``hash_tokens`` tokens. ``reusable`` is False for a model whose
+    blocks must serve no other request, and ``media_hashed`` for an engine that numbers media.
+    Without ``loras``, LoRA blocks keep vLLM's hashes. ``warn`` is given each reason for not sharing
+    blocks, once.
     """
 
     def __init__(
@@ -129,7 +130,7 @@ class BlockNames:
         return Origin(self._updates, digest)
 
     def admit(self, request: Any, *, reuses: bool) -> Origin | None:
-        """The engine begins to compute a request; ``reuses``: on top of blocks of its own cache.
+        """Notes that the engine starts a request, on top of its own cached blocks if it ``reuses``.
 
         Returns the origin of its blocks, or None if they may stand on those of other weights.
         """
@@ -147,8 +148,11 @@ class BlockNames:
         return None
 
     def foreign_load(self, request: Any, first_block: int) -> None:
-        """Another connector loads a request's blocks from this one on. They may come from other
-        weights, or turn out to have failed, and they stay in the engine's own cache."""
+        """Notes that another connector loads a request's blocks from ``first_block`` on.
+
+        They may come from other weights, or turn out to have failed, and they stay in the engine's
+        own cache.
+        """
         if len(self._foreign) <= FOREIGN_LOADS_MAX:
             self._foreign.update(request.block_hashes[first_block : first_block + 1])
         self._warn_once("blocks that another connector loads are not saved, nor those behind them")
@@ -165,7 +169,7 @@ class BlockNames:
         self._updates += 1
 
     def cache_cleared(self) -> None:
-        """The engine's own cache is empty."""
+        """Notes that the engine's own cache is empty."""
         self._cached.clear()
         self._foreign.clear()
 

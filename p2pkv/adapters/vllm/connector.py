@@ -92,7 +92,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """A save that is dropped is a miss later, and nothing else."""
+        """Returns False, since a dropped save is only a miss later."""
         return False
 
     # -- the scheduler's half
@@ -207,18 +207,23 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         return False, scheduling.finished(request)
 
     def has_pending_push_work(self) -> bool:
-        """The engine goes on stepping until it has its blocks back."""
+        """Returns True while saves hold blocks, so that the engine goes on stepping."""
         return self._scheduling is not None and self._scheduling.busy
 
     def has_pending_block_frees(self) -> bool:
-        """vLLM preempts no request while saves are about to give blocks back."""
+        """Returns True while saves are about to give blocks back, so that vLLM preempts
+        no request.
+        """
         return self._scheduling is not None and self._scheduling.frees_blocks_soon
 
     # -- resets
 
     def _reset_prefix_cache(self, call: Callable[[], Any], arguments: dict[str, Any]) -> Any:
-        """vLLM refuses a reset while saves hold blocks. Their end is reported by a step, and an
-        engine in its caller's process makes none between two calls of ``generate``."""
+        """Ends the saves under way, and then resets the cache, which vLLM refuses while they last.
+
+        Their end is otherwise reported by a step, and an engine in its caller's process makes none
+        between two calls of ``generate``.
+        """
         assert self._core is not None
         assert self._scheduling is not None
         can_succeed = self._core.idle or arguments.get("reset_running_requests")
@@ -267,32 +272,35 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         )  # fmt: skip
 
     def unregister_kv_caches(self) -> None:
-        """Before the engine sleeps (vLLM 0.33): nothing touches its memory from here on."""
+        """Waits for the transfers under way, before the engine sleeps (vLLM 0.33)."""
         if self._working is not None and not self._working.settle(SETTLE_TIMEOUT_S):
             log.warning("transfers are under way %s s after vLLM went to sleep", SETTLE_TIMEOUT_S)
 
     def restore_kv_caches(self) -> None:
-        """Nothing: the memory is where it was, and what is saved of it lies in host memory."""
+        """Does nothing, since the engine's memory is where it was."""
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
         if self._working is not None:
             self._working.start_loads(self._get_connector_metadata().step)
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """Nothing to wait for: requests are scheduled when they are loaded."""
+        """Does nothing, since requests are scheduled only when they are loaded."""
 
     def save_kv_layer(
         self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any
     ) -> None:
-        """Nothing: whole blocks are saved after the step."""
+        """Does nothing, since whole blocks are saved after the step."""
 
     def wait_for_save(self) -> None:
         if self._working is not None:
             self._working.start_saves(self._get_connector_metadata().step)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
-        """vLLM can keep the start of a failed load only for one group of full attention. A window
-        or a state that belongs to the load's end says nothing of an earlier place."""
+        """Returns the loads that have ended, and those that have failed as a whole.
+
+        vLLM can keep the start of a failed load only for one group of full attention. A window or a
+        state that belongs to the load's end says nothing of an earlier place.
+        """
         loads = self._working.take_finished() if self._working is not None else {}
         results = KVConnectorTransferResults(finished_recving=set(loads))
         if loads and is_plain(self._kv_cache_config):
@@ -340,7 +348,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         return PromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     def shutdown(self) -> None:
-        """Let saves end, for a while; disconnect."""
+        """Gives the saves under way ``shutdown_timeout_s`` to end, and disconnects."""
         if self._events is not None:
             self._events.close()
         if self._working is not None:

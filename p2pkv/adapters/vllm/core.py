@@ -41,7 +41,7 @@ class EngineCoreAccess:
 
     @property
     def paused(self) -> bool:
-        """While this is true, the weights may be half updated, or their memory given away."""
+        """Returns True while the weights may be half updated, or their memory given away."""
         return bool(self._core.is_sleeping())
 
     @property
@@ -53,7 +53,7 @@ class EngineCoreAccess:
         return list(self._core.request_block_hasher(request))
 
     def around(self, name: str, hook: Callable[[Callable[[], Any], dict[str, Any]], Any]) -> None:
-        """From now on a method of the core is ``hook(call, arguments)``.
+        """Replaces a method of the core by ``hook(call, arguments)``.
 
         ``call()`` runs the method as it was called, and ``arguments`` has its arguments by name.
         """

@@ -20,10 +20,11 @@ from p2pkv.errors import ConfigError
 
 
 class Events:
-    """In the scheduler's thread. ``pool`` is vLLM's, which queues the events of its own cache.
+    """Adds the store's blocks to vLLM's KV events, on the scheduler's thread.
 
-    Events tell of the first group of full attention. Raises ConfigError if there is none whose
-    blocks are those of the hashes.
+    ``pool`` is vLLM's block pool, which queues the events of its own cache. Events describe the
+    first group of full attention. Raises ConfigError if there is none whose blocks are those of the
+    hashes.
     """
 
     def __init__(self, watcher: Watcher, pool: Any, layers: LayerGroups, medium: str) -> None:
@@ -44,7 +45,9 @@ class Events:
         watcher.start()
 
     def begin_step(self) -> None:
-        """When vLLM clears its own cache, routers forget the engine's blocks of every medium."""
+        """Forgets all announced blocks if vLLM has cleared its cache, since routers then
+        do so too.
+        """
         if any(isinstance(event, AllBlocksCleared) for event in self._pool.kv_event_queue):
             self.forget_all()
 
@@ -81,7 +84,7 @@ class Events:
         )
 
     def _extra_keys(self, request: Any, run: range) -> Any:
-        """What is in each block's hash beside its tokens: images, salt, adapter."""
+        """Returns what each block's hash covers beside its tokens: images, salt and adapter."""
         extras, image = [], 0
         for i in run:
             tokens = i * self._block, (i + 1) * self._block

@@ -138,7 +138,7 @@ def with_weights(fingerprint: Fingerprint, weights: str) -> Fingerprint:
 
 
 def _seed(algorithm: str, default: str) -> str:
-    """As vLLM chooses it, which it has not done yet at this time."""
+    """Returns the seed of the block hashes that vLLM is going to choose."""
     seed = os.environ.get("PYTHONHASHSEED")
     if seed is None and algorithm.startswith("xxhash"):
         log.warning(

@@ -30,7 +30,7 @@ log = logs.logger(LOG)
 READ_ONLY_CALLS = ("has_incomplete_weight_update", "compute_weight_checksums", "synchronize_device")
 """These methods of a worker change no weights. Health checks call the first one all the time."""
 UPDATE_CALLS = ("reload_weights", "update_weights", "finish_weight_update")
-"""With these methods of a worker vLLM updates the weights itself."""
+"""vLLM updates the weights itself by these methods of a worker."""
 
 Call = Callable[[], Any]
 
@@ -125,7 +125,9 @@ class EngineIdentity:
 
     @property
     def may_be_updated(self) -> bool:
-        """True if the workers have run something whose effect ``refresh`` has yet to see."""
+        """Returns True if the workers have run something whose effect ``refresh`` has yet
+        to see.
+        """
         return self._doubt is Doubt.WORKERS_CALLED
 
     # -- what the core is asked to do
@@ -163,8 +165,10 @@ class EngineIdentity:
 
 
 def _started_ns(config: Any) -> int | None:
-    """vLLM names an engine by the time of day at which its configuration was made, and appends
-    the rank of data parallelism."""
+    """Returns the time of day at which the engine's configuration was made, or None.
+
+    vLLM names an engine by that time, and appends the rank of data parallelism.
+    """
     digits = config.instance_id.partition("_")[0]
     return int(digits) if digits.isdecimal() else None
 

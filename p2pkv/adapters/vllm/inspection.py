@@ -40,7 +40,7 @@ class WorkerReport(NamedTuple):
 
 
 def report(worker: Any, started_ns: int | None) -> WorkerReport:
-    """``started_ns``: the time of day at which the engine began to start, if it is known."""
+    """Describes what a worker has loaded. ``started_ns`` is when its engine began to start."""
     try:
         config = worker.vllm_config
         digest = _weights(worker, lambda: _checkpoint_or_none(worker, started_ns)).digest()

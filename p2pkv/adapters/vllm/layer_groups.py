@@ -48,14 +48,17 @@ Presence = Sequence[Sequence[bool]]
 
 
 class LayerGroups:
-    """``hash_tokens``: the tokens that each of vLLM's hashes adds. ``hit_tokens``: hits end at
-    multiples of this; by default where a block of every group ends."""
+    """The groups of a model's layers, and the rule for where a hit can end.
+
+    Each of vLLM's hashes adds ``hash_tokens`` tokens. Hits end at multiples of ``hit_tokens``, by
+    default where a block of every group ends.
+    """
 
     def __init__(
         self, groups: Sequence[LayerGroup], hash_tokens: int, hit_tokens: int | None = None
     ) -> None:
         self.groups = sorted(groups, key=lambda group: group.kind is not LayerKind.FULL)
-        """Those of full attention come first."""
+        """The groups, with those of full attention first."""
         self.hash_tokens = hash_tokens
         self.block_tokens = math.lcm(*(group.block_tokens for group in groups))
         """A *block of the sequence* has so many tokens: whole blocks of every group."""
@@ -116,7 +119,10 @@ class LayerGroups:
     def _continues(
         self, group: LayerGroup, there: Sequence[bool], counts: Sequence[int], end: int
     ) -> bool:
-        """``counts[i]``: how many of the group's first ``i`` blocks the store has."""
+        """Returns True if the store has all that the group needs to continue from token ``end``.
+
+        ``counts[i]`` is how many of the group's first ``i`` blocks the store has.
+        """
         first = group.skipped(end) // group.block_tokens
         whole, rest = divmod(end, group.block_tokens)
         if rest and not there[end // self.name_tokens(group) - 1]:

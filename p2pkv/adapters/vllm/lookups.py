@@ -40,11 +40,11 @@ class Found:
         """See ``LayerGroups.full_prefix``."""
         self.there: Presence = ()
         self.complete = False
-        """Whether what was not found is known not to be there."""
+        """True if the blocks that were not found are known to be absent."""
 
 
 class Lookups:
-    """Of requests, by their id.
+    """The lookups of requests, by the requests' ids.
 
     The first question of a request waits for its answer for up to ``wait_s``, which most answers
     need less than; later ones do not wait at all.
@@ -57,7 +57,10 @@ class Lookups:
         self._found: dict[str, Found] = {}
 
     def found(self, question: Question) -> Found | None:
-        """The answer, or None: not yet."""
+        """Starts the request's lookup if it is new.
+
+        Returns its answer, or None if that has not come.
+        """
         found = self._found.get(question.request)
         if found is None:
             found = self._found[question.request] = Found()
@@ -69,12 +72,12 @@ class Lookups:
         self._cache.submit_prefetch(keys)
 
     def known(self, request: str) -> Found | None:
-        """The answer, if there is one: nothing is asked."""
+        """Returns the answer to the request's lookup if there is one, and asks nothing."""
         found = self._found.get(request)
         return found if found is not None and found.ready.is_set() else None
 
     def forget(self, request: str) -> None:
-        """The next question of this request is a new one."""
+        """Forgets the request's answer, so that its next question is asked anew."""
         self._found.pop(request, None)
 
     def forget_all(self) -> None:

@@ -23,7 +23,7 @@ from p2pkv.adapters.vllm.plans import LOG
 log = logs.logger(LOG)
 
 BUDGET_BYTES = 128 << 20
-"""So much of an adapter is read, while the scheduler waits. Most adapters are read whole."""
+"""At most this much of an adapter is read, while the scheduler waits. Most are read whole."""
 WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 CONFIG_FILE = "adapter_config.json"
 HARMLESS = (
@@ -43,7 +43,7 @@ class _Held:
 
 
 class Loras:
-    """``settings``: those of the engine that count for every adapter."""
+    """Keeps the digest of each adapter. ``settings`` are those of the engine that count for all."""
 
     def __init__(self, settings: Mapping[str, str]) -> None:
         self._settings = settings
@@ -69,7 +69,7 @@ class Loras:
         return digest
 
     def loaded(self, lora: Any, began_ns: int) -> None:
-        """The workers were told at this time of day to load an adapter, and have done so."""
+        """Notes that the workers have loaded an adapter, as they were told to at ``began_ns``."""
         if lora.load_inplace:
             self.removed(lora.lora_int_id)
         if self.digest(lora) is not None and os.path.exists(lora.lora_path):

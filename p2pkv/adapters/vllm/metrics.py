@@ -25,7 +25,7 @@ class Stats(KVConnectorStats):
         return self
 
     def reduce(self) -> dict[str, int | float]:
-        """For the log."""
+        """Returns the counts and rates for vLLM's log line."""
         counts: dict[str, int | float] = {name: round(self.data[name], 4) for name in self.data}
         for what, size in (("load", "loaded_bytes"), ("save", "saved_bytes")):
             seconds = self.data.get(f"{what}_seconds", 0)

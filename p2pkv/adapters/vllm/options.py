@@ -39,23 +39,24 @@ class Options(ClusterOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     ttl_s: Positive | None = None
     """After which blocks expire; None: never."""
     lookup_wait_s: Duration = 0.002
-    """So long a step of the scheduler waits for a lookup; then it goes on with other requests."""
+    """A step of the scheduler waits this long for a lookup, and then goes on with other requests.
+    """
     handover_timeout_s: Duration = 2.0
-    """So long a consumer waits for the blocks that a producer said it was saving."""
+    """A consumer waits this long for the blocks that a producer said it was saving."""
     saving_share_max: Annotated[float, Limit(gt=0, le=0.9)] = 0.25
     """At most this share of the engine's blocks is held for saves that are under way."""
     staging_bytes: Annotated[int, Limit(ge=1)] = 128 << 20
     """Host memory of each worker through which blocks go, half of it for loads; and as much on its
     GPU."""
     shutdown_timeout_s: Duration = 5.0
-    """For saves that are under way when the engine ends."""
+    """Saves that are under way when the engine ends get this much time."""
     events_medium: Literal["CPU", "STORAGE"] | None = None
-    """As what the store's blocks appear among vLLM's KV events; None: they do not."""
+    """The medium under which the store's blocks appear among vLLM's KV events, or None for none."""
     events_blocks_max: Annotated[int, Limit(ge=1)] = BLOCKS_MAX
-    """So many of them routers credit to this engine at most."""
+    """Routers credit at most this many of the store's blocks to this engine."""
 
     def check_events(self, config: Any) -> None:
-        """Against vLLM's ``kv_events_config``. Raises ConfigError."""
+        """Raises ConfigError if events are asked for, and ``kv_events_config`` publishes none."""
         if self.events_medium and not (config and config.enable_kv_cache_events):
             raise ConfigError(
                 f"events_medium = {self.events_medium!r}, but vLLM publishes no events: start it "

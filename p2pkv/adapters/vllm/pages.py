@@ -35,15 +35,15 @@ class Pages(Protocol):
     """A block is so many values of equal size; 0 if this worker has no layer of the group."""
 
     def now(self) -> Any:
-        """A point in time of the device: what was started before is done by then."""
+        """Returns a marker on the device's stream, by which all earlier work is done."""
 
     def staging(self, rows: int) -> StagingBuffer: ...
 
     def gather(self, blocks: Sequence[int], into: Any, after: Any) -> None:
-        """Copy blocks into the first rows of a buffer; ``after``: a point in time."""
+        """Copies blocks into the first rows of a buffer, once the marker ``after`` is reached."""
 
     def scatter(self, source: Any, blocks: Sequence[int], after: Any) -> None:
-        """Copy the first rows of a buffer into blocks, likewise."""
+        """Copies the first rows of a buffer into blocks, once the marker ``after`` is reached."""
 
 
 class TorchStaging:
@@ -64,7 +64,7 @@ class TorchPages:
     """Tensors of torch, in host memory or on a CUDA device."""
 
     def __init__(self, layers: Sequence[Any]) -> None:
-        """``layers``: of each its bytes, as (blocks, page) or as (blocks, shards, ...)."""
+        """Takes each layer's bytes, as (blocks, page) or as (blocks, shards, ...)."""
         import torch
 
         layers = [layer.unsqueeze(1) if layer.dim() == 2 else layer for layer in layers]
@@ -147,10 +147,11 @@ class TorchPages:
 def pages_of(
     caches: Mapping[str, Any], names: Sequence[str], blocks: int, page: Mapping[str, int]
 ) -> TorchPages:
-    """The memory of these layers. Layers that share their memory count once.
+    """Returns the pages of these layers. Layers that share their memory count once.
 
-    ``caches``: tensors whose first dimension is blocks, or an even part of one each. ``page``:
-    bytes of a block in each layer. Raises ConfigError for memory in which blocks do not lie whole.
+    The first dimension of each tensor in ``caches`` is blocks, or even parts of them. ``page`` has
+    the bytes of a block in each layer. Raises ConfigError for memory in which blocks do not lie
+    whole.
     """
     distinct = _distinct(caches, names)
     return TorchPages([_bytes_of(name, caches[name], blocks, page[name]) for name in distinct])
@@ -159,9 +160,9 @@ def pages_of(
 def pages_by_head(
     caches: Mapping[str, Any], names: Sequence[str], blocks: int, shards: int
 ) -> TorchPages:
-    """The same with the KV heads of each layer in so many shards.
+    """Works like ``pages_of``, with the KV heads of each layer cut into ``shards``.
 
-    ``caches``: tensors of (blocks or even parts of them, heads, tokens, numbers).
+    The tensors in ``caches`` are (blocks or even parts of them, heads, tokens, numbers).
     """
     import torch
 
@@ -182,7 +183,7 @@ def _distinct(caches: Mapping[str, Any], names: Sequence[str]) -> list[str]:
 
 
 def _in_wide_numbers(layers: Sequence[Any]) -> list[Any]:
-    """torch copies strided memory number by number, which is slow for single bytes."""
+    """Returns the layers as 64-bit numbers if possible, since torch copies strided bytes slowly."""
     import torch
 
     try:

@@ -11,7 +11,7 @@ class BlockPool(Protocol):
 
     blocks: Sequence[Any]
     null_block: Any
-    """It stands in a block table where a group of layers keeps nothing."""
+    """The block that stands in a block table where a group of layers keeps nothing."""
 
     def touch(self, blocks: Sequence[Any]) -> None: ...
     def free_blocks(self, ordered_blocks: Any) -> None: ...
@@ -36,21 +36,23 @@ class BlockPins:
 
     @property
     def room(self) -> int:
-        """How many more blocks may be held."""
+        """Returns how many more blocks may be held."""
         return self._room
 
     def __contains__(self, block: int) -> bool:
-        """Whether it is full and being saved."""
+        """Returns True if the block is being saved as a full block."""
         return block in self._whole
 
     @property
     def hold_alone(self) -> bool:
-        """True if some block is held by nobody else, so that the end of its save will free it."""
+        """Returns True if some block is held by nobody else, so that the end of its save will free
+        it.
+        """
         held = (block for blocks, _ in self._held.values() for block in blocks)
         return any(self._pool.blocks[block].ref_cnt == 1 for block in held)
 
     def release_all(self) -> None:
-        """No worker reads any of the blocks any more. Later reports of their jobs are ignored."""
+        """Releases all blocks, since no worker reads them any more. Later reports are ignored."""
         for job in list(self._held):
             self.release(job)
 
@@ -58,8 +60,10 @@ class BlockPins:
         self.done(job, self._workers)
 
     def take(self, job: int, blocks: list[int], *, whole: bool = True) -> None:
-        """Hold them; no more than there is room for. ``whole``: they are saved as full blocks, and
-        no other job saves them so."""
+        """Holds blocks for a job. The caller keeps within ``room``.
+
+        ``whole`` says that they are saved as full blocks, which no other job may then do.
+        """
         self._pool.touch([self._pool.blocks[block] for block in blocks])
         self._held[job] = (blocks, self._workers)
         if whole:
@@ -67,7 +71,10 @@ class BlockPins:
         self._room -= len(blocks)
 
     def done(self, job: int, workers: int = 1) -> bool:
-        """So many more workers are done with a job; whether they were the last."""
+        """Notes that ``workers`` more workers have ended a job.
+
+        Returns True if they were the last.
+        """
         if job not in self._held:
             return False
         blocks, left = self._held[job]

@@ -49,7 +49,7 @@ class StepPlan(NamedTuple):
     """What the workers shall do in one step of the engine."""
 
     fingerprint: Fingerprint | None
-    """None: nothing is to be done before the workers have said how their memory looks."""
+    """The fingerprint of the keys, or None until the workers have described their memory."""
     loads: list[Transfer]
     saves: list[Transfer]
 
@@ -58,11 +58,11 @@ class WorkerFacts(NamedTuple):
     """What only a worker knows."""
 
     shards: Sequence[range]
-    """Those that it holds, by the number of the group of layers."""
+    """The shards that the worker holds, by the number of the group of layers."""
     layout: str
     """All that the order of bytes in the worker's own blocks depends on."""
     layout_by_head: str = ""
-    """The same for a shard of KV heads, whatever the parallelism; empty if blocks are not cut."""
+    """The layout of a shard of KV heads, whatever the parallelism, or "" if blocks are not cut."""
 
 
 class SavesDone:
@@ -76,7 +76,7 @@ class SavesDone:
     ) -> None:
         self.counts = Counter(counts)
         self.failed = set(failed)
-        """Those of which some block was not stored."""
+        """The saves of which some block was not stored."""
         self.loads = list(loads)
         """Blocks, bytes and seconds of the loads that have ended meanwhile."""
 

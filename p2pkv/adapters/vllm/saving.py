@@ -52,15 +52,21 @@ class Saving(Generic[Note]):
         return saves
 
     def ended(self, saves: Mapping[int, int], failed: Iterable[int]) -> list[Note]:
-        """``saves``: how many workers have ended each. Returns the notes of those now stored."""
+        """Takes how many workers have ended each save.
+
+        Returns the notes of the saves now stored.
+        """
         for job in failed:
             self._notes.pop(job, None)
         done = [job for job, workers in saves.items() if self.pins.done(job, workers)]
         return [self._notes.pop(job) for job in done if job in self._notes]
 
     def forget(self) -> None:
-        """The keys have changed, or were deleted. Saves that no worker knows of are given up, since
-        they would be stored under the keys of the next plan."""
+        """Gives up the saves that no worker knows of, because the keys have changed or were
+        deleted.
+
+        Otherwise they would be stored under the keys of the next plan.
+        """
         self._notes.clear()
         for save in (*self._now, *self._later):
             self.pins.release(save.job)

@@ -39,7 +39,7 @@ NO_NAME = b"\0"
 """No block is saved under this name."""
 
 FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
-"""In a request's ``kv_transfer_params``: what a producer tells the consumer."""
+"""The entries of ``kv_transfer_params`` by which a producer informs the consumer."""
 
 
 class Stored(NamedTuple):
@@ -48,7 +48,7 @@ class Stored(NamedTuple):
     request: VllmRequest
     start: int
     keys: list[tuple[bytes, ...]]
-    """For each block those of all shards, in the first group of layers."""
+    """For each block, the keys of all its shards in the first group of layers."""
 
 
 class Handover:
@@ -86,11 +86,12 @@ class Scheduling:
         pace: Pace | None = None,
         recomputes: bool = False,
     ) -> None:
-        """``hands_over``: another engine goes on with the requests of this one. ``alone``: the
-        engine has no other connector.
+        """Sets up the scheduler's half.
 
-        ``refused`` is told of requests whose producer has another fingerprint. ``recomputes``:
-        a load that fails does not fail its request, so one that takes too long may be given up.
+        ``hands_over`` says that another engine goes on with the requests of this one, and ``alone``
+        that the engine has no other connector. ``refused`` is told of requests whose producer has
+        another fingerprint. ``recomputes`` says that a failed load does not fail its request, so
+        that a slow one may be given up.
         """
         self.pace = pace or Pace()
         self._recomputes = recomputes
@@ -124,18 +125,20 @@ class Scheduling:
         self._refused = refused
 
     def move_to(self, fingerprint: Fingerprint) -> None:
-        """Keys have this fingerprint from now on. What is known of other keys is forgotten."""
+        """Uses this fingerprint from now on, and forgets what was known of the former keys."""
         self._keys = self._planner.keys = self._keys_of(fingerprint)
         self.forget_stored()
 
     def forget_stored(self) -> None:
-        """What was found or saved so far is no longer in the store."""
+        """Forgets what was found or saved so far, since it is no longer in the store."""
         self._lookups.forget_all()
         self._saving.forget()
         self._in_store.clear()
 
     def release_blocks(self) -> None:
-        """The workers have ended all saves, though no step has brought their reports yet."""
+        """Releases all held blocks, since the workers have ended all saves without a step to say
+        so.
+        """
         self._saving.forget()
         self._pins.release_all()
 
@@ -145,19 +148,21 @@ class Scheduling:
 
     @property
     def busy(self) -> bool:
-        """Whether saves are under way."""
+        """Returns True while saves are under way."""
         return bool(self._pins)
 
     @property
     def prefix(self) -> str:
-        """That of all keys with this fingerprint."""
+        """Returns the prefix of all keys with this fingerprint."""
         return self._keys.prefix
 
     # -- what can be loaded
 
     def queued(self, request: VllmRequest, fetches: Collection[int] = ()) -> None:
-        """Its blocks come up from disk while it waits, and those that the engine has are marked.
-        The ``fetches`` of its hints tell where a hit ends, and so which window it needs."""
+        """Has a waiting request's blocks loaded from disk, and marks those that the engine has.
+
+        The ``fetches`` of its hints tell where a hit ends, and so which window it needs.
+        """
         chain = self._names.of(request)
         tokens = len(chain) * self._layers.hash_tokens
         if not self._layers.plain:
@@ -198,14 +203,16 @@ class Scheduling:
     def _ask_for_shared_state(
         self, request: VllmRequest, found: Found, own: int, usable: int
     ) -> None:
-        """Another prompt began like this one, and no recurrent state was saved where they part.
-        vLLM keeps one there, as it does for prompts that part within its own cache."""
+        """Has vLLM keep a recurrent state where this prompt parts from a stored one that has none.
+
+        vLLM does the same for prompts that part within its own cache.
+        """
         shared = min(found.full_prefix, usable)
         if self._layers.recurrent and self._writes and shared > max(found.tokens, own):
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
 
     def _budget_s(self, request: VllmRequest, blocks: int) -> float | None:
-        """What a producer hands over is loaded at any speed: its consumer is not to prefill."""
+        """Returns how long a load may take. Blocks that a producer hands over may take any time."""
         return None if self._promised(request) else self.pace.budget_s(blocks)
 
     def _may_load(self, request: VllmRequest) -> bool:
@@ -227,7 +234,7 @@ class Scheduling:
         return blocks if isinstance(blocks, int) else 0
 
     def _waits(self, request: VllmRequest, found: Found, promised: int, now: int) -> bool:
-        """Whether to look up again, and later: the producer is not done."""
+        """Returns True if the lookup is to be repeated later, since the producer is not done."""
         name = request.request_id
         if found.tokens // self._block >= promised or not found.complete:
             return False
@@ -243,7 +250,7 @@ class Scheduling:
     # -- blocks were allocated
 
     def allocated(self, request: VllmRequest, tables: Tables, external_tokens: int) -> None:
-        """The request got these blocks; so many tokens are to be loaded."""
+        """Notes the blocks that a request was given, and plans the load of ``external_tokens``."""
         name = request.request_id
         tracked = self._tracked.get(name)
         if tracked is None:
@@ -291,8 +298,10 @@ class Scheduling:
     # -- a step
 
     def time_prefills(self, scheduled: Iterable[str], now: int) -> None:
-        """From a prompt's first step to its first token: steps overlap, so their own times would
-        make the engine seem faster than it is."""
+        """Times each prompt from its first step to its first token.
+
+        Steps overlap, so their own times would make the engine seem faster than it is.
+        """
         for name, (request, tokens, blocks, since) in list(self._prefills.items()):
             if request.num_tokens > tokens:
                 self.pace.computed(blocks, (now - since) / SECOND_NS)
@@ -310,8 +319,11 @@ class Scheduling:
         tables_of: TablesOf,
         states: Mapping[str, Sequence[State]] | None = None,
     ) -> StepPlan:
-        """What is to be done in a step that computes so many tokens of each request, and at whose
-        end vLLM has these recurrent ``states``."""
+        """Returns the loads and saves for a step.
+
+        The step computes the ``scheduled`` tokens of each request, and vLLM has the recurrent
+        ``states`` at its end.
+        """
         loads, self._loads = self._loads, []
         self._distrust_foreign_blocks()
         self._saving.begin_step()
@@ -325,8 +337,10 @@ class Scheduling:
         return StepPlan(self._keys.fingerprint, loads, self._saving.of_step())
 
     def _distrust_foreign_blocks(self) -> None:
-        """A request that starts with more tokens than we know of has them from another member of a
-        MultiConnector."""
+        """Marks requests that start with more tokens than were planned here.
+
+        They have those from another member of a MultiConnector.
+        """
         admitted, self._admitted = self._admitted, []
         if self._alone:
             return
@@ -363,7 +377,7 @@ class Scheduling:
 
     @staticmethod
     def _load_failed(tracked: Tracked, failed: set[int]) -> None:
-        """From the first that failed on, its blocks are computed, so they are saved again.
+        """Has the blocks from the first failed one on saved again, since they are now computed.
 
         Only a model with one group of full attention keeps the start of a load. With any other,
         vLLM admits the request anew.
@@ -378,7 +392,7 @@ class Scheduling:
             self._in_store.append((request, start, stop))
 
     def take_stored(self) -> list[Stored]:
-        """For routers: what was found, or saved by all ranks, since the last call."""
+        """Returns, for routers, what was found or saved by all ranks since the last call."""
         noted, self._in_store = self._in_store, []
         stored, first = [], self._layers.groups[0]
         for request, start, stop in noted:
@@ -400,7 +414,10 @@ class Scheduling:
         return hinted.keys_of_hits(self._keys, self._layers, self._names.of(request), ends)
 
     def finished(self, request: VllmRequest) -> dict[str, Any] | None:
-        """The request has ended: what its consumer is to be told, if it has one."""
+        """Forgets a request that has ended.
+
+        Returns what its consumer is to be told, if it has one.
+        """
         name = request.request_id
         tracked = self._tracked.pop(name, None)
         self._own.pop(name, None)

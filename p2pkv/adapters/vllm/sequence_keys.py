@@ -19,8 +19,11 @@ SHARDS_MAX = 1024
 
 
 class SequenceKeys:
-    """``shards``: those that some worker holds, by the number of the group. ``blocks_per_run``:
-    so many consecutive blocks of a shard lie on one node."""
+    """Makes the keys of a sequence's blocks.
+
+    ``shards`` has the shards that some worker holds, by the number of the group. A run of
+    ``blocks_per_run`` consecutive blocks of a shard lies on one node.
+    """
 
     def __init__(
         self,

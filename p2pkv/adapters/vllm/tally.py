@@ -39,7 +39,7 @@ class Tally:
                 self._counts[name] += count  # type: ignore[assignment]
 
     def take(self) -> dict[str, float]:
-        """What was added since the last call; what was not is left out."""
+        """Returns the counts that were added since the last call, without those that are 0."""
         with self._lock:
             counts, self._counts = self._counts, Counter()
         return {name: count for name, count in counts.items() if count}

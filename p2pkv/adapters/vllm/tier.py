@@ -84,7 +84,7 @@ class P2PKVTier(SecondaryTierManager):
             made = self._identity.fingerprint
         self._tiering = Tiering(self._cache, primary_kv_view, BlockKeys(made, 0, 1), chosen.ttl_s)
         self._loads: dict[int, dict[bytes, bytes]] = {}
-        """For each load, vLLM's keys of its chunks by their names."""
+        """By load, vLLM's keys of its chunks by their names."""
 
     def _without_engine(self, options: Options, by_name: Fingerprint) -> Fingerprint:
         """Returns the fingerprint of a tier that a program has made by itself. No weights can be
@@ -199,7 +199,7 @@ class P2PKVTier(SecondaryTierManager):
         self._tiering.drain()
 
     def shutdown(self) -> None:
-        """Drop what waits, let end what is under way."""
+        """Drops the queued work, and lets the running work end."""
         self._retention.close()
         try:
             self._cache.close()

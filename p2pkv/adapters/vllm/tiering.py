@@ -28,7 +28,7 @@ class EndedJob(NamedTuple):
     good: list[bytes]
     """Chunks that were loaded, or stored."""
     whole: bool
-    """Whether these are all."""
+    """True if the job has succeeded for all its chunks."""
     seconds: float
     size: int
     """Bytes of the good ones."""
@@ -41,7 +41,7 @@ class Chunk:
 
     def __init__(self) -> None:
         self.there: bool | None = None
-        """None: not known yet."""
+        """True or False once the lookup has answered, and None before."""
         self.askers: set[str] = set()
 
 
@@ -51,7 +51,7 @@ class Tiering:
     def __init__(
         self, cache: Cache, memory: memoryview, keys: BlockKeys, ttl_s: float | None = None
     ) -> None:
-        """``memory``: rows of vLLM's host memory, each with room for a chunk.
+        """Takes the rows of vLLM's host ``memory``, each of which holds one chunk.
 
         Raises InvalidArgument if it is not writable and contiguous.
         """
@@ -80,13 +80,15 @@ class Tiering:
         self._answers = SimpleQueue()
 
     def keys_of(self, chunks: Iterable[bytes]) -> list[bytes]:
-        """Keys: of a chunk alone nobody knows which run it belongs to."""
+        """Returns each chunk's key. Each is a run of its own, since its neighbours are unknown."""
         return [name for chunk in chunks for name in self._keys.of_group(chunk, [chunk])]
 
     # -- whether chunks are there
 
     def lookup(self, chunk: bytes, request: str) -> bool | None:
-        """Whether it is there; None: ask again in a later step."""
+        """Returns whether the chunk is there, or None if it is to be asked again in a
+        later step.
+        """
         self._hear()
         known = self._chunks.get(chunk)
         if known is None:
@@ -97,7 +99,7 @@ class Tiering:
         return known.there
 
     def step_ended(self) -> None:
-        """Ask for all that was looked up in this step."""
+        """Asks the store for all chunks that were looked up in this step."""
         self._hear()
         chunks, self._to_ask = self._to_ask, []
         if chunks:
@@ -108,7 +110,7 @@ class Tiering:
                 answers.put((chunks, [False] * len(chunks)))
 
     def finished(self, request: str) -> None:
-        """The request will not ask again: what only it asked for is forgotten."""
+        """Forgets the chunks that only this request has asked for."""
         for chunk in self._asked.pop(request, ()):
             known = self._chunks.get(chunk)
             if known is not None:
@@ -129,7 +131,7 @@ class Tiering:
     # -- bytes
 
     def store(self, job: int, chunks: Sequence[bytes], rows: Sequence[int]) -> None:
-        """Copy rows of memory to the store; vLLM leaves them alone until the job has ended."""
+        """Copies rows of memory to the store. vLLM leaves them alone until the job has ended."""
 
         def submit(done: Callable[[list[Any]], None]) -> bool:
             values = [self._row(row) for row in rows]
@@ -144,7 +146,7 @@ class Tiering:
         return [isinstance(outcome, int) for outcome in outcomes]
 
     def load(self, job: int, chunks: Sequence[bytes], rows: Sequence[int]) -> None:
-        """Copy chunks into rows of memory. Chunks that did not come whole are misses."""
+        """Copies chunks into rows of memory. Chunks that did not come whole are misses."""
 
         def submit(done: Callable[[list[Any]], None]) -> bool:
             targets = [self._row(row) for row in rows]
@@ -188,7 +190,7 @@ class Tiering:
         return ended
 
     def missed(self, chunks: Iterable[bytes]) -> None:
-        """These were there and did not come: they count as misses for whoever asks now."""
+        """Records chunks that were found but did not come as misses for later lookups."""
         for chunk in chunks:
             if chunk in self._chunks:
                 self._chunks[chunk].there = False
@@ -199,6 +201,6 @@ class Tiering:
             return bool(self._running or self._ended)
 
     def drain(self) -> None:
-        """Wait until no job touches the memory. Each has a deadline, so this ends."""
+        """Waits until no job touches the memory. Each job has a deadline, so this ends."""
         with self._lock:
             self._lock.wait_for(lambda: not self._running)
