@@ -15,16 +15,15 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
-from msgspec.msgpack import decode, encode
+from msgspec.msgpack import encode
 
-from p2pkv._native.library import builtin
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status, decode_body
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import KeyPins
-from p2pkv.store.store import Store
+from p2pkv.store.store import Bindings, Store
 from p2pkv.transport.cluster_key import Key, Keys, Purpose
 from p2pkv.types import Member
 
@@ -53,14 +52,7 @@ FORGOTTEN: Response = (
 Shared = dict[int, Object]
 """By id, the held objects that the client of one data connection may touch in the arena."""
 
-_open: Final = builtin("p2pkv_py_sessions_open")
-_close: Final = builtin("p2pkv_py_sessions_close")
-_begin: Final = builtin("p2pkv_py_session_begin")
-_end: Final = builtin("p2pkv_py_session_end")
-_suspend: Final = builtin("p2pkv_py_session_suspend")
-_heard: Final = builtin("p2pkv_py_session_heard")
-_claim: Final = builtin("p2pkv_py_session_claim")
-_remember: Final = builtin("p2pkv_py_session_remember")
+_bindings: Final = Bindings("sessions")
 
 
 class ReplyState(IntEnum):
@@ -78,11 +70,17 @@ class _Table:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.address: int = _open()
-        self._close = _close
+        function, read = _bindings["open"]
+        self.address: int = read(function(0, encode(())))
+        self._close = partial(_bindings["close"][0], 0, encode((self.address,)))
+
+    def call(self, name: str, *arguments: object) -> Any:
+        """Calls a method of ``_native/server/python_sessions.c`` under the store's lock."""
+        function, read = _bindings[name]
+        return read(function(self.store.address, encode((self.address, *arguments))))
 
     def __del__(self) -> None:
-        self._close(self.address)
+        self._close()
 
 
 class Allocation:
@@ -155,13 +153,12 @@ class Session:
         self._under_way: dict[int, Deferred] = {}
         self._repeats: dict[int, Deferred] = {}
         self._table = table
-        self._place = _begin(table.store.address, table.address, id, self.token, used, answers_max)
+        self._place = table.call("begin", id, self.token, used, answers_max)
 
-    def _call(self, native: Callable[..., Any], *arguments: object) -> Any:
-        store = self._table.store.address
-        if self._place is None or not store:
+    def _call(self, name: str, *arguments: object) -> Any:
+        if self._place is None or not self._table.store.address:
             return 0
-        return native(store, self._table.address, self._place, *arguments)
+        return self._table.call(name, self._place, *arguments)
 
     @property
     def owner(self) -> bytes:
@@ -185,22 +182,22 @@ class Session:
 
     def suspend(self, suspended: bool = True) -> None:
         self.suspended = suspended
-        self._call(_suspend, suspended)
+        self._call("suspend", int(suspended))
 
     @property
     def last_seen(self) -> int:
-        return int(self._call(_heard, 0))
+        return int(self._call("heard", 0))
 
     def keep_alive(self, now: int) -> None:
-        self._call(_heard, now)
+        self._call("heard", now)
 
     def claim(self, request: int) -> Response | Deferred | None:
         """The answer of a write that is not to be run. None: it is new, and the caller's alone to
         run; ``remember`` or ``disclaim`` it then."""
-        known = self._call(_claim, request, ReplyState.UNDER_WAY)
+        known = self._call("claim", request, ReplyState.UNDER_WAY)
         if not known:
             return None
-        reply_state, kind, body = decode(known)
+        reply_state, kind, body = known
         if reply_state == ReplyState.ANSWERED:
             return kind, decode_body(kind, body), ()
         if reply_state == ReplyState.UNDER_WAY:
@@ -215,7 +212,7 @@ class Session:
 
     def disclaim(self, request: int) -> None:
         """It was refused as a whole, and may come again."""
-        self._call(_remember, request, ReplyState.NEW, 0, b"")
+        self._call("remember", request, ReplyState.NEW, 0, b"")
 
     def remember(self, request: int, answer: Response | Deferred) -> None:
         """Keep a write's answer for a repeated request."""
@@ -224,16 +221,16 @@ class Session:
             answer.then(partial(self.remember, request))
         else:
             self._under_way.pop(request, None)
-            self._call(_remember, request, ReplyState.ANSWERED, answer[0], encode(answer[1]))
+            self._call("remember", request, ReplyState.ANSWERED, answer[0], encode(answer[1]))
 
     def cancel(self, requests: Iterable[int]) -> None:
         """Run none of these writes that has not been begun, on whatever connection it comes."""
         for request in requests:
-            self._call(_claim, request, ReplyState.CANCELLED)
+            self._call("claim", request, ReplyState.CANCELLED)
 
     def close(self) -> None:
         """Native threads know it no more."""
-        self._call(_end)
+        self._call("end")
         self._place = None
 
 

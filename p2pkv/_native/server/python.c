@@ -1,8 +1,9 @@
 /*
- * The server for sessions.py, core.py and data_connections.py. No rule stands here.
+ * The built-ins that core.py and data_connections.py call. They hold no rules.
  *
- * Addresses come as integers, and results with a structure go as MessagePack. The GIL is given up
- * only where sockets are driven, or the disk is waited for.
+ * Buffers pass here, so arguments are converted by hand. Addresses come as integers, and results
+ * with a structure go as MessagePack. The GIL is released only while sockets are driven, or while
+ * the disk is waited for.
  */
 
 #include "native.h"
@@ -57,108 +58,6 @@ static PyObject *packed(struct p2pkv_packer *out) {
         result = PyBytes_FromStringAndSize((char *)out->bytes, (Py_ssize_t)out->length);
     free(out->bytes);
     return result;
-}
-
-/* -- sessions: (store, sessions, the session's place, ...) */
-
-BINDING(sessions_open) {
-    void *sessions = calloc(1, sizeof(struct p2pkv_sessions));
-    return sessions ? PyLong_FromVoidPtr(sessions) : PyErr_NoMemory();
-}
-
-BINDING(sessions_close) {
-    p2pkv_sessions_clear(address(args[0]));
-    free(address(args[0]));
-    Py_RETURN_NONE;
-}
-
-/* (store, sessions, id, token, forgotten, answers_max): its place */
-BINDING(session_begin) {
-    struct p2pkv_store *store = address(args[0]);
-    struct p2pkv_sessions *sessions = address(args[1]);
-    struct iovec id = bytes(args[2]), token = bytes(args[3]);
-    uint64_t forgotten = number(args[4]), most = number(args[5]);
-    if (PyErr_Occurred())
-        return NULL;
-    p2pkv_lock(store);
-    struct p2pkv_session *session =
-        p2pkv_session_begin(sessions, id.iov_base, id.iov_len, token.iov_base, forgotten, most);
-    p2pkv_unlock(store);
-    return session ? PyLong_FromSsize_t(session - sessions->all) : PyErr_NoMemory();
-}
-
-/* With the store's lock, or NULL. */
-static struct p2pkv_session *lock_session(PyObject *const *args) {
-    struct p2pkv_store *store = address(args[0]);
-    struct p2pkv_sessions *sessions = address(args[1]);
-    uint64_t place = number(args[2]);
-    if (PyErr_Occurred())
-        return NULL;
-    p2pkv_lock(store);
-    return &sessions->all[place];
-}
-
-BINDING(session_end) {
-    struct p2pkv_session *session = lock_session(args);
-    if (session == NULL)
-        return NULL;
-    p2pkv_session_end(session);
-    p2pkv_unlock(address(args[0]));
-    Py_RETURN_NONE;
-}
-
-/* (..., suspended) */
-BINDING(session_suspend) {
-    bool suspended = number(args[3]);
-    struct p2pkv_session *session = lock_session(args);
-    if (session == NULL)
-        return NULL;
-    session->suspended = suspended;
-    p2pkv_unlock(address(args[0]));
-    Py_RETURN_NONE;
-}
-
-/* (..., now): when it was heard last, which is no earlier from here on */
-BINDING(session_heard) {
-    uint64_t now = number(args[3]);
-    struct p2pkv_session *session = lock_session(args);
-    if (session == NULL)
-        return NULL;
-    now = session->last_seen = now > session->last_seen ? now : session->last_seen;
-    p2pkv_unlock(address(args[0]));
-    return PyLong_FromUnsignedLongLong(now);
-}
-
-/* (..., number, fate): gives a new write this fate. Else (fate, kind, body) of what is known. */
-BINDING(session_claim) {
-    uint64_t write = number(args[3]), reply_state = number(args[4]);
-    struct p2pkv_session *session = lock_session(args);
-    struct p2pkv_packer out = {0};
-    if (session == NULL)
-        return NULL;
-    const struct p2pkv_write *known = p2pkv_recall(session, write);
-    if (known->reply_state == P2PKV_WRITE_NEW) {
-        p2pkv_remember(session, write, reply_state, 0, NULL, 0);
-    } else {
-        p2pkv_add_array(&out, 3);
-        p2pkv_add_uint(&out, known->reply_state);
-        p2pkv_add_uint(&out, known->kind);
-        p2pkv_add_bytes(&out, known->body, known->length);
-    }
-    p2pkv_unlock(address(args[0]));
-    return packed(&out);
-}
-
-/* (..., number, fate, kind, body) */
-BINDING(session_remember) {
-    uint64_t write = number(args[3]), reply_state = number(args[4]), kind = number(args[5]);
-    struct iovec body = bytes(args[6]);
-    struct p2pkv_session *session = lock_session(args);
-    if (session == NULL)
-        return NULL;
-    p2pkv_remember(session, write, reply_state, (uint8_t)kind, body.iov_base, body.iov_len);
-    p2pkv_unlock(address(args[0]));
-    Py_RETURN_NONE;
 }
 
 /* -- requests from Python: (service, kind, body, refused, now, ...); empty: malformed */

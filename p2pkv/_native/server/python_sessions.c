@@ -1,0 +1,93 @@
+/* The calls with which sessions.py keeps the table of sessions. See store/binding.h. */
+
+#include "sessions.h"
+#include "store/binding.h"
+
+#define METHOD(name) BINDING(sessions, name, true)
+
+static struct p2pkv_sessions *take_table(struct call *c) {
+    return (struct p2pkv_sessions *)(uintptr_t)number(c);
+}
+
+/* Takes two arguments: the table, and the session's place in it. */
+static struct p2pkv_session *take_session(struct call *c) {
+    struct p2pkv_sessions *table = take_table(c);
+    return &table->all[number(c)];
+}
+
+/* Returns the address of an empty table. */
+BINDING(sessions, open, false) {
+    struct p2pkv_sessions *table = calloc(1, sizeof *table);
+    c->out.failed |= table == NULL;
+    give(c, (uintptr_t)table);
+}
+
+/* Frees a table that no thread uses any more. */
+BINDING(sessions, close, false) {
+    struct p2pkv_sessions *table = take_table(c);
+    p2pkv_sessions_clear(table);
+    free(table);
+}
+
+/* Returns the place of the new session. */
+METHOD(begin) {
+    struct p2pkv_sessions *table = take_table(c);
+    size_t id_bytes, token_bytes;
+    const uint8_t *id = p2pkv_unpack_bytes(&c->in, &id_bytes);
+    const uint8_t *token = p2pkv_unpack_bytes(&c->in, &token_bytes);
+    uint64_t forgotten = number(c), answers_max = number(c);
+    if ((c->in.failed |= token_bytes != P2PKV_SESSION_TOKEN))
+        return;
+    struct p2pkv_session *session =
+        p2pkv_session_begin(table, id, id_bytes, token, forgotten, answers_max);
+    if (session == NULL)
+        c->out.failed = true;
+    else
+        give(c, (uint64_t)(session - table->all));
+}
+
+METHOD(end) {
+    p2pkv_session_end(take_session(c));
+}
+
+METHOD(suspend) {
+    struct p2pkv_session *session = take_session(c);
+    session->suspended = number(c);
+}
+
+/* Notes that the session was heard at this time, and returns the latest such time. */
+METHOD(heard) {
+    struct p2pkv_session *session = take_session(c);
+    uint64_t now = number(c);
+    if (now > session->last_seen)
+        session->last_seen = now;
+    give(c, session->last_seen);
+}
+
+/* Gives a new write the state that is passed, and returns None. For a write that is known, it
+ * changes nothing, and returns the write's state and the kind and body of its answer. */
+METHOD(claim) {
+    struct p2pkv_session *session = take_session(c);
+    uint64_t write = number(c), reply_state = number(c);
+    if (c->in.failed)
+        return;
+    const struct p2pkv_write *known = p2pkv_recall(session, write);
+    if (known->reply_state == P2PKV_WRITE_NEW) {
+        p2pkv_remember(session, write, reply_state, 0, NULL, 0);
+        return;
+    }
+    p2pkv_add_array(&c->out, 3);
+    give(c, known->reply_state);
+    give(c, known->kind);
+    p2pkv_add_bytes(&c->out, known->body, known->length);
+}
+
+/* Sets the state of a write, and the kind and body of its answer. */
+METHOD(remember) {
+    struct p2pkv_session *session = take_session(c);
+    uint64_t write = number(c), reply_state = number(c), kind = number(c);
+    size_t length;
+    const uint8_t *body = p2pkv_unpack_bytes(&c->in, &length);
+    if (!c->in.failed)
+        p2pkv_remember(session, write, reply_state, (uint8_t)kind, body, length);
+}
