@@ -1,4 +1,8 @@
-"""Values that clients fill by themselves: room first, then bytes, sent or in place, then commit."""
+"""Handles values that clients fill themselves.
+
+ALLOC gives them memory. The client then sends the bytes by WRITE, or writes them into the arena,
+and ends with COMMIT or ABORT.
+"""
 
 from __future__ import annotations
 
@@ -13,38 +17,41 @@ from p2pkv.server import answers
 from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
+from p2pkv.server.core import ServerCore
 from p2pkv.server.sessions import ALLOCS_MAX, Session, Sessions
 from p2pkv.server.shared_extents import Sharing
-from p2pkv.store.objects import Object, flags_of
+from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
 
 class Allocating:
-    """Allocations of sessions, from the first word to the last."""
+    """Answers ALLOC, WRITE, COMMIT and ABORT."""
 
     def __init__(
         self,
         admission: Admission,
         sharing: Sharing,
         arrivals: Arrivals,
+        core: ServerCore,
         journal: Journal,
         sessions: Sessions,
         one_sided: bool,
     ) -> None:
         self.one_sided = one_sided
-        """Whether clients on other hosts can write to the arena: not if the node has no UCX."""
+        """True if clients on other hosts can write to the arena, which needs UCX on the node."""
         self.remote_total = 0
-        """Values for which clients on other hosts were given room."""
+        """Counts the values that were allocated for clients on other hosts."""
         self._admission = admission
         self._sharing = sharing
         self._arrivals = arrivals
+        self._core = core
         self._journal = journal
         self._store: Store = journal.store
         self._sessions = sessions
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """The kinds of requests that concern allocations."""
+        """Returns the handler for each kind of request that concerns allocations."""
         return {
             Kind.ALLOC: self._alloc,
             Kind.WRITE: self._write,
@@ -68,14 +75,11 @@ class Allocating:
             return self._admission.refuse(Fault.NOT_READY, "too much memory is in quarantine")
         if self._store.awaits(sum(body.sizes)):
             return self._admission.refuse(Fault.NOT_READY, "memory for it is being taken")
-        flags, ttl_ms, cost_us = flags_of(body.options), body.options.ttl_ms, body.options.cost_us
         ids, offsets = [0] * len(body.keys), [0] * len(body.keys)
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             sizes = [body.sizes[i] for i in items]
-            results = self._store.allocate_batch(
-                buckets, keys, sizes, now, flags=flags, ttl_ms=ttl_ms, cost_us=cost_us
-            )
+            results = self._core.allocate(wire.Put(list(keys), sizes, body.options), now)
             made = [(i, o) for i, o in zip(items, results, strict=True) if isinstance(o, Object)]
             new = self._sessions.allocate(
                 session, [o for _, o in made], now, body.options.min_replicas

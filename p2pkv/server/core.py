@@ -24,6 +24,7 @@ Found = bytes | list[Object | None]
 
 _read: Final = builtin("p2pkv_py_read")
 _stage: Final = builtin("p2pkv_py_stage")
+_allocate: Final = builtin("p2pkv_py_allocate")
 _READ: Final = Decoder(tuple[Raw, int, Found])
 _STAGED: Final = Decoder(list[Object | Status])
 
@@ -74,6 +75,17 @@ class ServerCore:
     ) -> list[Object | Status]:
         """For each key a sealed object with its value, to be committed or aborted, or why not."""
         return _STAGED.decode(self._call(_stage, Kind.PUT, put, refused, now, list(frames)))
+
+    def allocate(self, put: wire.Put, now: int) -> list[Object | Status]:
+        """Returns for each key an object to be filled and committed, or the status of its put."""
+
+        def allocate_some(items: list[int]) -> list[Object | Status]:
+            some = wire.Put(
+                [put.keys[i] for i in items], [put.sizes[i] for i in items], put.options
+            )
+            return _STAGED.decode(self._call(_allocate, Kind.PUT, some, b"", now))
+
+        return self.store.with_pages(put.sizes, allocate_some)
 
     def _call(self, native: Callable[..., bytes], kind: Kind, body: wire.Body, *more: Any) -> bytes:
         result = native(self.store.address and self.address, kind, encode(body), *more)

@@ -84,7 +84,7 @@ class Handlers:
         self.reading = ReadHandlers(self.admission, self.sharing, self.core, sessions)
         self.writing = Writing(self.admission, self.core, journal, sessions)
         self.allocating = Allocating(
-            self.admission, self.sharing, self.arrivals, journal, sessions, one_sided
+            self.admission, self.sharing, self.arrivals, self.core, journal, sessions, one_sided
         )
         self.receiving = Receiving(self.admission, self.arrivals, journal)
         self._kinds: dict[int, Handler] = {Kind.PING: lambda *_: (Kind.PONG, wire.Empty(), ())}

@@ -11,21 +11,13 @@ from typing import Final
 import msgspec
 
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
-from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONCE
-from p2pkv.protocol.wire import PutOptions
+from p2pkv.protocol.replica_messages import WRITE_ONCE
 
 METADATA_BYTES: Final = 128
 """What an object is charged beside its key and its extent."""
 
 CLIENT_PIN, IF_ABSENT, DECIDED, COLD = 8, 16, 32, 256
 """Flags beside those that are replicated; ``_native/store/store.h`` explains them."""
-
-
-def flags_of(options: PutOptions) -> int:
-    """The options of a put as flags of its objects."""
-    pin = HARD_PIN if options.hard_pin else SOFT_PIN * options.soft_pin
-    batch = BATCH * options.batch
-    return pin | batch | WRITE_ONCE * options.write_once | IF_ABSENT * options.if_absent
 
 
 def extent_bytes(size: int) -> int:

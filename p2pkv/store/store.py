@@ -353,27 +353,32 @@ class Store:
         """
         rows = list(zip(buckets, keys, sizes, strict=True))
         how = now, int(hold), int(within is not None), flags, ttl_ms, cost_us, within or (0, 0, 0)
-        if within is None and self._backed < self._size:
-            return self._allocate_growing(how, rows)
+        if within is None:
+            return self.with_pages(
+                sizes, lambda items: self._call("allocate", *how, [rows[i] for i in items])[0]
+            )
         done: tuple[list[Object | Status], list[int]] = self._call("allocate", *how, rows)
-        made, left = done
-        if within is not None:
-            within.ref, within.start, within.size = left
+        made, (within.ref, within.start, within.size) = done
         return made
 
-    def _allocate_growing(
-        self, how: Sequence[object], rows: Sequence[tuple[int, bytes, int]]
+    def with_pages(
+        self, sizes: Sequence[int], allocate: Callable[[list[int]], list[Object | Status]]
     ) -> list[Object | Status]:
-        """Threads may use up the pages that were taken for these: then more are taken."""
-        made: list[Object | Status] = [Status.STALLED] * len(rows)
+        """Returns what ``allocate`` makes of the values, whose indexes it is given.
+
+        While the arena grows, pages are taken for them first. If other threads use those pages up,
+        more are taken, and ``allocate`` is called again for the values that have stalled.
+        """
+        if self._backed >= self._size:
+            return allocate(list(range(len(sizes))))
+        made: list[Object | Status] = [Status.STALLED] * len(sizes)
         tried = None
         while left := [i for i, item in enumerate(made) if item is Status.STALLED]:
-            self.take_pages(sum(extent_bytes(rows[i][2]) for i in left))
+            self.take_pages(sum(extent_bytes(sizes[i]) for i in left))
             if tried == self._backed:
                 break
             tried = self._backed
-            results, _ = self._call("allocate", *how, [rows[i] for i in left])
-            for i, result in zip(left, results, strict=True):
+            for i, result in zip(left, allocate(left), strict=True):
                 made[i] = result
         return made
 

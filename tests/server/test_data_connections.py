@@ -21,12 +21,21 @@ from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.host import descriptors
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import ControlMessage, NewEpoch, Op, OpKind, Prepare
+from p2pkv.protocol.replica_messages import (
+    HARD_PIN,
+    SOFT_PIN,
+    WRITE_ONCE,
+    ControlMessage,
+    NewEpoch,
+    Op,
+    OpKind,
+    Prepare,
+)
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
 from p2pkv.server.events import Transport
 from p2pkv.server.linger import CLIENTS_SEEN, Linger
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Object, flags_of
+from p2pkv.store.objects import IF_ABSENT, Object
 from p2pkv.transport import stream
 from p2pkv.transport.stream import SIZES, message
 from p2pkv.types import BootId, BucketId, Member, NodeId
@@ -787,13 +796,21 @@ async def test_the_event_loop_drives_a_connection_for_as_long_as_it_needs_python
         assert (done[Kind.ABORT, 0], done[Kind.GET, 1]) == (6, 9)
 
 
-@pytest.mark.parametrize("option", ["if_absent", "write_once", "soft_pin", "hard_pin"])
-async def test_threads_put_with_every_option(node: DataNode, option: str) -> None:
+@pytest.mark.parametrize(
+    ("option", "flag"),
+    [
+        ("if_absent", IF_ABSENT),
+        ("write_once", WRITE_ONCE),
+        ("soft_pin", SOFT_PIN),
+        ("hard_pin", HARD_PIN),
+    ],
+)
+async def test_threads_put_with_every_option(node: DataNode, option: str, flag: int) -> None:
     options = PutOptions(**{option: True}, ttl_ms=500_000)
     async with Greeted(node) as raw:
         await raw.ask(Kind.PUT, 1, wire.Put([b"k"], [1], options, [1 << 63]), b"v")
     (item,) = objects(node)
-    assert (item.flags, item.checksum, node.natively(Kind.PUT)) == (flags_of(options), 1 << 63, 1)
+    assert (item.flags, item.checksum, node.natively(Kind.PUT)) == (flag, 1 << 63, 1)
     assert 400 * S < item.expires_at - monotonic() <= 500 * S
     assert leaked_bytes(node.store) == 0
 

@@ -148,6 +148,22 @@ BINDING(stage) {
     return packed(&out);
 }
 
+/* Returns for each key of a put an object that the client is to fill, or else a status. */
+BINDING(allocate) {
+    struct p2pkv_service *service = address(args[0]);
+    struct p2pkv_request put = {0};
+    struct p2pkv_packer out = {0};
+    uint64_t now = number(args[4]);
+    if (take_request(args, &put)) {
+        p2pkv_lock(service->store);
+        p2pkv_allocate_values(service->store, &put, NULL, false, now);
+        p2pkv_hand_over_values(service->store, &put, &out);
+        p2pkv_unlock(service->store);
+    }
+    free(put.items);
+    return packed(&out);
+}
+
 /* -- the server; arguments as in server.h */
 
 /* (..., owner): the owner of the service is kept until `server_stop`, also if Python exits. */

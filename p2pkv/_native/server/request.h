@@ -107,7 +107,10 @@ void p2pkv_verify_values(struct p2pkv_service *service, struct p2pkv_request *pu
 bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_request *write,
                       uint64_t now);
 void p2pkv_commit_values(struct p2pkv_store *store, struct p2pkv_request *put, uint64_t now);
-/* For a log to commit: adds each value's object, or its status. */
+/* Adds each value's object, or its status, to `out`. Python then commits or aborts the objects. */
+void p2pkv_hand_over_values(struct p2pkv_store *store, struct p2pkv_request *put,
+                            struct p2pkv_packer *out);
+/* Seals the values, whose bytes have arrived, and hands them over for a log to commit. */
 void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
                        struct p2pkv_packer *out);
 void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put);

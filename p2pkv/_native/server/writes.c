@@ -72,18 +72,25 @@ void p2pkv_commit_values(struct p2pkv_store *store, struct p2pkv_request *put, u
     }
 }
 
-void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
-                       struct p2pkv_packer *out) {
+void p2pkv_hand_over_values(struct p2pkv_store *store, struct p2pkv_request *put,
+                            struct p2pkv_packer *out) {
     p2pkv_add_array(out, put->count);
     P2PKV_EACH(item, put) {
-        if (item->ref && !item->status) {
-            p2pkv_seal(store, item->ref, item->checksum);
+        if (item->ref && !item->status)
             p2pkv_add_object(out, store, item->ref);
-        } else {
+        else
             p2pkv_add_uint(out, item->status);
-        }
         let_go(store, item);
     }
+}
+
+void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
+                       struct p2pkv_packer *out) {
+    P2PKV_EACH(item, put) {
+        if (item->ref && !item->status)
+            p2pkv_seal(store, item->ref, item->checksum);
+    }
+    p2pkv_hand_over_values(store, put, out);
 }
 
 void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put) {
