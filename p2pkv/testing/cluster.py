@@ -59,11 +59,14 @@ FAST: dict[str, Any] = {
 """Defaults of a test's nodes: small, and quick to notice trouble."""
 
 clusters: weakref.WeakSet[Cluster] = weakref.WeakSet()
-"""Those that were made and not thrown away yet, for whoever reports a failure."""
+"""The clusters that still exist, for whoever reports a failure."""
 
 
 def wait_for(condition: Callable[[], Any], what: str, timeout_s: float = TIMEOUT_S) -> Any:
-    """What ``condition`` returns once that is true. Raises TimeoutError, with what was awaited."""
+    """Polls ``condition``, and returns its first true result.
+
+    Raises TimeoutError, naming ``what``.
+    """
     deadline = time.monotonic() + timeout_s
     while not (result := condition()):
         if time.monotonic() > deadline:
@@ -87,7 +90,7 @@ class NodeProcess:
         self._log_begins = 0
 
     def start(self, **changes: Any) -> None:
-        """Start the process, with other values in its configuration. Does not wait for it."""
+        """Starts the process with these changes to its configuration, and does not wait for it."""
         if self.running:
             raise RuntimeError(f"{self.name} is running")
         self.config = replace(self.config, **changes) if changes else self.config
@@ -111,12 +114,12 @@ class NodeProcess:
 
     @property
     def running(self) -> bool:
-        """Whether the process lives (also while it is paused)."""
+        """Returns True if the process lives, even while it is paused."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def serves(self) -> bool:
-        """Whether it lives and has said that it serves.
+        """Returns True if the process lives and has said that it serves.
 
         Until then it may pass over SIGINT: a shell starts its background jobs, and what they
         start, with that ignored, and a node asks for it only after its imports.
@@ -134,44 +137,44 @@ class NodeProcess:
 
     @property
     def arenas(self) -> list[Path]:
-        """What this node's processes have, or have left, in shared memory."""
+        """Returns the files that this node's processes have, or have left, in shared memory."""
         begins = tuple(f"p2pkv-{self.name}-{pid}-" for pid in self._pids)
         return [p for p in Path(SHM_DIRECTORY).iterdir() if p.name.startswith(begins)]
 
     def kill(self) -> None:
-        """SIGKILL, and wait for the end."""
+        """Sends SIGKILL, and waits for the process to end."""
         self.send(Signals.SIGKILL)
         self.wait()
 
     def terminate(self, timeout_s: float = TIMEOUT_S) -> int:
-        """SIGTERM: the node drains and ends. Waits for it; returns the exit code."""
+        """Sends SIGTERM, by which the node drains and ends, and returns its exit code."""
         self.send(Signals.SIGTERM)
         return self.wait(timeout_s)
 
     @property
     def drained(self) -> bool:
-        """Whether the last process that ended in order had handed all its buckets over."""
+        """Returns True if the last process that ended in order had handed all its buckets over."""
         lines = [line for line in self.log().splitlines() if line.startswith("{")]
         return bool(lines) and json.loads(lines[-1]).get("drained") is True
 
     def pause(self) -> None:
-        """SIGSTOP: the process keeps its connections and does nothing. Returns when it stands."""
+        """Sends SIGSTOP, and waits until the process stands still. It keeps its connections."""
         pid = self.pid
         self.send(Signals.SIGSTOP)
         self.paused = True
         wait_for(lambda: _stands_still(pid), f"{self.name} stops")
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Sends SIGCONT."""
         self.send(Signals.SIGCONT)
         self.paused = False
 
     def send(self, number: Signals) -> None:
-        """Send a signal, and wait for nothing."""
+        """Sends a signal, and does not wait."""
         os.kill(self.pid, number)
 
     def wait(self, timeout_s: float = TIMEOUT_S) -> int:
-        """The exit code, once the process has ended. Raises TimeoutError."""
+        """Waits for the process to end, and returns its exit code. Raises TimeoutError."""
         assert self._process is not None, f"{self.name} was never started"
         try:
             return self._process.wait(timeout_s)
@@ -181,7 +184,7 @@ class NodeProcess:
             ) from None
 
     def end(self) -> None:
-        """Whatever its state: have no process afterwards."""
+        """Kills the process if there is one, whatever its state."""
         if self.running:
             self.resume()
             self.kill()
@@ -191,7 +194,7 @@ class NodeProcess:
         return text.encode() in self._log.read_bytes()
 
     def log(self, bytes_max: int = LOG_TAIL_BYTES) -> str:
-        """The end of what the node printed, and how it ended."""
+        """Returns the end of the node's output, and how it ended."""
         text = self._log.read_bytes()[-bytes_max:] if self._log.exists() else b""
         code = None if self._process is None else self._process.poll()
         ended = "" if code is None else f" (ended with {code})"
@@ -229,7 +232,7 @@ class Cluster:
     # -- life
 
     def start(self) -> Self:
-        """Start everything and wait until the buckets and their copies are spread."""
+        """Starts etcd and the nodes, and waits until the buckets and their copies are spread."""
         try:
             if self._own_etcd:
                 self.etcd.start()
@@ -249,7 +252,7 @@ class Cluster:
         return all(len(v.record.in_sync) >= wanted for v in view.buckets.values())
 
     def stop(self, check: bool = True) -> None:
-        """Stop everything: serving nodes by SIGINT, without draining, the others by SIGKILL."""
+        """Stops the serving nodes by SIGINT, without draining, and the others by SIGKILL."""
         ended = [n for n in self if n.serves and not n.paused]
         try:
             for node in ended:
@@ -288,7 +291,7 @@ class Cluster:
         return iter(list(self._nodes.values()))
 
     def node_config(self, name: str, **changes: Any) -> NodeConfig:
-        """The configuration that a node of this cluster has, e.g. for one in this process."""
+        """Returns the configuration for a node of this cluster, such as one in this process."""
         # Some tests kill nodes often: each attempt at a stale connection must end soon.
         etcd = {"endpoints": self.etcd.endpoints, "session_ttl_s": 2}
         fields = {"cluster": self.name, "node_id": name, "etcd": etcd, **self._config, **changes}
@@ -297,7 +300,7 @@ class Cluster:
     def add_node(
         self, name: str = "", *, wait: bool = True, prefix: Sequence[str] = (), **changes: Any
     ) -> NodeProcess:
-        """Start one more node; by default wait until it has its share of the buckets.
+        """Starts one more node, and by default waits until it has its share of the buckets.
 
         ``prefix`` stands before its command, e.g. to run it in another network namespace.
         """
@@ -320,29 +323,32 @@ class Cluster:
         return build(ClientConfig, fields | self._key | changes)
 
     def client(self, **changes: Any) -> Client:
-        """A new client; ``changes`` are its arguments."""
+        """Returns a new client, with ``changes`` as its arguments."""
         return Client(self.etcd.endpoints, cluster=self.name, **self._key | changes)
 
     def async_client(self, **changes: Any) -> AsyncClient:
-        """A new asyncio client."""
+        """Returns a new asyncio client."""
         return AsyncClient(self.etcd.endpoints, cluster=self.name, **self._key | changes)
 
     # -- what etcd says
 
     def view(self) -> View:
-        """All records. Raises AuthorityUnavailable. Not for use on an event loop."""
+        """Returns all records in etcd.
+
+        Raises AuthorityUnavailable. Do not call it on an event loop.
+        """
         return asyncio.run(discover(self.etcd_config(), self.name))
 
     def endpoint(self, name: str) -> str:
-        """Where a registered node listens."""
+        """Returns the control endpoint of a registered node."""
         return self.view().nodes[NodeId(name)].control[0]
 
     def owned(self, name: str) -> int:
-        """How many buckets a node of this name owns, whichever its boot."""
+        """Returns how many buckets have a node of this name as primary, whatever its boot."""
         return sum(v.record.primary.node == name for v in self.view().buckets.values())
 
     def key_of(self, name: str, index: int = 0, prefix: str = "of") -> str:
-        """A key in a bucket of this node; another for each ``index``."""
+        """Returns a key whose primary is this node, a different one for each ``index``."""
         view = self.view()
         assert view.meta is not None
         owned = {b for b, v in view.buckets.items() if v.record.primary.node == name}
@@ -357,7 +363,8 @@ class Cluster:
     # -- waiting
 
     def wait(self, condition: Callable[[], Any], what: str, timeout_s: float = TIMEOUT_S) -> Any:
-        """What ``condition`` returns once that is true. Raises TimeoutError, with all logs.
+        """Polls ``condition``, and returns its first true result. Raises TimeoutError with all
+        logs.
 
         An error of p2pkv in it counts as "not yet".
         """
@@ -378,7 +385,8 @@ class Cluster:
     def wait_settled(
         self, names: Iterable[str] | None = None, timeout_s: float = TIMEOUT_S
     ) -> View:
-        """Until every bucket has an owner, all of ``names`` have their share, and nothing moves.
+        """Waits until every bucket has a primary, all ``names`` have their share, and nothing
+        moves.
 
         ``names`` are those that are to own buckets; default: all running nodes. Nodes of this
         process count where they are named. Raises TimeoutError; AssertionError if one has died.
@@ -407,12 +415,12 @@ class Cluster:
         return found[0]
 
     def logs(self) -> str:
-        """The end of what each node printed."""
+        """Returns the end of each node's output."""
         return "\n".join(node.log() for node in self)
 
 
 def unsettled(view: View, names: Iterable[str]) -> str:
-    """Why the buckets do not lie as they should with these nodes; empty if they do."""
+    """Returns why the buckets do not lie as they should with these nodes, or "" if they do."""
     if view.meta is None:
         return "the cluster does not exist"
     wanted = set(names)
@@ -433,20 +441,20 @@ def unsettled(view: View, names: Iterable[str]) -> str:
 
 
 def _stands_still(pid: int) -> bool:
-    """Whether all threads of the process are stopped, which they are not at once."""
+    """Returns True once all threads of the process are stopped, which takes a moment."""
     stats = Path(f"/proc/{pid}/task").glob("*/stat")
     return all(stat.read_text().rpartition(")")[2].split()[0] == "T" for stat in stats)
 
 
 def _reap(process: subprocess.Popen[bytes]) -> None:
-    """Leave no child behind when its owner forgot it."""
+    """Kills a child that its owner has forgotten."""
     if process.poll() is None:
         process.kill()
         process.wait()
 
 
 def _toml(config: NodeConfig) -> str:
-    """A configuration file. (JSON's strings, numbers, booleans and lists are TOML's, too.)"""
+    """Returns a configuration file. JSON's strings, numbers, booleans and lists are TOML's too."""
     fields = msgspec.to_builtins(config)
     tables = {name: value for name, value in fields.items() if isinstance(value, dict)}
     lines = _toml_lines({k: v for k, v in fields.items() if k not in tables})

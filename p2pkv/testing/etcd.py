@@ -12,7 +12,7 @@ from p2pkv.etcd_server import EtcdCluster, EtcdServer, TlsFiles, find_etcd
 
 
 def make_certificates(directory: Path, host: str = "127.0.0.1") -> TlsFiles:
-    """A certificate authority and one certificate for ``host`` and for clients, valid for a day.
+    """Makes an authority, and one certificate for ``host`` and its clients, valid for a day.
 
     Made by the ``openssl`` program. Raises ConfigError where that is missing or fails.
     """
@@ -33,7 +33,7 @@ def make_certificates(directory: Path, host: str = "127.0.0.1") -> TlsFiles:
 
 
 def enable_auth(cluster: EtcdCluster, user: str, password: str, prefix: str) -> None:
-    """Switch authentication on; ``user`` may read and write below ``prefix`` only.
+    """Switches authentication on, and lets ``user`` read and write only below ``prefix``.
 
     The user root, needed by etcd, gets the same password. Needs ``etcdctl`` beside the server.
     """
@@ -47,12 +47,12 @@ def enable_auth(cluster: EtcdCluster, user: str, password: str, prefix: str) -> 
 
 
 def empty(cluster: EtcdCluster) -> None:
-    """Lose all data: each member starts again with nothing."""
+    """Restarts all members without their data."""
     _replace_data(cluster, None)
 
 
 def restore(cluster: EtcdCluster, backup: Path) -> None:
-    """Start all members again from a backup (``ctl("snapshot", "save", ...)``), as operators do."""
+    """Restarts all members from a snapshot (``ctl("snapshot", "save", ...)``), as operators do."""
     _replace_data(cluster, backup)
 
 
@@ -73,7 +73,7 @@ def _replace_data(cluster: EtcdCluster, backup: Path | None) -> None:
 
 
 def survives_kills() -> bool:
-    """Whether the server that would be used may be killed under load without losing its data.
+    """Returns True if the etcd in use keeps its data when it is killed under load.
 
     etcd 3.5.0 to 3.5.2 may not (etcd issue 13766).
     """

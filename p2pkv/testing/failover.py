@@ -58,15 +58,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     faults: dict[FaultKind, int] = {}
     seed: int = 0
     processes: int = 2
-    """Of clients: the odd ones use AsyncClient, and every second pair no shared memory."""
+    """The number of client processes. Odd ones use AsyncClient, and every second pair takes TCP."""
     threads: int = 4
-    """In each process. At most 8 clients should share a register, so that it can be checked."""
+    """The threads in each process. At most 8 should share a register, so that it can be checked."""
     operations_per_s: float = 1000.0
     """The pace of all threads together, at most."""
     operations_per_s_min: float = 100.0
     """A run that does fewer proves nothing and counts as failed."""
     timeout_s: float = 3.0
-    """Of one operation."""
+    """The timeout of one operation."""
     registers: int = 24
     generation_s: float = 8.0
     blocks: int = 100
@@ -81,8 +81,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """A round is late if a probed bucket takes longer to acknowledge a write; one round in
     ROUNDS_FOR_ONE_LATE may be. 0: times are reported and not judged."""
     full: bool = False
-    """Whether the stores are filled first and turned over throughout; see ``pressure``. Each needs
-    64 MiB or more, and what else the cluster holds is evicted."""
+    """True to fill the stores first and turn them over throughout; see ``pressure``.
+
+    Each store needs 64 MiB or more, and whatever else the cluster holds is evicted.
+    """
 
     def __post_init__(self) -> None:
         for name, low, high in _LIMITS:
@@ -144,7 +146,7 @@ class Report(msgspec.Struct, kw_only=True):
     repair_s: dict[str, Any]
     """From a fault until every bucket has its copies again."""
     unavailable_s: dict[str, Any]
-    """Of each register's bucket that had failing operations: how long none succeeded."""
+    """For each bucket with failing operations, how long none succeeded."""
     findings: list[str]
     violations: dict[str, str]
     events: list[dict[str, Any]]
@@ -160,20 +162,20 @@ class Watch:
     """What a run tells whoever looks on; replace the methods that are wanted."""
 
     def say(self, text: str) -> None:
-        """What happens now."""
+        """Is called with a line on what happens now."""
 
     def counts(self, operations: int, errors: int, elapsed_s: float, faults: int) -> None:
-        """How far it is; called about twice a second."""
+        """Is called about twice a second with the progress so far."""
 
 
 def run(
     wanted: Plan, target: Target, cluster: str, directory: Path | None = None,
     watch: Watch | None = None,
 ) -> Report:  # fmt: skip
-    """Hurt a running cluster as planned, and judge it. ``directory`` keeps the history.
+    """Injects the planned faults into a running cluster, and judges what its clients saw.
 
-    Raises ConfigError for faults that make no sense, TimeoutError if the cluster is not whole to
-    begin with.
+    ``directory`` keeps the history. Raises ConfigError for faults that make no sense, and
+    TimeoutError if the cluster is not whole to begin with.
     """
     watch = watch or Watch()
     with ExitStack() as stack:
@@ -215,7 +217,7 @@ class HarnessRun:
         self._stopped = threading.Event()
 
     def run(self) -> Report:
-        """The load with the faults, the final reading, the judgement."""
+        """Runs the load with the faults, reads every key once more, and returns the report."""
         for kind, why in self._skipped.items():
             self._watch.say(f"no {kind.value}: {why}")
         with ExitStack() as stack:
@@ -232,7 +234,7 @@ class HarnessRun:
                 say=self._watch.say,
             )
             if not scene.whole(START_TIMEOUT_S):
-                raise TimeoutError(_told(scene.lacking()))
+                raise TimeoutError(_described(scene.lacking()))
             with self._pressure() if self._plan.full else nullcontext():
                 failures = self._load(scene, jobs, kv)
             self._watch.say("the final reading of every key")
@@ -285,7 +287,7 @@ class HarnessRun:
         return (clock.monotonic() - self._began_ns) / 1e9
 
     def _hurt(self, scene: Scene, failures: list[str]) -> None:
-        """Each fault meets a whole cluster, so that a copy in sync outlives it."""
+        """Injects each fault into a whole cluster, so that a replica in sync outlives it."""
         for number, fault in enumerate(self._faults, 1):
             if self._stopped.wait(fault.pause_s):
                 return
@@ -293,10 +295,10 @@ class HarnessRun:
                 if not scene.registered(*self._target.nodes()):
                     raise TimeoutError("not all nodes have come back")
                 if not scene.whole():
-                    raise TimeoutError(f"{_told(scene.lacking())} before it")
+                    raise TimeoutError(f"{_described(scene.lacking())} before it")
                 self._done.append(inject(scene, fault, number))
                 if self._done[-1].repair_s is None:
-                    raise TimeoutError(f"{_told(scene.lacking())} after it")
+                    raise TimeoutError(f"{_described(scene.lacking())} after it")
             except Exception as e:
                 failures.append(f"round {number}, {fault.kind.value}: {type(e).__name__}: {e}")
                 return
@@ -326,7 +328,7 @@ class HarnessRun:
         ]
 
     def _pause_s(self) -> float:
-        """So that the faults are spread over the time, as far as they need no longer."""
+        """Returns the mean pause that spreads the faults over the run."""
         count = sum(self._plan.faults.values())
         return max(0.3, min(5.0, self._plan.seconds / (count + 1) / 4))
 
@@ -337,7 +339,7 @@ class HarnessRun:
     # -- afterwards
 
     def _audit(self, kv: Client) -> list[str]:
-        """Read every key; what could not be read in time."""
+        """Reads every key, and returns a complaint if some could not be read in time."""
         keys = sorted({r.key for r in history.read(self._directory)})
         deadline = time.monotonic() + AUDIT_TIMEOUT_S
         with _recorder(self._directory, judge.AUDITOR) as recorder:
@@ -352,14 +354,14 @@ class HarnessRun:
         return [f"{len(keys)} keys could not be read at the end: {keys[:3]}"] if keys else []
 
     def _count_evictions(self, kv: Client) -> None:
-        """Each member's figure goes with it when it dies: keep the last that was seen."""
+        """Keeps each member's latest count of evictions, which is lost when the member dies."""
         try:
             stats = kv.stats(timeout=1.0)
         except P2PKVError:
             return
-        for member, told in stats.items():
-            figure = told.figures.get("objects_evicted_total", 0)
-            self._evicted[member] = max(self._evicted.get(member, 0), figure)
+        for member, reported in stats.items():
+            evicted = reported.figures.get("objects_evicted_total", 0)
+            self._evicted[member] = max(self._evicted.get(member, 0), evicted)
 
     def _report(self, done: list[Injected], failures: list[str]) -> Report:
         records = list(history.read(self._directory))
@@ -413,7 +415,7 @@ class HarnessRun:
 
 
 def shortcomings(done: Sequence[Injected], within_s: float) -> Iterator[str]:
-    """What was wrong in these rounds, whatever the history says."""
+    """Yields what was wrong in these rounds, whatever the history says."""
     for number, injected in enumerate(done, 1):
         where = f"round {number}, {injected.kind.value} of {injected.victim}"
         yield from (f"{where}: {what}" for what in injected.broken)
@@ -430,8 +432,7 @@ def _late(done: Sequence[Injected], within_s: float) -> int:
 
 
 def unavailable(records: Sequence[Record], bucket_count: int) -> Iterator[float]:
-    """For each bucket and each time that operations on it failed: from the first one's call to the
-    next success, in seconds."""
+    """Yields the length of each outage of a bucket, from a failed call to the next success."""
     buckets: dict[int, list[Record]] = defaultdict(list)
     for record in records:
         buckets[ring.bucket_of(record.key.encode(), bucket_count)].append(record)
@@ -444,8 +445,9 @@ def unavailable(records: Sequence[Record], bucket_count: int) -> Iterator[float]
 
 
 def _first_success(records: Sequence[Record]) -> Callable[[int], int]:
-    """When the first operation that was called at some time or later, and succeeded, returned;
-    0: there is none."""
+    """Returns a function that tells when the first success called after some time
+    returned, or 0.
+    """
     ordered = sorted((r for r in records if r.acknowledged), key=lambda r: r.called)
     called = [r.called for r in ordered]
     first = list(accumulate((r.returned for r in reversed(ordered)), min))[::-1]
@@ -457,8 +459,8 @@ def _first_success(records: Sequence[Record]) -> Callable[[int], int]:
     return until
 
 
-def _told(lacking: dict[int, str]) -> str:
-    """How many buckets are not whole, and some of them."""
+def _described(lacking: dict[int, str]) -> str:
+    """Returns a sentence on how many buckets lack copies, with some examples."""
     some = "; ".join(f"{bucket}: {text}" for bucket, text in list(lacking.items())[:3])
     return f"{len(lacking)} buckets lack copies ({some})"
 

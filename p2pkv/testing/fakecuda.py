@@ -59,13 +59,13 @@ class FakeCuda:
         self._devices: dict[int, tuple[int, int]] = {}
 
     def array(self, data: Any, device: int = 0, stream: int | None = None) -> FakeArray:
-        """An array on the GPU with these contents and strides."""
+        """Returns an array on the GPU with these contents and strides."""
         array = FakeArray(self, np.asarray(data), stream)
         self.has(array, device)
         return array
 
     def has(self, array: FakeArray, device: int = 0) -> None:
-        """The memory of an array is a GPU's."""
+        """Declares the memory of an array to be a GPU's."""
         begin, end = array.address, array.address + array.nbytes
         with self._lock:  # what lay there before has been freed, and may have been another GPU's
             others = {b: e for b, e in self._devices.items() if b >= end or e[1] <= begin}
@@ -85,7 +85,7 @@ class FakeCuda:
             self._plain = False
 
     def put_on(self, stream: int, work: Callable[[], object]) -> None:
-        """Have something done on a stream, after what is on it already."""
+        """Queues work on a stream, after what is on it already."""
         self._streams.setdefault(stream, deque()).append(work)
 
     def device_of(self, address: int) -> int:
@@ -209,11 +209,11 @@ class FakeArray:
         return shown
 
     def write_later(self, data: Any) -> None:
-        """As a kernel does that was started on the array's stream."""
+        """Queues a write on the array's stream, as a kernel would."""
         self.cuda.put_on(self.stream or 1, lambda: np.copyto(self.host, data))
 
 
 def synchronize(arrays: Sequence[FakeArray]) -> None:
-    """Wait for the streams of these arrays."""
+    """Waits for the streams of these arrays."""
     for array in arrays:
         array.cuda.mark(0, array.stream or 1)()

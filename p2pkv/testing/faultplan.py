@@ -37,15 +37,15 @@ class FaultKind(enum.Enum):
     ISOLATE = "isolate"
     """A node reaches etcd and nobody else."""
     ISOLATE_KILL = "isolate_kill"
-    """The same, and then it is killed."""
+    """A node is isolated, and then killed."""
     ISOLATE_TERM = "isolate_term"
-    """The same, and then it is told to end."""
+    """A node is isolated, and then gets SIGTERM."""
     RESET_KILL = "reset_kill"
     """A node's connections are reset, but for those to etcd; then it is killed."""
     SPLIT = "split"
     """Two nodes do not reach each other; all others reach both."""
     ONE_WAY = "one_way"
-    """The same, with the packets of one direction."""
+    """The link between two nodes drops the packets of one direction."""
     FLAP = "flap"
     """A node's links to nodes and clients fail and come back, again and again."""
     SLOW = "slow"
@@ -120,22 +120,24 @@ class PlannedFault(NamedTuple):
     cut: Cut
 
     def pick(self, names: list[str]) -> str:
-        """The victim."""
+        """Returns the victim among these names."""
         return names[int(self.choice * len(names))]
 
     def pick_primary(self, buckets: Mapping[str, int]) -> str:
-        """Half of the time the node that is primary of most buckets, else any that is of one."""
+        """Returns the node that is primary of most buckets half of the time, and otherwise any
+        primary.
+        """
         names = sorted(name for name, count in buckets.items() if count) or sorted(buckets)
         return max(names, key=lambda n: buckets[n]) if self.other < 0.5 else self.pick(names)
 
     def pick_other(self, names: list[str], victim: str) -> str:
-        """Somebody else."""
+        """Returns a node other than the victim."""
         rest = [name for name in names if name != victim]
         return rest[int(self.other * len(rest))]
 
 
 def directions(cut: Cut, node: str, other: str, nodes: list[str]) -> list[tuple[str, str]]:
-    """The pairs of sender and receiver whose packets are dropped."""
+    """Returns the pairs of sender and receiver whose packets are dropped."""
     if cut is Cut.NODE_TO_NODE:
         return [(node, other)]
     far = {
@@ -148,7 +150,7 @@ def directions(cut: Cut, node: str, other: str, nodes: list[str]) -> list[tuple[
 
 
 def both_ways(node: str, others: Iterable[str]) -> list[tuple[str, str]]:
-    """Sender and receiver of all packets between a node and others."""
+    """Returns the pairs of sender and receiver for all packets between a node and the others."""
     return [pair for name in others if name != node for pair in ((node, name), (name, node))]
 
 
@@ -181,9 +183,9 @@ def plan(
     duration_s_max: float = math.inf,
     duration_s: float = 0.0,
 ) -> list[PlannedFault]:
-    """The faults in a random order; ``pause_s`` is the mean pause between them.
+    """Returns the faults in a random order, with a mean pause of ``pause_s`` between them.
 
-    ``duration_s``: how long each lasts, whatever its kind; 0: by chance, up to ``duration_s_max``.
+    Each lasts ``duration_s``, or, if that is 0, a random time up to ``duration_s_max``.
     """
     kinds = [kind for kind in FaultKind for _ in range(counts.get(kind, 0))]
     rng.shuffle(kinds)
@@ -201,7 +203,7 @@ def plan(
 
 
 def _log_uniform(rng: Random, low: float, high: float) -> float:
-    """Short and long times are equally likely, on a scale of factors."""
+    """Returns a random time, with short and long ones equally likely on a logarithmic scale."""
     return float(low * (high / low) ** rng.random())
 
 

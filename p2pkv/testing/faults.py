@@ -10,16 +10,16 @@ from p2pkv.testing.rounds import Injected, Round, Scene
 
 
 def inject(scene: Scene, fault: PlannedFault, number: int) -> Injected:
-    """One fault, up to its repair."""
+    """Injects one fault, waits for its repair, and returns what happened."""
     this = Round(scene, fault, number)
     _ACTS.get(fault.kind, network_faults.inject)(this)
     done = this.end()
-    told = [f"whole after {done.repair_s:.1f} s" if done.repair_s else "not repaired"]
+    phrases = [f"whole after {done.repair_s:.1f} s" if done.repair_s else "not repaired"]
     if done.first_ack_s:
-        told.insert(0, f"written to after {max(done.first_ack_s):.2f} s")
+        phrases.insert(0, f"written to after {max(done.first_ack_s):.2f} s")
     if done.emptied:
-        told.append(f"{done.emptied} buckets started again empty")
-    scene.say("    " + ", ".join(told + done.broken))
+        phrases.append(f"{done.emptied} buckets started again empty")
+    scene.say("    " + ", ".join(phrases + done.broken))
     return done
 
 
@@ -68,7 +68,10 @@ def _etcd(this: Round) -> None:
 
 
 def _kill_without_etcd(this: Round) -> None:
-    """Nobody can take over before etcd is back; all other buckets are to go on."""
+    """Kills a node while etcd is stopped.
+
+    Nobody can take over, but the other buckets must go on.
+    """
     target = this.scene.target
     this.begin()
     target.etcd_down(FaultKind.ETCD_STOP)

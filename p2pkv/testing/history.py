@@ -29,10 +29,12 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     called: int
     returned: int
     value: str = ""
-    """Of a put: the tag of the value (see ``selfdescribing``)."""
+    """For a put, the tag of the value (see ``selfdescribing``)."""
     result: str | bool | None = None
-    """Of a get the tag that was found, or None; of a conditional put or a delete whether it
-    changed anything."""
+    """For a get, the tag that was found or None.
+
+    For a conditional write, whether it changed anything.
+    """
     error: str = ""
     message: str = ""
     unknown: bool = False
@@ -44,8 +46,9 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return not self.error
 
     def operation(self) -> Operation | None:
-        """What the checker is to know of it; None: a read without an answer, or a write that
-        is promised not to have been done."""
+        """Returns the record as the checker takes it, or None if it surely had no effect
+        or answer.
+        """
         if self.error and (self.kind is Kind.GET or not self.unknown):
             return None
         returned = None if self.error else self.returned
@@ -55,7 +58,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 def by_key(records: Iterable[Record]) -> dict[str, list[Record]]:
-    """The records of each key, in order of their calls."""
+    """Groups the records by key, in the order of their calls."""
     keys: dict[str, list[Record]] = defaultdict(list)
     for record in records:
         keys[record.key].append(record)
@@ -65,7 +68,7 @@ def by_key(records: Iterable[Record]) -> dict[str, list[Record]]:
 
 
 def read(directory: Path) -> Iterator[Record]:
-    """All records of the history files in a directory."""
+    """Yields all records of the history files in a directory."""
     decode = msgspec.json.Decoder(Record).decode
     for path in sorted(directory.glob(f"*{SUFFIX}")):
         with path.open("rb") as lines:

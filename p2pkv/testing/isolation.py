@@ -40,7 +40,7 @@ _PREFIX = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child", "sh", "-
 
 @functools.cache
 def why_not() -> str:
-    """Why namespaces cannot be had here; empty if they can."""
+    """Returns why namespaces cannot be made here, or "" if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     for program, package in _PACKAGES.items():
@@ -54,14 +54,14 @@ def why_not() -> str:
 
 
 def inside() -> bool:
-    """Whether this process is isolated, so that its network is not the machine's."""
+    """Returns True if this process is isolated, so that its network is not the machine's."""
     if shutil.which("ip") is None:
         return False
     return _MARK in subprocess.check_output(["ip", "link", "show", "lo"], text=True)
 
 
 def run(command: Sequence[str]) -> int:
-    """Run it isolated, no longer than this thread lives; its exit code. Raises ConfigError."""
+    """Runs a command in isolation, and returns its exit code. It dies with this thread."""
     if why := why_not():
         raise ConfigError(why)
     return subprocess.call([*_PREFIX, *command], preexec_fn=dying_with_parent())

@@ -56,7 +56,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     damaged: list[Anomaly] = []
     """Values that are torn, or of another key, and reads that found them corrupt."""
     unexplained: dict[str, str] = {}
-    """Of each register whose history is not linearizable: the violation, for people."""
+    """A description of the violation for each register whose history is not linearizable."""
     undecided: list[str] = []
     """Registers whose history is too complex to be checked."""
 
@@ -68,8 +68,7 @@ class Verdict(msgspec.Struct, kw_only=True):
 def judge(
     histories: dict[str, list[Record]], *, is_block: Sequence[str] = ("w/",), evicted: bool = False
 ) -> Verdict:
-    """The verdict on the histories of all keys. ``evicted``: values may have made room for others,
-    so that a miss proves nothing."""
+    """Judges the histories of all keys. With ``evicted``, a miss proves nothing."""
     verdict = Verdict()
     for key, records in histories.items():
         block = key.startswith(tuple(is_block))
@@ -95,12 +94,12 @@ def _check(verdict: Verdict, key: str, records: Sequence[Record], evicted: bool)
 
 
 def operations(records: Iterable[Record]) -> list[Operation]:
-    """What the checker is given."""
+    """Returns the operations that the checker is given."""
     return [op for r in records if not r.fault and (op := r.operation()) is not None]
 
 
 def damaged(key: str, records: Iterable[Record]) -> list[Anomaly]:
-    """Values with wrong bytes."""
+    """Returns the reads that got wrong bytes."""
     return [
         Anomaly(what=r.fault or "corrupt", key=key, operation=r)
         for r in records
@@ -109,7 +108,7 @@ def damaged(key: str, records: Iterable[Record]) -> list[Anomaly]:
 
 
 def lost(key: str, records: Sequence[Record]) -> list[Anomaly]:
-    """The acknowledged writes that are gone; each counts once."""
+    """Returns the acknowledged writes that are gone, each once."""
     writes = _Latest(r for r in records if _stored(r))
     deletes = _Reach(r for r in records if _may_delete(r))
     found: dict[int, Anomaly] = {}
@@ -129,7 +128,7 @@ def lost(key: str, records: Sequence[Record]) -> list[Anomaly]:
 
 
 def stale(key: str, records: Sequence[Record]) -> list[Anomaly]:
-    """The reads of what had been replaced before they began."""
+    """Returns the reads of values that had been replaced before the reads began."""
     settled = _Latest(r for r in records if r.acknowledged and _settles(r))
     by_tag = {r.value: r for r in records if r.value}
     found = []
@@ -144,7 +143,7 @@ def stale(key: str, records: Sequence[Record]) -> list[Anomaly]:
 
 
 def failed_reads(key: str, records: Sequence[Record], evicted: bool) -> list[Anomaly]:
-    """The reads of a block that had to find it and did not."""
+    """Returns the reads of a block that had to find it and did not."""
     writes = _Latest(r for r in records if _stored(r))
     deletes = _Reach(r for r in records if _may_delete(r))
     found = []
@@ -161,14 +160,14 @@ def failed_reads(key: str, records: Sequence[Record], evicted: bool) -> list[Ano
 
 
 def _stored(record: Record) -> bool:
-    """Whether the write is known to have stored its value."""
+    """Returns True if the write is known to have stored its value."""
     if record.kind is Kind.PUT:
         return record.acknowledged
     return record.kind is Kind.PUT_IF_ABSENT and record.result is True
 
 
 def _settles(record: Record) -> bool:
-    """Whether no older value is there after it."""
+    """Returns True if no older value can be there after this operation."""
     return _stored(record) or record.kind is Kind.DELETE
 
 
@@ -189,7 +188,7 @@ def _called_later(one: Record, other: Record) -> Record:
 
 
 class _Latest:
-    """Of operations that had returned by some time: the one that was called last."""
+    """Finds the last-called operation among those that had returned by some time."""
 
     def __init__(self, records: Iterable[Record]) -> None:
         ordered = sorted(records, key=lambda r: r.returned)
@@ -211,7 +210,7 @@ class _Reach:
         self._end = list(accumulate(ends, max))
 
     def reaches(self, begin: int, end: int) -> bool:
-        """Whether any that was called up to ``end`` may have its effect after ``begin``."""
+        """Returns True if an operation called up to ``end`` may take effect after ``begin``."""
         n = bisect_left(self._called, end + 1)
         return bool(n) and self._end[n - 1] >= begin
 

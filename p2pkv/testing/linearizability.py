@@ -94,11 +94,11 @@ def check(
     evictions: bool = False,
     configurations_max: int = CONFIGURATIONS_MAX,
 ) -> Violation | None:
-    """The first violation in the history of one key, or None if it is linearizable.
+    """Returns the first violation in the history of one key, or None if it is linearizable.
 
-    ``initial``: the value before the first call; None: not there. ``evictions``: the value may
-    vanish at any time (and does not come back by itself), as it may in a cache that makes room.
-    Raises TooComplex.
+    ``initial`` is the value before the first call, or None for a missing key. With ``evictions``
+    the value may vanish at any time, as in a cache, but does not come back by itself. Raises
+    TooComplex.
     """
     return _Search(history, initial, evictions, configurations_max).run()
 
@@ -137,7 +137,7 @@ class _Search:
         self._classes = list(unknown)
         self._class_of = {c: n for n, c in enumerate(self._classes)}
         self._called = [0] * len(unknown)
-        """Of each class of operations with unknown outcome: how many were called so far."""
+        """For each class of operations with unknown outcome, how many were called so far."""
         self._live: list[int] = []
         """The classes of which some were called."""
 
@@ -167,14 +167,18 @@ class _Search:
         self._open[index] = self._free_bits.pop() if self._free_bits else 1 << len(self._open)
 
     def _matters(self, kind: Kind) -> bool:
-        """Whether such an operation can explain anything when its outcome is unknown."""
+        """Returns True if an operation of this kind can explain anything when its outcome is
+        unknown.
+        """
         return kind is not Kind.GET and not (kind is Kind.DELETE and self._evictions)
 
     def _close(self, index: int) -> None:
         self._free_bits.append(self._open.pop(index))
 
     def _with(self, index: int, configurations: Iterable[_Configuration]) -> list[_Configuration]:
-        """All that the configurations can become by the time at which ``index`` is done."""
+        """Returns all that the configurations can become by the time operation ``index``
+        is done.
+        """
         bit = self._open[index]
         front = _Front()
         waiting = deque(c for c in map(self._observed, configurations) if front.add(c))
@@ -190,7 +194,7 @@ class _Search:
         return reached
 
     def _successors(self, configuration: _Configuration) -> Iterable[_Configuration]:
-        """One more operation has its instant."""
+        """Yields the configurations in which one more operation has taken effect."""
         value, done, used = configuration
         for index, bit in self._open.items():
             if not done & bit:

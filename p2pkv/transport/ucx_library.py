@@ -59,7 +59,8 @@ _DIRECTORIES: Final = (
 # Read once, when libucs is loaded. Signals, standard output and libc are the host program's.
 _MANNERS: Final = {"UCX_HANDLE_ERRORS": "none", "UCX_LOG_FILE": "stderr", "UCX_MEM_EVENTS": "no"}
 _NO_CACHE: Final = {"RCACHE_ENABLE": "no"}
-"""For each context too, as the host program may have loaded UCX with its hooks."""
+"""Each context gets these options too, since the host program may have loaded UCX with its hooks.
+"""
 
 
 class UcxUnavailable(P2PKVError):
@@ -104,7 +105,7 @@ _loaded: Library | None = None
 
 
 def extension() -> tuple[Any, Any]:
-    """``(ffi, lib)`` of the native extension. Raises UcxUnavailable."""
+    """Returns ``(ffi, lib)`` of the native extension. Raises UcxUnavailable."""
     try:
         from p2pkv._native._ucx import ffi, lib
     except ImportError as e:
@@ -122,7 +123,7 @@ def extension() -> tuple[Any, Any]:
 
 
 def load() -> Library:
-    """The libucp of this process, loaded at the first call. Raises UcxUnavailable."""
+    """Returns this process's libucp, which the first call loads. Raises UcxUnavailable."""
     global _loaded
     with _loading:
         if _loaded is None:
@@ -206,7 +207,7 @@ def _in_wheel() -> Path | None:
 
 
 def has_verbs(library: str | Path) -> bool:
-    """Whether UCX's modules for InfiniBand and RoCE lie beside this libucp."""
+    """Returns True if UCX's modules for InfiniBand and RoCE lie beside this libucp."""
     modules = Path(os.path.realpath(library)).parent / "ucx"
     return any(modules.glob("libuct_ib*.so*"))
 
@@ -230,7 +231,7 @@ def _text(buffer: Any) -> str:
 
 
 def available() -> bool:
-    """Whether UCX can be used in this process: the extension was built and a libucp loads."""
+    """Returns True if the extension was built and a libucp loads."""
     try:
         load()
     except UcxUnavailable:
@@ -242,22 +243,22 @@ def available() -> bool:
 
 
 def transports_of(description: str) -> tuple[str, ...]:
-    """``transport/device`` of each resource in UCX's description of a context."""
+    """Returns the ``transport/device`` of each resource in UCX's description of a context."""
     return tuple(re.findall(r"^#\s+resource \d+\s*:.* -- (\S+)\s*$", description, re.M))
 
 
 def one_sided(transports: tuple[str, ...]) -> tuple[str, ...]:
-    """Those of ``transports`` that are RDMA."""
+    """Returns those of ``transports`` that are RDMA."""
     return tuple(t for t in transports if re.match(rf"({'|'.join(ONE_SIDED)})(_|/)", t))
 
 
 def rdma_devices() -> list[str]:
-    """Those that the kernel knows; whether UCX can use them is another question."""
+    """Returns the RDMA devices that the kernel knows, whether or not UCX can use them."""
     return sorted(d.name for d in INFINIBAND.iterdir()) if INFINIBAND.is_dir() else []
 
 
 def options_for(wanted: str) -> dict[str, str]:
-    """UCX's options for an engine of a client whose path, or a node whose ``ucx``, is ``wanted``.
+    """Returns UCX's options for a client whose ``path``, or a node whose ``ucx``, is ``wanted``.
 
     "auto" is without TCP, over which UCX emulates one-sided access: there the side that answers
     may be aborted when the other dies. So where two hosts have RDMA, but not with each other, the
@@ -268,7 +269,7 @@ def options_for(wanted: str) -> dict[str, str]:
 
 @functools.cache
 def ability(wanted: str) -> Ability:
-    """What a client whose path is ``wanted`` can do by UCX; looked up once for each.
+    """Returns what a client whose path is ``wanted`` can do by UCX. The result is cached.
 
     libucp is loaded only where it is of use: for "ucx", and for "auto" with an RDMA device.
     """
@@ -311,7 +312,7 @@ def doctor(options: Mapping[str, str] | None = None) -> UcxFacts:
 
 
 def describe(options: Mapping[str, str]) -> str:
-    """UCX's description of a context with these options. Raises UcxUnavailable."""
+    """Returns UCX's description of a context with these options. Raises UcxUnavailable."""
     engine = open_native(options)
     try:
         return described(engine)
@@ -320,7 +321,7 @@ def describe(options: Mapping[str, str]) -> str:
 
 
 def open_native(options: Mapping[str, str]) -> Any:
-    """A native engine, to be closed by the caller. Raises UcxUnavailable."""
+    """Opens a native engine, which the caller must close. Raises UcxUnavailable."""
     library = load()
     ffi, lib = extension()
     options = {**_NO_CACHE, **options}
@@ -335,7 +336,7 @@ def open_native(options: Mapping[str, str]) -> Any:
 
 
 def described(engine: Any) -> str:
-    """UCX's description of the context of a native engine."""
+    """Returns UCX's description of the context of a native engine."""
     ffi, lib = extension()
     out = ffi.new("char[]", 1 << 16)
     lib.p2pkv_ucx_engine_describe(engine, out, 1 << 16)
@@ -343,13 +344,13 @@ def described(engine: Any) -> str:
 
 
 def status_text(status: int) -> str:
-    """UCX's words for a status."""
+    """Returns UCX's text for a status."""
     raw: bytes = extension()[0].string(extension()[1].p2pkv_ucx_status_text(load().native, status))
     return raw.decode(errors="replace")
 
 
 def say(code: int) -> str:
-    """In words what a native function returned: a status of UCX or a code of ours."""
+    """Returns the text for a native function's result, a status of UCX or a code of p2pkv."""
     return status_text(code) if code < 0 else f"out of memory or limits (code {code})"
 
 
@@ -361,7 +362,7 @@ def _memlock_bytes() -> int | None:
 def _judge_rdma(
     library: str, transports: tuple[str, ...], memlock: int | None
 ) -> tuple[bool, str, tuple[str, ...]]:
-    """Whether RDMA is possible, why, and what to do."""
+    """Returns whether RDMA is possible, the reason, and advice."""
     devices = rdma_devices()
     found = one_sided(transports)
     if found:

@@ -61,7 +61,7 @@ WHOLE_MAX = 16 << 10
 JOINED_MAX = 8 << 10
 """Frames up to here are copied into one piece, which is less work than to keep track of them."""
 FRAMES_MAX = 64 << 10
-"""Of one message."""
+"""One message has at most this many frames."""
 FRAME_COST = 64
 """Bytes that a frame takes besides its own."""
 ARRIVING_MAX = 256 << 20
@@ -70,11 +70,11 @@ REUSED_MAX = 4 << 20
 """Frames up to here arrive in memory that the allocator has used before, which spares a page fault
 for each 4 KiB; larger ones in memory that is only taken as their bytes come."""
 REUSED_TOTAL_MAX = 64 << 20
-"""So much of that at the same time, as nothing but their senders' word says that they will come."""
+"""The most such memory at one time, since only their senders say that the frames will come."""
 UNAUTHENTICATED_BYTES = 1024
 """Who has yet to prove a key has so large a buffer; no handshake is longer."""
 IGNORED_MAX = 64 << 10
-"""So much is read and thrown away of a peer that was refused."""
+"""This much of a refused peer's input is read and thrown away."""
 SWEEP_S = 1.0
 STALL_NS = 30 * SECOND_NS
 
@@ -87,20 +87,20 @@ class SocketRole(Enum):
 
 
 def frame(flags: int, size: int) -> bytes:
-    """What stands before the bytes of a frame."""
+    """Returns the header of a frame."""
     if size > SHORT_MAX:
         return bytes((flags | LONG,)) + SIZE.pack(size)
     return bytes((flags, size))
 
 
 def command(name: bytes, body: bytes) -> bytes:
-    """A whole command."""
+    """Returns a whole command frame."""
     data = bytes((len(name),)) + name + body
     return frame(COMMAND, len(data)) + data
 
 
 def ready(properties: dict[bytes, bytes]) -> bytes:
-    """The command that ends the handshake."""
+    """Returns the command that ends the handshake."""
     return command(b"READY", _listed(properties))
 
 
@@ -112,7 +112,7 @@ def _listed(properties: dict[bytes, bytes]) -> bytes:
 
 
 def properties(body: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """What a peer says of itself; names in small letters. Raises ProtocolError."""
+    """Yields a peer's properties, with their names in lower case. Raises ProtocolError."""
     at = 0
     while at < len(body):
         begin = at + 1 + body[at]
@@ -147,7 +147,7 @@ class _Peer(Connection):
         """Its bytes are arriving."""
         self._reused = 0
         self._frames: list[wire.Buffer] = []
-        """Of the message that is arriving."""
+        """The frames of the message that is arriving."""
         self._bytes = 0
         self._messages = 0
         """On their way out."""
@@ -158,7 +158,7 @@ class _Peer(Connection):
 
     @property
     def busy(self) -> bool:
-        """Whether something is under way that the peer must go on with."""
+        """Returns True if a message is partly received or not yet sent."""
         return bool(self._targets or self._frames or self._outgoing or self._end > self._start)
 
     # -- reading
@@ -178,7 +178,7 @@ class _Peer(Connection):
         return self._receive_payload() if self._targets else super()._step()
 
     def _take_message(self) -> bool:
-        """The next frame."""
+        """Takes the next frame from the buffer. Returns False if it is incomplete."""
         have = self._end - self._start
         if not self._greeted:
             return self._take_greeting(have)
@@ -211,7 +211,10 @@ class _Peer(Connection):
         return True
 
     def _expect(self, size: int) -> None:
-        """One more frame of the arriving message. Raises ProtocolError if that is too much."""
+        """Counts one more frame of the arriving message.
+
+        Raises ProtocolError if that is too much.
+        """
         server, frames = self._server, len(self._frames)
         self._bytes += size + FRAME_COST
         server.arriving += size + FRAME_COST
@@ -221,12 +224,12 @@ class _Peer(Connection):
             raise ProtocolError("too much from peers without a session")
 
     def _has_message(self) -> None:
-        """The message is there, or never will be."""
+        """Stops counting the arriving message, which is complete or lost."""
         self._server.arriving -= self._bytes
         self._bytes = 0
 
     def _room(self, size: int) -> memoryview:
-        """Memory for a frame that was announced."""
+        """Returns memory for a frame that was announced."""
         server = self._server
         if size > REUSED_MAX or server.reused_bytes + size > REUSED_TOTAL_MAX:
             return room(size)
@@ -235,7 +238,7 @@ class _Peer(Connection):
         return memoryview(bytearray(size))
 
     def _has_come(self) -> None:
-        """The frame is there, or never will be."""
+        """Stops counting the memory of the arriving frame, which is complete or lost."""
         self._server.reused_bytes -= self._reused
         self._reused = 0
 
@@ -292,7 +295,7 @@ class _Peer(Connection):
         self._queue(OutgoingMessage(command(b"READY", own)))
 
     def _introduce(self, said: dict[bytes, bytes]) -> None:
-        """The peer has said who it is."""
+        """Checks the properties that the peer has sent, and answers with READY."""
         role, wanted = self._server.role.value
         name = said.get(b"identity", b"")
         if said.get(b"socket-type") not in wanted:
@@ -307,13 +310,13 @@ class _Peer(Connection):
             self._stop_reading()
 
     def go_on(self) -> None:
-        """The server takes messages from now on."""
+        """Resumes reading, since the server takes messages now."""
         self._read_on()
 
     # -- writing
 
     def send(self, frames: Sequence[wire.Buffer | ArenaRun]) -> bool:
-        """Queue a message; False: too many wait already."""
+        """Queues a message, or returns False if too many wait already."""
         if self._messages >= self._server.queue_max:
             return False
         self._messages += 1
@@ -343,7 +346,7 @@ class _Peer(Connection):
             run.done()
 
     def _leave(self) -> None:
-        """Send what is queued; at the end of this turn, if it is this connection's."""
+        """Sends what is queued, unless this connection is being read and will send afterwards."""
         if self._in_turn or self._writing or self.closed:
             return
         try:
@@ -369,7 +372,7 @@ class _Peer(Connection):
 
 
 class _GuardedPeer(_Peer):
-    """Of a node with a key. The peer names its mechanism first, so one port serves both."""
+    """A peer of a node with a key. It names its mechanism first, so one port serves both."""
 
     _first_words = GREETING[: MECHANISM.start]
 
@@ -426,8 +429,11 @@ class _GuardedPeer(_Peer):
         super()._say_ready(self._curve.ready(own) if self._curve else own)
 
     def _refuse(self, reason: Refusal) -> None:
-        """The connection stays for now, since its end could overtake the refusal. A client without
-        a key is told in a message, which also versions that know of no keys show their user."""
+        """Tells the peer that it is refused, and keeps the connection, whose end could overtake
+        that.
+
+        A client without a key is told in a message, which it can show to its user.
+        """
         self._unauthenticated.refuse(reason)
         self._start = self._end
         if self._keyless and self._server.role is SocketRole.ROUTER:
@@ -507,7 +513,7 @@ class ServerSocket:
         self.dropped = 0
         """Messages that a peer's full queue, or its absence, took."""
         self.reused_bytes = 0
-        """Of frames that are arriving."""
+        """The memory of the frames that are arriving."""
         self._stall_ns = stall_ns
         self._connections_max = connections_max
         self._acceptor: Acceptor | None = None
@@ -517,7 +523,7 @@ class ServerSocket:
         self.arriving = 0
         """Bytes of messages that have not come whole."""
         self.knows: Callable[[bytes], bool] = lambda _: False
-        """Whether a peer of this name has proved itself, and may send much at once."""
+        """Returns True if a peer of this name has proved itself, and may send much at once."""
         self.on_close: Callable[[bytes], object] = lambda _: None
         """Is told the name of a peer whose connection has ended, unless its key was retired."""
         self.on_heartbeat: Callable[[bytes], object] = lambda _: None

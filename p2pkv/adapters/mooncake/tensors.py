@@ -63,17 +63,17 @@ class MooncakeTensorCalls(SessionCalls):
         tensors_list: Sequence[Any],
         config: ReplicateConfig | None = None,
     ) -> list[int]:
-        """``upsert_pub_tensor`` of many."""
+        """Runs ``upsert_pub_tensor`` for many keys."""
         return self._put_tensors(
             "batch_upsert_pub_tensor", keys, tensors_list, config, replace=True
         )
 
     def get_tensor(self, key: str) -> Any:
-        """The tensor, or None."""
+        """Returns the stored tensor, or None for a miss or a failure."""
         return self.batch_get_tensor([key])[0]
 
     def batch_get_tensor(self, keys: Sequence[str]) -> list[Any]:
-        """``get_tensor`` of many."""
+        """Runs ``get_tensor`` for many keys."""
         framework = _framework()
 
         def fetch(cache: Cache, names: list[bytes], _: list[Any]) -> Sequence[Any]:
@@ -112,11 +112,14 @@ class MooncakeTensorCalls(SessionCalls):
     # -- in the caller's memory
 
     def get_tensor_into_cuda(self, key: str, tensor: Any) -> int:
-        """Into a tensor of the same dtype and shape, on a GPU or not: 0 or a code."""
+        """Copies into a tensor of the same dtype and shape, on a GPU or not.
+
+        Returns 0 or a code.
+        """
         return self.batch_get_tensor_into_cuda([key], [tensor])[0]
 
     def batch_get_tensor_into_cuda(self, keys: Sequence[str], tensors: Sequence[Any]) -> list[int]:
-        """``get_tensor_into_cuda`` of many, all on one device."""
+        """Runs ``get_tensor_into_cuda`` for many keys. All tensors must be on one device."""
 
         def fetch(cache: Cache, names: list[bytes], outs: list[Any]) -> Sequence[Any]:
             timeout = cache.patience(sum(arrays.memory_of(v).layout.nbytes for v in outs))
@@ -131,7 +134,8 @@ class MooncakeTensorCalls(SessionCalls):
         return codes(Miss() if o is None else o for o in outcomes)
 
     def get_tensor_into(self, key: str, buffer_ptr: int, size: int) -> Any:
-        """Into registered memory, header first: a tensor over it, or None.
+        """Copies a tensor with its header into registered memory. Returns a tensor over it, or
+        None.
 
         The tensor is valid as long as the memory is.
         """
@@ -140,7 +144,7 @@ class MooncakeTensorCalls(SessionCalls):
     def batch_get_tensor_into(
         self, keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int]
     ) -> list[Any]:
-        """``get_tensor_into`` of many."""
+        """Runs ``get_tensor_into`` for many keys."""
         framework = _framework()
 
         def fetch(cache: Cache, names: list[bytes], targets: list[Any]) -> list[Any]:
@@ -155,23 +159,23 @@ class MooncakeTensorCalls(SessionCalls):
         return [None if isinstance(o, P2PKVError) else o for o in outcomes]
 
     def put_tensor_from(self, key: str, buffer_ptr: int, size: int) -> int:
-        """From registered memory, as ``get_tensor_into`` left it there: 0 or a code."""
+        """Stores a tensor that lies as ``get_tensor_into`` left it. Returns 0 or a code."""
         return self.batch_put_tensor_from([key], [buffer_ptr], [size])[0]
 
     def batch_put_tensor_from(
         self, keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int]
     ) -> list[int]:
-        """``put_tensor_from`` of many."""
+        """Runs ``put_tensor_from`` for many keys."""
         return self._put_tensors_from("put_tensor_from", keys, buffer_ptrs, sizes, False)
 
     def upsert_tensor_from(self, key: str, buffer_ptr: int, size: int) -> int:
-        """``put_tensor_from`` that replaces."""
+        """Works like ``put_tensor_from``, but replaces an existing value."""
         return self.batch_upsert_tensor_from([key], [buffer_ptr], [size])[0]
 
     def batch_upsert_tensor_from(
         self, keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int]
     ) -> list[int]:
-        """``upsert_tensor_from`` of many."""
+        """Runs ``upsert_tensor_from`` for many keys."""
         return self._put_tensors_from("upsert_tensor_from", keys, buffer_ptrs, sizes, True)
 
     def _put_tensors_from(
@@ -189,7 +193,7 @@ class MooncakeTensorCalls(SessionCalls):
         return put_codes(outcomes, not replace)
 
     def _encoded_tensor(self, address: int, size: int) -> memoryview:
-        """The bytes there, if they are a tensor. Raises InvalidArgument."""
+        """Returns the bytes at this address. Raises InvalidArgument unless they are a tensor."""
         view = self._memory.view(address, size)
         try:
             decode(view, len(view), f"the {size} bytes at {address:#x}")
@@ -202,7 +206,7 @@ class MooncakeTensorCalls(SessionCalls):
     def put_tensor_with_tp(
         self, key: str, tensor: Any, tp_rank: int = 0, tp_size: int = 1, split_dim: int = 0
     ) -> int:
-        """Cut into ``tp_size`` shards along a dimension, all of which are stored: 0 or a code.
+        """Cuts the tensor into ``tp_size`` shards and stores them all. Returns 0 or a code.
 
         ``tp_rank`` makes no difference.
         """
@@ -212,7 +216,7 @@ class MooncakeTensorCalls(SessionCalls):
         self, base_keys: Sequence[str], tensors_list: Sequence[Any], tp_rank: int = 0,
         tp_size: int = 1, split_dim: int = 0,
     ) -> list[int]:  # fmt: skip
-        """``put_tensor_with_tp`` of many."""
+        """Runs ``put_tensor_with_tp`` for many keys."""
         return self.batch_pub_tensor_with_tp(
             base_keys, tensors_list, None, tp_rank, tp_size, split_dim
         )
@@ -221,7 +225,7 @@ class MooncakeTensorCalls(SessionCalls):
         self, key: str, tensor: Any, config: ReplicateConfig | None = None, tp_rank: int = 0,
         tp_size: int = 1, split_dim: int = 0,
     ) -> int:  # fmt: skip
-        """``put_tensor_with_tp`` with a configuration."""
+        """Works like ``put_tensor_with_tp``, with a configuration."""
         return self.batch_pub_tensor_with_tp([key], [tensor], config, tp_rank, tp_size, split_dim)[
             0
         ]
@@ -231,7 +235,7 @@ class MooncakeTensorCalls(SessionCalls):
         config: ReplicateConfig | None = None, tp_rank: int = 0, tp_size: int = 1,
         split_dim: int = 0,
     ) -> list[int]:  # fmt: skip
-        """``pub_tensor_with_tp`` of many."""
+        """Runs ``pub_tensor_with_tp`` for many keys."""
         what, results = "put_tensor_with_tp", list[int]()
         if len(base_keys) != len(tensors_list):
             return self._put_tensors(what, base_keys, tensors_list, config)
@@ -248,33 +252,33 @@ class MooncakeTensorCalls(SessionCalls):
     def get_tensor_with_tp(
         self, key: str, tp_rank: int = 0, tp_size: int = 1, split_dim: int = 0
     ) -> Any:
-        """The shard of a rank, or None."""
+        """Returns the shard of a rank, or None."""
         return self.get_tensor(shard_key(key, tp_rank, tp_size))
 
     def batch_get_tensor_with_tp(
         self, base_keys: Sequence[str], tp_rank: int = 0, tp_size: int = 1
     ) -> list[Any]:
-        """``get_tensor_with_tp`` of many."""
+        """Runs ``get_tensor_with_tp`` for many keys."""
         return self.batch_get_tensor([shard_key(key, tp_rank, tp_size) for key in base_keys])
 
     def get_tensor_with_tp_into(
         self, key: str, buffer_ptr: int, size: int, tp_rank: int = 0, tp_size: int = 1,
         split_dim: int = 0,
     ) -> Any:  # fmt: skip
-        """``get_tensor_into`` of a rank's shard."""
+        """Runs ``get_tensor_into`` for a rank's shard."""
         return self.get_tensor_into(shard_key(key, tp_rank, tp_size), buffer_ptr, size)
 
     def batch_get_tensor_with_tp_into(
         self, base_keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int],
         tp_rank: int = 0, tp_size: int = 1,
     ) -> list[Any]:  # fmt: skip
-        """``get_tensor_with_tp_into`` of many."""
+        """Runs ``get_tensor_with_tp_into`` for many keys."""
         names = [shard_key(key, tp_rank, tp_size) for key in base_keys]
         return self.batch_get_tensor_into(names, buffer_ptrs, sizes)
 
 
 def shard_key(key: str, rank: int, size: int) -> str:
-    """The key of a shard; a tensor in one piece has its own."""
+    """Returns the key of a shard. A tensor in one piece keeps its own key."""
     return f"{key}_tp_{rank}" if size > 1 else key
 
 
@@ -302,7 +306,7 @@ def _over(framework: str, name: bytes, target: memoryview, size: int) -> Any:
 
 
 def _shards(key: str, tensor: Any, size: int, dimension: int) -> tuple[list[str], list[Any]]:
-    """Keys and shards. Parts are as even as they can be, the last ones smaller, as torch's chunks.
+    """Returns the keys and the shards of a tensor, cut as by torch's ``chunk``.
 
     Raises InvalidArgument.
     """

@@ -75,7 +75,7 @@ class ReplicateConfig:
 
     @property
     def preferred_segment(self) -> str:
-        """The first of ``preferred_segments``."""
+        """Returns the first of ``preferred_segments``, or ""."""
         return self.preferred_segments[0] if self.preferred_segments else ""
 
     @preferred_segment.setter
@@ -84,7 +84,7 @@ class ReplicateConfig:
 
     @property
     def with_soft_pin(self) -> bool:
-        """Whether ``soft_pin_action`` is ENABLE."""
+        """Returns True if ``soft_pin_action`` is ENABLE."""
         return self.soft_pin_action is SoftPinAction.ENABLE
 
     @with_soft_pin.setter

@@ -14,7 +14,7 @@ from p2pkv.adapters.mooncake.types import ReplicateConfig
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
 
 REMOVE_TIMEOUT_S = 10.0
-"""For what goes through all keys."""
+"""The timeout of each step of a removal that goes through all keys."""
 REMOVE_BATCH = 4096
 HEALTH_TIMEOUT_S = 3.0
 """One node that does not answer takes part of it."""
@@ -24,25 +24,31 @@ class ValueCalls(Base):
     """``put`` keeps the old value where the key is there, and returns 0; ``upsert`` replaces it."""
 
     def put(self, key: str, value: Any, config: ReplicateConfig | None = None) -> int:
-        """0, or a negative code; nothing is stored then."""
+        """Stores a value unless the key exists.
+
+        Returns 0, or a negative code if nothing was stored.
+        """
         return self.put_batch_codes("put", [key], [value], config, if_absent=True)[0]
 
     def upsert(self, key: str, value: Any, config: ReplicateConfig | None = None) -> int:
-        """``put`` that replaces."""
+        """Works like ``put``, but replaces an existing value."""
         return self.put_batch_codes("upsert", [key], [value], config)[0]
 
     def put_parts(self, key: str, *parts: Any, config: ReplicateConfig | None = None) -> int:
-        """``put`` of a value that lies in several buffers."""
+        """Works like ``put``, for a value that lies in several buffers."""
         return self._put_parts("put_parts", key, parts, config, if_absent=True)
 
     def upsert_parts(self, key: str, *parts: Any, config: ReplicateConfig | None = None) -> int:
-        """``put_parts`` that replaces."""
+        """Works like ``put_parts``, but replaces an existing value."""
         return self._put_parts("upsert_parts", key, parts, config)
 
     def put_batch(
         self, keys: Sequence[str], values: Sequence[Any], config: ReplicateConfig | None = None
     ) -> int:
-        """0, or the code of the first key that failed; the others are stored."""
+        """Stores many values.
+
+        Returns 0, or the code of the first that failed; the others are stored.
+        """
         return _worst(
             self.put_batch_codes("put_batch", keys, values, config, if_absent=True), keys, values
         )
@@ -50,7 +56,7 @@ class ValueCalls(Base):
     def upsert_batch(
         self, keys: Sequence[str], values: Sequence[Any], config: ReplicateConfig | None = None
     ) -> int:
-        """``put_batch`` that replaces."""
+        """Works like ``put_batch``, but replaces existing values."""
         return _worst(self.put_batch_codes("upsert_batch", keys, values, config), keys, values)
 
     def put_batch_codes(
@@ -62,7 +68,7 @@ class ValueCalls(Base):
         *,
         if_absent: bool = False,
     ) -> list[int]:
-        """The code of each key."""
+        """Stores many values, and returns the code of each."""
         options = self._options(config)
         outcomes = self._batch(
             what, keys, (values,), self._value,
@@ -86,20 +92,20 @@ class ValueCalls(Base):
     # -- reading
 
     def get(self, key: str) -> bytes:
-        """The value; b"" for a miss and for every failure, whose cause is logged."""
+        """Returns the value, or b"" for a miss and for any failure, whose cause is logged."""
         return self.get_batch([key])[0]
 
     def get_batch(self, keys: Sequence[str]) -> list[bytes]:
-        """``get`` of many."""
+        """Runs ``get`` for many keys."""
         outcomes = self._get("get", keys)
         return [o if isinstance(o, bytes) else b"" for o in outcomes]
 
     def get_buffer(self, key: str) -> BufferHandle | None:
-        """The value in a buffer of its own; None for a miss and for every failure."""
+        """Returns the value in a buffer of its own, or None for a miss and for any failure."""
         return self.batch_get_buffer([key])[0]
 
     def batch_get_buffer(self, keys: Sequence[str]) -> list[BufferHandle | None]:
-        """``get_buffer`` of many."""
+        """Runs ``get_buffer`` for many keys."""
         outcomes = self._get("get_buffer", keys)
         return [BufferHandle(o) if isinstance(o, bytes) else None for o in outcomes]
 
@@ -107,25 +113,25 @@ class ValueCalls(Base):
         return self._batch(what, keys, NOTHING, None, lambda cache, names, _: cache.get(names))
 
     def is_exist(self, key: str) -> int:
-        """1 or 0; -1 before ``setup`` and for a bad key.
+        """Returns 1 if the key is there and 0 if not, or -1 before ``setup`` and for a bad key.
 
         A node that does not answer makes it 0: some callers take everything but 0 for a hit.
         """
         return self.batch_is_exist([key])[0]
 
     def batch_is_exist(self, keys: Sequence[str]) -> list[int]:
-        """``is_exist`` of many."""
+        """Runs ``is_exist`` for many keys."""
         outcomes = self._batch(
             "is_exist", keys, NOTHING, None, lambda cache, names, _: cache.exists(names)
         )
         return [-1 if isinstance(o, P2PKVError) else int(o) for o in outcomes]
 
     def batch_probe_key(self, keys: Sequence[str]) -> list[int]:
-        """Mooncake's ``batch_is_exist`` without a lease, which no lookup takes here."""
+        """Works like ``batch_is_exist``, since no lookup takes a lease here."""
         return self.batch_is_exist(keys)
 
     def get_size(self, key: str) -> int:
-        """Bytes of the value, or a negative code."""
+        """Returns the size of the value, or a negative code."""
         return sizes(self._sizes("get_size", [key]))[0]
 
     def _sizes(self, what: str, keys: Sequence[str]) -> list[Any]:
@@ -134,19 +140,24 @@ class ValueCalls(Base):
     # -- removing
 
     def remove(self, key: str, force: bool = False) -> int:
-        """0, or -704 where the key is not there. ``force`` makes no difference: there are no
-        leases, and whoever is reading reads on."""
+        """Deletes a key. Returns 0, or -704 if it is not there.
+
+        ``force`` makes no difference, since there are no leases, and whoever is reading reads on.
+        """
         return self.batch_remove([key], force)[0]
 
     def batch_remove(self, keys: Sequence[str], force: bool = False) -> list[int]:
-        """``remove`` of many."""
+        """Runs ``remove`` for many keys."""
         outcomes = self._batch(
             "remove", keys, NOTHING, None, lambda cache, names, _: cache.delete(names)
         )
         return codes(Miss() if o is False else o for o in outcomes)
 
     def remove_by_regex(self, regex_pattern: str, force: bool = False) -> int:
-        """Remove the keys in which the pattern is found; how many, or a negative code."""
+        """Deletes the keys in which the pattern is found.
+
+        Returns their number, or a negative code.
+        """
         try:
             return self._remove_matching(self._ready(), re.compile(regex_pattern))
         except (P2PKVError, re.error) as e:
@@ -164,14 +175,14 @@ class ValueCalls(Base):
         return removed + sum(cache.client.batch_delete(batch, timeout=REMOVE_TIMEOUT_S))
 
     def remove_all(self, force: bool = False) -> int:
-        """Remove all keys of this tenant; how many, or a negative code."""
+        """Deletes all keys of this tenant. Returns their number, or a negative code."""
         try:
             return self._ready().client.delete_range(self._prefix, timeout=REMOVE_TIMEOUT_S)
         except P2PKVError as e:
             return self._refuse("remove_all", e)
 
     def _refuse(self, what: str, error: Exception) -> int:
-        """The code of what went wrong, whose cause is logged."""
+        """Logs the error, and returns its code."""
         self._notices.tell(what, type(error).__name__, str(error))
         if isinstance(error, P2PKVError):
             return code_of(error)
@@ -180,7 +191,9 @@ class ValueCalls(Base):
     # -- health
 
     def health_check(self) -> int:
-        """0: nodes of the cluster answer; 1: not set up, or closed; 2: none answers in 3 s."""
+        """Returns 0 if a node answers, 1 if the store is not set up, and 2 if none
+        answers in 3 s.
+        """
         try:
             self._ready().connect(HEALTH_TIMEOUT_S)
         except NotSetUp:
@@ -193,7 +206,7 @@ class ValueCalls(Base):
     # -- beyond Mooncake
 
     def why_miss(self, key: str) -> str:
-        """Why a key is not there, for people (see ``Cache.why_miss``)."""
+        """Returns a sentence on why a key is not there (see ``Cache.why_miss``)."""
         try:
             reason, text = self._ready().why_miss(self._name(key))
         except P2PKVError as e:

@@ -18,7 +18,7 @@ class VllmRequest(Protocol):
     num_computed_tokens: int
     num_preemptions: int
     block_hashes: Sequence[bytes]
-    """Of its full blocks, chained."""
+    """The chained hashes of the request's full blocks."""
     kv_transfer_params: dict[str, Any] | None
     shared_prefix_boundary: int
     """vLLM keeps the recurrent states after so many tokens, beside those at the prompt's end."""

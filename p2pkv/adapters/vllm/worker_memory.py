@@ -28,8 +28,11 @@ ALL_LAYERS_ALIKE = (
 
 
 class WorkerMemory:
-    """``caches``: the tensor of each layer. ``config``: the KVCacheConfig. ``engine``: the
-    VllmConfig. Raises ConfigError for memory in which blocks do not lie whole."""
+    """Describes one worker's cache memory. Raises ConfigError if blocks do not lie whole in it.
+
+    ``caches`` has the tensor of each layer, ``config`` is the KVCacheConfig, and ``engine`` the
+    VllmConfig.
+    """
 
     def __init__(
         self, caches: Mapping[str, Any], config: Any, engine: Any, options: Options
@@ -106,7 +109,10 @@ class WorkerMemory:
     # -- layouts, which are part of fingerprints
 
     def _layout_of_rank(self, group: Any, pages: TorchPages) -> str:
-        """For a model with one group this is the layout of p2pkv 0.2.0, and must stay so."""
+        """Returns the layout of a rank's whole blocks.
+
+        With one group it must stay that of p2pkv 0.2.0.
+        """
         if not group.layer_names:
             return "no layers"
         cache = self._caches[group.layer_names[0]]

@@ -39,12 +39,12 @@ class GroupMemory(NamedTuple):
 
 
 class BlockChunk(NamedTuple):
-    """As many blocks of one group as a buffer holds."""
+    """The blocks of one group that fit into a buffer together."""
 
     memory: GroupMemory
     blocks: list[int]
     keys: list[bytes]
-    """Those of each block's shards, side by side."""
+    """The keys of each block's shards, side by side."""
 
     def values(self, buffer: StagingBuffer) -> list[memoryview]:
         size = self.memory.pages.block_bytes // self.memory.pages.shards
@@ -73,7 +73,7 @@ class WorkerKeys:
 
 
 class Buffers:
-    """As many as there are threads, so there is always one."""
+    """A pool with one staging buffer for each thread, so that one is always free."""
 
     def __init__(self, pages: Pages, count: int, bytes_each: int) -> None:
         rows = max(1, bytes_each // pages.block_bytes)
@@ -104,8 +104,11 @@ class Working:
         writer: bool = True,
         more_groups: Sequence[GroupMemory] = (),
     ) -> None:
-        """``pages``, ``first_shard`` and ``writer`` are the GroupMemory of vLLM's first group of
-        layers, which for many models is the only one."""
+        """Sets up the worker's half.
+
+        ``pages``, ``first_shard`` and ``writer`` are the GroupMemory of vLLM's first group of
+        layers, which for many models is the only one.
+        """
         self._cache = cache
         self._notices = Notices(log)
         self._groups = [GroupMemory(pages, first_shard, writer), *more_groups]
@@ -129,14 +132,14 @@ class Working:
     # -- a step
 
     def start_loads(self, plan: StepPlan) -> None:
-        """Load what is planned, beside the engine."""
+        """Starts the planned loads on other threads."""
         if plan.loads:
             keys, now = self._keys_for(plan), self._largest.now()
             for load in plan.loads:
                 self._start_load(keys, load, now)
 
     def start_saves(self, plan: StepPlan) -> None:
-        """Save what is planned; its blocks are complete."""
+        """Starts the planned saves, whose blocks are complete."""
         if plan.saves:
             keys, now = self._keys_for(plan), self._largest.now()
             for save in plan.saves:
@@ -187,7 +190,7 @@ class Working:
             drop("too many were waiting")
 
     def _load(self, keys: WorkerKeys, load: Transfer, now: Any) -> int:
-        """How many blocks came, without a gap."""
+        """Runs one load, and returns how many blocks came without a gap."""
         begin, done, size = time.perf_counter(), 0, 0
         with self._load_buffers.lent() as buffer:
             for piece in self._pieces(keys, load.runs, buffer):
@@ -208,7 +211,7 @@ class Working:
         return done
 
     def _came(self, outcomes: Sequence[Any], size: int) -> int:
-        """How many values came whole before the first that did not."""
+        """Returns how many values came whole before the first that did not."""
         self._notices.tell_loads(outcomes, [size] * len(outcomes))
         return next((i for i, outcome in enumerate(outcomes) if outcome != size), len(outcomes))
 
@@ -243,7 +246,7 @@ class Working:
             drop("too many were waiting")
 
     def _save(self, keys: WorkerKeys, save: Transfer, now: Any) -> int:
-        """How many blocks were not stored."""
+        """Runs one save, and returns how many blocks were not stored."""
         begin, saved, size, failed = time.perf_counter(), 0, 0, 0
         with self._save_buffers.lent() as buffer:
             for piece in self._pieces(keys, save.runs, buffer):
@@ -288,16 +291,19 @@ class Working:
     # -- life
 
     def flush(self, timeout_s: float) -> bool:
-        """Wait until no save is under way; whether that was reached."""
+        """Waits until no save is under way. Returns False if the time ran out first."""
         return self._saves.idle(timeout_s)
 
     def settle(self, timeout_s: float) -> bool:
-        """Wait until nothing touches the engine's memory; whether that was reached."""
+        """Waits until nothing touches the engine's memory.
+
+        Returns False if the time ran out first.
+        """
         end = time.monotonic() + timeout_s
         return self._loads.idle(timeout_s) and self._saves.idle(max(0.0, end - time.monotonic()))
 
     def close(self, timeout_s: float) -> None:
-        """Let saves end, drop what is left."""
+        """Gives the saves ``timeout_s`` to end, and drops what is left."""
         end = time.monotonic() + timeout_s
         self.flush(timeout_s)
         for workers in (self._loads, self._saves):
