@@ -1,4 +1,4 @@
-"""The command ``p2pkv``. What each command does stands in ``p2pkv.commands``.
+"""Defines the command ``p2pkv``. The subcommands are implemented in ``p2pkv.commands``.
 
 Modules that take long to import (sockets, gRPC, tables) are imported where they are used, so that
 ``p2pkv --help`` answers at once.
@@ -57,14 +57,16 @@ def _show_version(wanted: bool) -> None:
 @app.callback()
 def options(
     version: Annotated[
-        bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show it.")
+        bool,
+        typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version."),
     ] = False,
 ) -> None:
     """A peer-to-peer store for the KV cache of LLM inference."""
 
 
 def _help(function: Callable[..., Any]) -> str:
-    """The docstring with each paragraph on one line, for the terminal to wrap."""
+    """Returns the function's docstring with each paragraph on one line, for the terminal to
+    wrap."""
     paragraphs = (inspect.getdoc(function) or "").split("\n\n")
     return "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
 

@@ -1,1 +1,1 @@
-"""The commands of ``p2pkv``: one module for each family. Nothing here is imported elsewhere."""
+"""Implements the subcommands of ``p2pkv``. Only ``p2pkv.cli`` imports this package."""

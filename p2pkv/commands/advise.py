@@ -1,4 +1,4 @@
-"""``p2pkv advise``: how much memory is worth it."""
+"""``p2pkv advise`` estimates the hit rate that more or less memory would give."""
 
 from __future__ import annotations
 
@@ -11,27 +11,29 @@ from p2pkv.config import ClientConfig
 
 @with_connection
 def advise(config: ClientConfig, *, as_json: Json = False) -> None:
-    """Say what the cluster would have found with more memory, or with less.
+    """Estimate the hit rate that the cluster would have with more or less memory.
 
-    It goes by the gets and puts of the last hours. Code 4 if no node answers.
+    The estimate is based on the gets and puts of the last hours. Exits with code 4 if no node
+    answers.
 
     With --json: {"message", "curve": [{"factor", "memory_bytes", "hit_rate"}], "enough_bytes"}.
-    The last is the least memory within a point of four times the present one. If there is no
-    telling, as with too little traffic, it is null and the curve is empty.
+    "enough_bytes" is the least memory whose hit rate is within one percentage point of what four
+    times the present memory would give. If there is no estimate, for example because of too little
+    traffic, it is null and the curve is empty.
     """
     from p2pkv.commands import survey
     from p2pkv.monitoring.sizing import sizing
 
     with progress("asking the nodes"):
         seen = survey.observe(config)
-    told = sizing(seen)
+    estimate = sizing(seen)
     if as_json:
-        print_json(told)
+        print_json(estimate)
     else:
-        print(told.message)
-        if told.curve:
+        print(estimate.message)
+        if estimate.curve:
             rows = [
-                (f"{p.factor:g}", size(p.memory_bytes), f"{p.hit_rate:.1%}") for p in told.curve
+                (f"{p.factor:g}", size(p.memory_bytes), f"{p.hit_rate:.1%}") for p in estimate.curve
             ]
             print_table("", ("times>", "memory of all nodes>", "found>"), rows)
     if not seen.answering:

@@ -1,4 +1,4 @@
-"""``p2pkv bench``: measure a running cluster."""
+"""``p2pkv bench`` measures a running cluster."""
 
 from __future__ import annotations
 
@@ -19,28 +19,29 @@ def bench(
         str | None,
         typer.Option(
             metavar="A,B,...",
-            help="Some of put, get, get_into, batch_put, batch_get, batch_get_into, exists, match. "
-            "Default: all.",
+            help="The workloads to run, out of put, get, get_into, batch_put, batch_get, "
+            "batch_get_into, exists and match. Default: all.",
         ),
     ] = None,
     sizes: Annotated[
         str | None,
-        typer.Option(metavar="SIZE,...", help="Of the values. Default: 128 B to 4 MiB."),
+        typer.Option(metavar="SIZE,...", help="The value sizes. Default: 128 B to 4 MiB."),
     ] = None,
     batch: Annotated[str, typer.Option(metavar="N", help="Keys in a batch, 1 to 4096.")] = "32",
     clients: Annotated[
-        str, typer.Option(metavar="N,...", help="Client processes; each number is a run.")
+        str, typer.Option(metavar="N,...", help="The number of client processes, one run for each.")
     ] = "1",
     seconds: Annotated[
-        str, typer.Option(metavar="SECONDS", help="For each measurement, up to 3600.")
+        str, typer.Option(metavar="SECONDS", help="The duration of each measurement, up to 3600.")
     ] = "1",
     as_json: Json = False,
 ) -> None:
-    """Measure a running cluster; all bytes that are read are verified.
+    """Measure the throughput and latency of a running cluster, and verify every byte that is read.
 
-    What is in the store may be evicted by it. With --json: {"rows": [{"workload", "size_bytes",
-    "batch", "clients", "path", "ops_per_s", "gb_per_s", "p50_us", "p99_us", "errors"}]}. Exit code
-    1 if there were errors.
+    The benchmark's values may evict what is in the store. Exits with code 1 if there were errors.
+
+    With --json: {"rows": [{"workload", "size_bytes", "batch", "clients", "path", "ops_per_s",
+    "gb_per_s", "p50_us", "p99_us", "errors"}]}.
     """
     from p2pkv.commands.bench_load import SIZES, WORKLOADS, run
 

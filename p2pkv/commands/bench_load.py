@@ -1,4 +1,4 @@
-"""Load against a running cluster, with every byte checked.
+"""Generates the load of ``p2pkv bench``, and verifies every byte that it reads.
 
 Each client is a process of its own with one Client, one call at a time. Only the calls are timed;
 the results are compared in between. Rates of several clients are summed.
@@ -25,7 +25,7 @@ WORKLOADS = (
 )  # fmt: skip
 SIZES = (128, 4 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20)
 WORKING_SET_BYTES = 256 << 20
-"""Bytes that all clients together cycle through, for each size."""
+"""All clients together cycle through this many bytes of values, for each value size."""
 KEYS_MAX = 4096
 EXISTS_KEYS = 100
 START_TIMEOUT_S = 60.0
@@ -64,7 +64,7 @@ def run(
     seconds: float = 1.0,
     progress: Callable[[str], None] = lambda _: None,
 ) -> list[Row]:
-    """Measure. ``seconds`` is the time of calls per row and client.
+    """Runs the workloads and returns their rows. Each client makes calls for ``seconds`` per row.
 
     Raises InvalidArgument for an unknown workload or a value out of range, and P2PKVError if the
     cluster cannot be used.
@@ -177,7 +177,7 @@ def _worker(config: ClientConfig, jobs: list[_Job], who: int, barrier: Barrier,
 
 
 class _Data:
-    """Keys and values of one client, made from a seed."""
+    """Holds the keys and values of one client, which are generated from a seed."""
 
     def __init__(self, job: _Job, who: int) -> None:
         random = Random(f"{job.size_bytes}/{who}")
@@ -194,7 +194,7 @@ class _Data:
 
 
 def _measure(kv: Client, job: _Job, data: _Data) -> tuple[list[int], int]:
-    """Durations of all calls in nanoseconds, and how many went wrong."""
+    """Returns the duration of each call in nanoseconds, and the number of calls that went wrong."""
     times: list[int] = []
     errors = 0
     call = _CALLS[job.workload]
@@ -215,6 +215,7 @@ def _measure(kv: Client, job: _Job, data: _Data) -> tuple[list[int], int]:
 
 
 Timed = tuple[int, bool]
+"""The duration of a call in nanoseconds, and whether its result was right."""
 
 
 def _timed(call: Callable[[], Any]) -> tuple[int, Any]:

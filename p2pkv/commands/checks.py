@@ -1,4 +1,4 @@
-"""What ``p2pkv doctor`` looks at."""
+"""Implements the checks of this machine, etcd and the cluster for ``p2pkv doctor``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ LIBRARIES = ("pyzmq", "msgspec", "grpcio", "protobuf", "xxhash", "cffi", "typer"
 
 
 class DoctorCheck(msgspec.Struct, frozen=True):
-    """One thing that was looked at. ``state``: ok, note (works, could be better) or failed."""
+    """The result of one check. ``state`` is "ok", "note" (works, but could be better) or
+    "failed"."""
 
     check: str
     state: str
@@ -47,7 +48,10 @@ class DoctorCheck(msgspec.Struct, frozen=True):
 
 
 def machine(memory_bytes: int, *, one_more: bool = False) -> Iterator[DoctorCheck]:
-    """What can be told without a cluster. ``one_more``: a node is to fit beside those that run."""
+    """Yields the checks of this machine, which need no cluster.
+
+    If ``one_more`` is true, a node of ``memory_bytes`` must fit beside the nodes that already run.
+    """
     yield _python()
     for library in LIBRARIES:
         yield _library(library)
@@ -120,9 +124,9 @@ def _gpu() -> DoctorCheck:
 
 
 def _shared_memory(memory_bytes: int, one_more: bool) -> DoctorCheck:
-    figures = os.statvfs(SHM_DIRECTORY)
-    free = figures.f_bavail * figures.f_frsize
-    found = f"{size(free)} free of {size(figures.f_blocks * figures.f_frsize)}"
+    usage = os.statvfs(SHM_DIRECTORY)
+    free = usage.f_bavail * usage.f_frsize
+    found = f"{size(free)} free of {size(usage.f_blocks * usage.f_frsize)}"
     if free >= memory_bytes:
         return DoctorCheck(SHM_DIRECTORY, "ok", found)
     remedy = (
@@ -176,7 +180,7 @@ def _open_files() -> DoctorCheck:
 
 
 def etcd(config: ClientConfig) -> Iterator[DoctorCheck]:
-    """Each member of it."""
+    """Yields a check of each etcd endpoint."""
     if config.etcd is not None:
         for endpoint in config.etcd.endpoints:
             yield asyncio.run(_etcd(config.etcd, endpoint, config.cluster))
@@ -198,14 +202,15 @@ async def _etcd(config: EtcdConfig, endpoint: str, cluster: str) -> DoctorCheck:
 
 
 async def _time_read(client: EtcdClient, key: bytes) -> float:
-    """A read needs the leader and a quorum, as a failover does."""
+    """Returns the seconds that one read takes. Like a failover, it needs the leader and a
+    quorum."""
     started = time.perf_counter()
     await client.get(key)
     return time.perf_counter() - started
 
 
 def etcd_advice(version: str) -> str:
-    """What to do about an etcd of this version; empty if nothing."""
+    """Returns upgrade advice for this version of etcd, or "" if the version is fine."""
     numbers = version_in(version)
     if not numbers:
         return "the version is not known here; 3.6.14 or later is recommended"
@@ -220,10 +225,11 @@ def etcd_advice(version: str) -> str:
 
 
 def cluster(seen: Observation) -> Iterator[DoctorCheck]:
-    """The nodes and the ring. What is to be done about them is in the findings that follow."""
-    for who, said in seen.nodes.items():
-        found = f"{said.round_trip_us / 1e3:.1f} ms" if said.stats else said.reason
-        state = "ok" if said.label("serving") == "true" else "failed"
+    """Yields checks of the nodes and the ring, followed by the findings, which carry the
+    remedies."""
+    for who, answer in seen.nodes.items():
+        found = f"{answer.round_trip_us / 1e3:.1f} ms" if answer.stats else answer.reason
+        state = "ok" if answer.label("serving") == "true" else "failed"
         yield DoctorCheck(f"node {who}", state, f"{seen.places[who]}, {found}")
     if seen.view is not None:
         records = [r for n, r in seen.view.nodes.items() if f"{n}@{r.boot}" in seen.answering]
@@ -241,7 +247,7 @@ def _data_port(endpoint: str) -> DoctorCheck | None:
         place = urlsplit(endpoint)
         socket.create_connection((place.hostname, place.port or 0), CONNECT_S).close()
     except (OSError, ValueError) as e:
-        remedy = "open `data_port` in the firewalls; until then values take a slower way"
+        remedy = "open `data_port` in the firewalls; until then, values use a slower transport"
         return DoctorCheck("reach", "note", f"{endpoint} is out of reach from here: {e}", remedy)
     return None
 
@@ -257,7 +263,7 @@ def _ring(buckets: Buckets) -> DoctorCheck:
 
 
 def bucket_count(buckets: int, nodes: int) -> Iterator[DoctorCheck]:
-    """Only once they are far too few, since it takes a new cluster to change them."""
+    """Yields a note only if there are far too few buckets, because more need a new cluster."""
     if nodes > 4 and 0 < 2 * buckets < buckets_for(nodes):
         found = f"{buckets} for {nodes} nodes: too few to even out their load"
         remedy = f"create the next cluster with bucket_count = {buckets_for(nodes)} or more"

@@ -1,4 +1,4 @@
-"""What a command's options for connecting say."""
+"""Turns a command's connection options into a client's configuration."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from p2pkv.host import local_state
 
 
 def client_config(given: Mapping[str, Any]) -> ClientConfig:
-    """From a command's options; what they do not say comes from where ``config.load`` looks.
+    """Builds a ClientConfig from a command's options. ``config.load`` fills in the other fields.
 
-    A given timeout is one for etcd as well. Raises ConfigError.
+    If ``--timeout`` is given, it also applies to etcd. Raises ConfigError.
     """
     flags = {
         "etcd.endpoints": given["etcd_endpoints"],
@@ -30,7 +30,7 @@ def client_config(given: Mapping[str, Any]) -> ClientConfig:
 
 
 def local_endpoints(cluster: str) -> list[str]:
-    """The etcd of the cluster that ``p2pkv up`` runs on this machine; empty if it runs none."""
+    """Returns the etcd endpoints of the cluster that ``p2pkv up`` runs here, or an empty list."""
     return list(local_state.endpoints(cluster, os.environ))
 
 

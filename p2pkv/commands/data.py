@@ -1,4 +1,4 @@
-"""``p2pkv get``, ``put``, ``exists``, ``delete``, ``scan``: keys and values from a shell."""
+"""``p2pkv get``, ``put``, ``exists``, ``delete`` and ``scan`` access values from a shell."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
     from p2pkv.client import Client
 
 
-Key = Annotated[str, typer.Argument(metavar="KEY", help="UTF-8, or with --hex hexadecimal.")]
+Key = Annotated[str, typer.Argument(metavar="KEY", help="The key, as text or in hex with --hex.")]
 Keys = Annotated[list[str], typer.Argument(metavar="KEY...", help="One or more keys.")]
 Hex = Annotated[bool, typer.Option("--hex", help="Keys are given in hexadecimal.")]
 
 
 def open_client(config: ClientConfig) -> Client:
-    """A client for the options of a command. Raises ConfigError."""
+    """Opens a client with a command's configuration. Raises ConfigError."""
     from p2pkv.client import Client
 
     return Client.from_config(config)
@@ -58,28 +58,29 @@ def put(
     *,
     key: Key,
     value: Annotated[
-        str | None, typer.Argument(metavar="VALUE", help="Default: read from stdin.")
+        str | None, typer.Argument(metavar="VALUE", help="The value. Default: read it from stdin.")
     ] = None,
     file: Annotated[
         str | None, typer.Option("--file", metavar="PATH", help="Store this file's content.")
     ] = None,
     is_hex: Hex = False,
     if_absent: Annotated[
-        bool, typer.Option("--if-absent", help="Only if the key is not there (else code 1).")
+        bool, typer.Option("--if-absent", help="Store only a new key. Exit with 1 if it exists.")
     ] = False,
     write_once: Annotated[
-        bool, typer.Option("--write-once", help="The content of this key will never differ.")
+        bool, typer.Option("--write-once", help="Declare that this key's value never changes.")
     ] = False,
-    soft_pin: Annotated[bool, typer.Option("--soft-pin", help="Evict it last.")] = False,
+    soft_pin: Annotated[bool, typer.Option("--soft-pin", help="Evict it after others.")] = False,
     hard_pin: Annotated[
         bool, typer.Option("--hard-pin", help="Never evict it, within the node's quota.")
     ] = False,
     ttl: Annotated[
-        str | None, typer.Option("--ttl", metavar="SECONDS", help="Until it expires.")
+        str | None,
+        typer.Option("--ttl", metavar="SECONDS", help="Let the value expire after this long."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Store a value: from the argument, a file, or stdin.
+    """Store a value that is given as an argument, in a file, or on stdin.
 
     With --json: {"key", "key_hex", "bytes", "copies"}.
     """
@@ -130,12 +131,13 @@ def get(
     *,
     key: Key,
     output: Annotated[
-        str | None, typer.Option("--output", "-o", metavar="PATH", help="Write it to a file.")
+        str | None,
+        typer.Option("--output", "-o", metavar="PATH", help="Write the value to a file."),
     ] = None,
     is_hex: Hex = False,
     as_json: Json = False,
 ) -> None:
-    """Write a value, as it is, to stdout or a file. Exit code 3 if the key is not there.
+    """Write a value unchanged to stdout or a file. Exits with code 3 if the key is not there.
 
     With --json: {"key", "key_hex", "found", "bytes", "value_base64"}.
     """
@@ -173,7 +175,7 @@ def _print_value(key: bytes, value: bytes | None, inline: bool) -> None:
 
 @with_connection
 def exists(config: ClientConfig, *, keys: Keys, is_hex: Hex = False, as_json: Json = False) -> None:
-    """Say which keys are there. Exit code 3 unless all are.
+    """Show which of the keys exist. Exits with code 3 if any is missing.
 
     With --json: {"keys": [{"key", "key_hex", "exists"}]}.
     """
@@ -190,12 +192,13 @@ def delete(
     *,
     keys: Annotated[list[str] | None, typer.Argument(metavar="KEY...")] = None,
     prefix: Annotated[
-        str | None, typer.Option("--prefix", help="Instead of keys: all that begin so.")
+        str | None,
+        typer.Option("--prefix", help="Delete all keys with this prefix, instead of KEY."),
     ] = None,
     is_hex: Hex = False,
     as_json: Json = False,
 ) -> None:
-    """Delete keys, or all keys with a prefix. Exit code 3 unless each key was there.
+    """Delete the given keys, or all keys with a prefix. Exits with code 3 if a key was missing.
 
     With --json: {"keys": [{"key", "key_hex", "deleted"}]}; with --prefix {"deleted"}.
     """
@@ -230,11 +233,11 @@ def _print_flags(
 def scan(
     config: ClientConfig,
     *,
-    prefix: Annotated[str, typer.Option("--prefix", help="Only keys that begin so.")] = "",
+    prefix: Annotated[str, typer.Option("--prefix", help="List only keys with this prefix.")] = "",
     limit: Annotated[
-        str | None, typer.Option("--limit", metavar="N", help="Stop after so many.")
+        str | None, typer.Option("--limit", metavar="N", help="Stop after N keys.")
     ] = None,
-    values: Annotated[bool, typer.Option("--values", help="With --json: the values too.")] = False,
+    values: Annotated[bool, typer.Option("--values", help="Add the values to --json.")] = False,
     is_hex: Hex = False,
     as_json: Json = False,
 ) -> None:

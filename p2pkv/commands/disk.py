@@ -1,4 +1,4 @@
-"""``p2pkv disk``: look after the disk tier of a node that does not run."""
+"""``p2pkv disk`` maintains the disk tier of a stopped node."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ from p2pkv.commands.parameters import Json
 if TYPE_CHECKING:
     from p2pkv.disk.blocks import Disk
 
-group = typer.Typer(no_args_is_help=True, help="Look after the disk tier of a stopped node.")
+group = typer.Typer(no_args_is_help=True, help="Maintain the disk tier of a stopped node.")
 
-Folders = Annotated[list[str], typer.Argument(metavar="FOLDER...", help="The node's disk_path.")]
+Directories = Annotated[
+    list[str], typer.Argument(metavar="DIRECTORY...", help="The node's disk_path.")
+]
 
 
-def check(paths: Folders, *, as_json: Json = False) -> None:
-    """Read every block, and drop those that fail their checksums. Code 1 for any damage.
+def check(paths: Directories, *, as_json: Json = False) -> None:
+    """Read every block, and drop those that fail their checksums. Exits with code 1 on any damage.
 
-    Blocks of buckets that the node no longer held cannot be read, and are counted apart.
-    With --json, as for compact: {"blocks", "value_bytes", "dormant_blocks", "corrupt",
+    Blocks of buckets that the node no longer held cannot be read, and are counted separately.
+
+    With --json, check and compact print {"blocks", "value_bytes", "dormant_blocks", "corrupt",
     "taken_bytes", "damaged", "opening"}.
     """
     from p2pkv.disk import upkeep
@@ -33,15 +36,15 @@ def check(paths: Folders, *, as_json: Json = False) -> None:
     _run(upkeep.check, paths, as_json)
 
 
-def compact(paths: Folders, *, as_json: Json = False) -> None:
-    """Move the valid blocks together, and give the rest back to the file system."""
+def compact(paths: Directories, *, as_json: Json = False) -> None:
+    """Move the valid blocks together, and return the freed space to the file system."""
     from p2pkv.disk import upkeep
 
     _run(upkeep.compact, paths, as_json)
 
 
-def forget(paths: Folders, *, as_json: Json = False) -> None:
-    """Remove all blocks, so that any node may use the folders. Other files stay.
+def forget(paths: Directories, *, as_json: Json = False) -> None:
+    """Remove all blocks, so that any node may use the directories. Other files are kept.
 
     With --json: {"freed_bytes"}.
     """
@@ -66,22 +69,22 @@ def _run(job: Callable[[Disk, int], None], paths: Sequence[str], as_json: bool) 
     with progress("reading all blocks"), closing(folders.open_as_it_is(paths)) as disk:
         opening, losses = f"The disk tier {folders.in_words(disk)}.", disk.losses()
         job(disk, clock.monotonic())
-        told = disk.metrics()
+        metrics = disk.metrics()
         blocks, value_bytes = disk.held(folders.held_buckets(paths, disk.shape.buckets))
-    if told.error:
-        raise Failure(f"{disk.name}: {os.strerror(told.error)}")
+    if metrics.error:
+        raise Failure(f"{disk.name}: {os.strerror(metrics.error)}")
     taken = folders.taken_bytes(paths)
-    damaged = bool(told.corrupt or losses.damaged_marks or losses.no_header or losses.failed)
-    dormant = told.blocks - blocks
+    damaged = bool(metrics.corrupt or losses.damaged_marks or losses.no_header or losses.failed)
+    dormant = metrics.blocks - blocks
     if as_json:
         counts = {"blocks": blocks, "value_bytes": value_bytes, "dormant_blocks": dormant}
-        state = {"corrupt": told.corrupt, "taken_bytes": taken, "damaged": damaged}
+        state = {"corrupt": metrics.corrupt, "taken_bytes": taken, "damaged": damaged}
         print_json(counts | state | {"opening": opening})
     else:
         print(opening)
         print(f"{blocks} sound blocks of {size(value_bytes)} take {size(taken)}.")
         if dormant:
             print(f"{dormant} more cannot be read, because the node no longer held their buckets.")
-        print(f"{told.corrupt} were corrupt.")
+        print(f"{metrics.corrupt} were corrupt.")
     if damaged:
         raise typer.Exit(FAILED)

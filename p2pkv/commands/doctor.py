@@ -1,4 +1,4 @@
-"""``p2pkv doctor``: is this machine, and the cluster it talks to, fit for service?"""
+"""``p2pkv doctor`` checks that this machine and its cluster are fit for service."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pkv.errors import ClusterMismatch, P2PKVError
 
 if TYPE_CHECKING:
     from p2pkv.commands.checks import DoctorCheck
-    from p2pkv.commands.measure import Way
+    from p2pkv.commands.measure import PathMeasurement
 
 NODE_MEMORY = f"{default(NodeConfig, 'memory_limit_bytes') / GiB:g}GiB"
 
@@ -28,25 +28,25 @@ def doctor(
         str,
         typer.Option(
             metavar="SIZE",
-            help="What one more node here is to hold. Without it, memory_limit_bytes from the "
-            "environment or the file counts.",
+            help="Check that one more node with this much memory fits on this host. Without this "
+            "option, memory_limit_bytes from the environment or the file is checked.",
         ),
     ] = NODE_MEMORY,
     measure: Annotated[
-        bool, typer.Option(help="Measure each path to each node, with values of 16 MiB in all.")
+        bool, typer.Option(help="Measure each transport to each node, with 16 MiB of values.")
     ] = True,
     as_json: Json = False,
 ) -> None:
-    """Check this machine, etcd and the nodes; say what to do about each shortcoming.
+    """Check this machine, etcd and the nodes, and say how to fix each problem.
 
-    Measures bandwidth and round trip to each node by shared memory, TCP and UCX, as far as they are
-    there, and says which of them clients here take and why. For that it puts 16 MiB into each node,
-    which may evict others, and deletes them.
+    The command measures the bandwidth and round trip to each node over shared memory, TCP and UCX,
+    where these are available, and says which transport clients on this host choose and why. To
+    measure, it puts 16 MiB into each node and deletes them again, which may evict other values.
+    Exits with code 1 if a check failed.
 
     With --json: {"checks": [{"check", "state", "found", "remedy"}], "paths": [{"node", "path",
-    "chosen", "why", "round_trip_us", "get_bytes_per_s", "put_bytes_per_s", "error"}], "failed"}.
-    A state is "ok", "note" (it works, and could be better) or "failed". Exit code 1 if anything
-    failed.
+    "chosen", "why", "round_trip_us", "get_bytes_per_s", "put_bytes_per_s", "error"}], "failed"}. A
+    state is "ok", "note" (it works, but could be better) or "failed".
     """
     from p2pkv.commands import checks as look
     from p2pkv.commands.connection import client_config
@@ -75,7 +75,8 @@ def doctor(
 
 
 def _check_cluster(config: ClientConfig, checks: list[DoctorCheck]) -> tuple[str, ...]:
-    """Adds its checks; returns the endpoints of the nodes that answer."""
+    """Appends the cluster's checks to ``checks``. Returns the endpoints of the nodes that
+    answer."""
     from p2pkv.commands import survey
     from p2pkv.commands.checks import DoctorCheck, cluster
 
@@ -92,8 +93,8 @@ def _check_cluster(config: ClientConfig, checks: list[DoctorCheck]) -> tuple[str
     return tuple(seen.places[who] for who in seen.answering)
 
 
-def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[Way]:
-    """The paths to the nodes; adds a check of each."""
+def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[PathMeasurement]:
+    """Measures and returns the paths to the nodes, and appends a check of each to ``checks``."""
     from p2pkv.client import Client
     from p2pkv.commands import measure
     from p2pkv.commands.checks import DoctorCheck
@@ -103,7 +104,7 @@ def _measure(config: ClientConfig, checks: list[DoctorCheck]) -> list[Way]:
             hosts = {str(s.member): s.labels.get("host", "") for s in kv.stats().values()}
         ways = measure.ways(config)
     except P2PKVError as e:
-        remedy = "measured is only where reads and writes work: see the checks above"
+        remedy = "measuring needs working reads and writes: see the checks above"
         checks.append(DoctorCheck("paths", "failed", str(e), remedy))
         return []
     checks += [measure.check_of(way, hosts.get(way.node, "")) for way in ways]

@@ -1,4 +1,4 @@
-"""``p2pkv drain``: a node gives everything away, and stays."""
+"""``p2pkv drain`` makes a node hand over all its buckets while it keeps running."""
 
 from __future__ import annotations
 
@@ -26,19 +26,21 @@ def drain(
     config: ClientConfig,
     *,
     node: Annotated[str, typer.Argument(metavar="NODE", help="The node's id.")],
-    undo: Annotated[bool, typer.Option("--undo", help="Let it take buckets again.")] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Let the node take buckets again.")] = False,
     follow: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait until the node holds nothing.")
     ] = True,
     limit: Limit = LIMIT,
     as_json: Json = False,
 ) -> None:
-    """Let a node give all its buckets and copies to the others; it goes on running.
+    """Move all buckets and copies of a node to the other nodes. The node keeps running.
 
-    No request fails. Code 1 if it still holds something at the end, if the others could not take
-    all its values, or if it cannot be asked whether they could.
-    With --json: {"node", "draining", "primary", "copies", "left_behind"}; the last is null unless
-    the node has finished and told it.
+    No request fails during a drain. Exits with code 1 if the node still holds something at the end,
+    if the others could not take all its values, or if the node cannot be asked whether they could.
+
+    With --json: {"node", "draining", "primary", "copies", "left_behind"}. "left_behind" is the
+    number of values that were not handed over. It is null unless the node has finished and reported
+    it.
     """
     from p2pkv.commands import survey
 
@@ -51,7 +53,7 @@ def drain(
         with open_client(config) as client:
             client.drain(node, draining=not undo)
     except (Unreachable, DeadlineExceeded, Indeterminate) as e:
-        say(f"{e}; telling it through etcd")
+        say(f"{e}; requesting the change through etcd")
         survey.change(config, lambda authority: authority.drain(NodeId(node), not undo))
     deadline = time.monotonic() + limit_s
     primary, copies = held(view, node)
@@ -76,7 +78,7 @@ def drain(
     elif left:
         print(
             f"{node} holds no bucket, but {counted(left, 'value was', 'values were')} not handed "
-            "over: the others had no room or no disk for them"
+            "over: the others had no space or no disk for them"
         )
     elif waited and left is None:
         print(f"{node} holds no bucket, but it is unknown whether its values were handed over")
@@ -87,20 +89,22 @@ def drain(
 
 
 def _left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
-    """Asks the drained node how many values it could not hand over; None if it does not tell.
+    """Returns how many values the drained node could not hand over, or None if it does not say.
 
-    A node that dies holds nothing either, so only the life that ``view`` names is believed.
+    A node that has restarted holds nothing either, so only an answer from the boot that ``view``
+    names is accepted.
     """
     from p2pkv.commands import survey
 
     record, deadline = view.nodes[node], time.monotonic() + config.timeout_s
     while True:
-        (said,) = survey.ask_nodes(config, record.control[:1]).values()
-        if said.stats is None or said.stats.member != Member(node, record.boot):
-            say(f"{node} cannot be asked: {said.reason or 'it has started again meanwhile'}")
+        (answer,) = survey.ask_nodes(config, record.control[:1]).values()
+        if answer.stats is None or answer.stats.member != Member(node, record.boot):
+            say(f"{node} cannot be asked: {answer.reason or 'it has started again meanwhile'}")
             return None
-        if not said.figure("buckets_owned"):  # else it has yet to hear of the last handover
-            return int(said.figure("drain_values_left_behind"))
+        # A node that still owns buckets has not yet heard of the last handover.
+        if not answer.figure("buckets_owned"):
+            return int(answer.figure("drain_values_left_behind"))
         if time.monotonic() > deadline:
             say(f"{node} has not heard from etcd that others have taken its buckets")
             return None
@@ -108,7 +112,7 @@ def _left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
 
 
 def held(view: View, node: str) -> tuple[int, int]:
-    """How many buckets a node is primary of, and of how many others it holds a copy."""
+    """Returns how many buckets the node is the primary of, and how many it is a backup of."""
     records = [v.record for v in view.buckets.values()]
     primary = sum(r.primary.node == node for r in records)
     copies = sum(r.primary.node != node and any(m.node == node for m in r.in_sync) for r in records)

@@ -1,4 +1,4 @@
-"""What ``p2pkv doctor`` says of the inference engines that this Python would import."""
+"""Checks the inference engines that this Python would import, for ``p2pkv doctor``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``p2pkv forget``: an operator's word that a node is dead."""
+"""``p2pkv forget`` lets an operator declare that a node is dead for good."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from p2pkv.config import ClientConfig
 from p2pkv.types import NodeId
 
 _FORGET = """\
-Forgetting node {node!r} of cluster {cluster!r} is your word that no process which ran as it comes
-back with what it held. Its {owned} buckets may then start again, empty, at once, instead of after
-the time it takes to be sure. What only this node held is lost; a process that does come back as
-{node!r} stops by itself."""
+By forgetting node {node!r} of cluster {cluster!r}, you declare that its process will never return
+with its data. Its {owned} buckets may then start again empty at once, without the usual wait.
+Values that only this node held are lost. If the old process of {node!r} does return,
+it stops by itself."""
 
 
 @with_connection
@@ -33,12 +33,14 @@ def forget(
     config: ClientConfig,
     *,
     node: Annotated[str, typer.Argument(metavar="NODE", help="The node's id.")],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Declare that a dead node never comes back, so that its buckets start again at once.
+    """Declare that a dead node will never return, so that its buckets start again at once.
 
-    With --json: {"node", "boot", "buckets"}. Asks first, unless --yes is given.
+    The command asks for confirmation unless --yes is given.
+
+    With --json: {"node", "boot", "buckets"}.
     """
     from p2pkv.commands import survey
     from p2pkv.membership.hot_leases import HOT_LEASE_NS
@@ -58,16 +60,19 @@ def forget(
             say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
         _confirm(f"Forget {node!r}?")
     if node in view.nodes:
-        time.sleep(grace_ns(HOT_LEASE_NS) / SECOND_NS)  # hot copies of its values may still serve
+        # Hot copies of the node's values may be served until their leases end.
+        time.sleep(grace_ns(HOT_LEASE_NS) / SECOND_NS)
     boot = survey.change(config, lambda authority: authority.forget(NodeId(node)))
     if as_json:
         print_json({"node": node, "boot": boot, "buckets": owned})
     else:
-        print(f"{node!r} is forgotten; its next life is {node}@{boot + 1} or later")
+        print(f"{node!r} is forgotten; it will next start as {node}@{boot + 1} or later")
 
 
 def _confirm(question: str) -> None:
     if not sys.stdin.isatty():
-        raise Failure("stdin is no terminal to ask on: say --yes", USAGE)
+        raise Failure(
+            "cannot ask for confirmation, because stdin is not a terminal: pass --yes", USAGE
+        )
     if not typer.confirm(question, err=True):
         raise Failure("nothing was changed", FAILED)

@@ -1,4 +1,4 @@
-"""``p2pkv keys``: make and change the cluster's key file. Nothing here talks to a node."""
+"""``p2pkv keys`` creates and changes the cluster's key file. It never contacts a node."""
 
 from __future__ import annotations
 
@@ -16,44 +16,46 @@ from p2pkv.commands.parameters import File, Json
 from p2pkv.config import ClientConfig, load
 from p2pkv.transport.cluster_key import KEYLESS, Key, KeyFile, Keys, ids, render
 
-group = typer.Typer(no_args_is_help=True, help="Make and change the cluster's key.")
+group = typer.Typer(no_args_is_help=True, help="Create and change the cluster's key.")
 
-Place = Annotated[
-    str | None, typer.Argument(metavar="[FILE]", help="Default: key_file (P2PKV_KEY_FILE).")
+KeyPath = Annotated[
+    str | None,
+    typer.Argument(metavar="[FILE]", help="The key file. Default: key_file (P2PKV_KEY_FILE)."),
 ]
 _HAND_OUT = "Give the file to all nodes and clients as their key_file"
 
 
-def new(place: Place = None, *, file: File = None, as_json: Json = False) -> None:
-    """Make the key file of a new cluster. For one that runs, see `p2pkv keys add`."""
+def new(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
+    """Create the key file of a new cluster. For a running cluster, use `p2pkv keys add`."""
     path = _path(place, file)
     if os.path.exists(path):
         raise Failure(f"{path} exists; `p2pkv keys add` changes its key", USAGE)
     try:
         Path(os.path.realpath(path)).parent.mkdir(parents=True, exist_ok=True)
     except OSError as e:
-        raise Failure(f"cannot make the folder of {path}: {e.strerror}") from None
+        raise Failure(f"cannot create the directory of {path}: {e.strerror}") from None
     _write(path, (Key.new(),))
     _report(path, as_json, f"{_HAND_OUT}.")
 
 
 def add(
-    place: Place = None,
+    place: KeyPath = None,
     *,
     first: Annotated[
-        bool, typer.Option("--first", help="The cluster runs without a key, so there is no file.")
+        bool, typer.Option("--first", help="Add the first key to a cluster that has none.")
     ] = False,
     file: File = None,
     as_json: Json = False,
 ) -> None:
-    """Step 1 of 2: add a new key. The old one is still accepted.
+    """Step 1 of 2 of a key change: add a new key. The old key is still accepted.
 
-    If there is no file yet, peers without a key are still accepted. Since the path may be mistyped,
-    that needs --first in a terminal, and draws a warning without it elsewhere.
+    If the file does not exist yet, it is created, and peers without a key are still accepted.
+    Because the path may simply be mistyped, this needs --first in a terminal. Outside a terminal, a
+    missing --first only causes a warning.
     """
     path = _path(place, file)
     if not first and not os.path.exists(path):
-        missing = f"{path} does not exist: correct the path, or say --first for a first key"
+        missing = f"{path} does not exist: correct the path, or pass --first for a first key"
         if sys.stdin.isatty():
             raise Failure(missing, USAGE)
         say(f"p2pkv: warning: {missing}")
@@ -64,22 +66,22 @@ def add(
     _report(path, as_json, f"{_HAND_OUT}, then run `p2pkv keys require`.")
 
 
-def require(place: Place = None, *, file: File = None, as_json: Json = False) -> None:
-    """Step 2 of 2: accept only the new key. All nodes and clients must have it by now."""
+def require(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
+    """Step 2 of 2 of a key change: accept only the new key. All nodes and clients must have it."""
     path = _path(place, file)
     _write(path, KeyFile(path).keys[:1])
     _report(path, as_json, f"{_HAND_OUT}; none needs a restart.")
 
 
-def show(place: Place = None, *, file: File = None, as_json: Json = False) -> None:
-    """Check a key file, and print the ids of its keys, which are no secret.
+def show(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
+    """Check a key file and print the ids of its keys. The ids are not secret.
 
-    With --json, as for new, add and require: {"file", "accepted"}, the newest key first.
+    With --json, show, new, add and require print {"file", "accepted"}, with the newest key first.
     """
     _report(_path(place, file), as_json)
 
 
-def token(place: Place = None, *, file: File = None, as_json: Json = False) -> None:
+def token(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
     """Print the token for the nodes' HTTP port. It gives no access to what is stored.
 
     With --json: {"token"}.
@@ -103,7 +105,10 @@ def _path(place: str | None, file: str | None) -> str:
 
 
 def _write(path: str, keys: Keys) -> None:
-    """As a whole. A new file is its owner's alone; an old one keeps its readers."""
+    """Replaces the key file atomically.
+
+    Only its owner can read a new file. An existing file keeps its owner, group and mode.
+    """
     target = Path(os.path.realpath(path))
     try:
         with tempfile.TemporaryDirectory(dir=target.parent) as private:

@@ -1,4 +1,4 @@
-"""What ``p2pkv doctor`` measures: each way to each node of a running cluster."""
+"""Measures each transport to each node of a running cluster, for ``p2pkv doctor``."""
 
 from __future__ import annotations
 
@@ -32,36 +32,39 @@ VALUE_BYTES = 1 << 20
 ROUNDS = 5
 ROUND_TRIPS = 100
 TTL_S = 60.0
-"""What is put for measuring goes by itself if this is interrupted."""
+"""The test values expire after this long, in case the measurement is interrupted."""
 WARM_UPS = 5
-"""Calls until the path is there: the first begins the session."""
-WAYS = ("auto", "tcp", "ucx")
+"""This many calls are made before measuring, to open the session and set up the transport."""
+PATHS = ("auto", "tcp", "ucx")
 
 
-class Way(msgspec.Struct, frozen=True, kw_only=True):
-    """One path to one node. Rates in bytes a second of values, best of ROUNDS."""
+class PathMeasurement(msgspec.Struct, frozen=True, kw_only=True):
+    """The measurement of one transport to one node.
+
+    The rates are value bytes per second, and are the best of ROUNDS attempts.
+    """
 
     node: str
     path: str
-    """shm, ucx, tcp or zmq."""
+    """The transport: shm, ucx, tcp or zmq."""
     chosen: bool
-    """Whether ``path = "auto"`` takes it."""
+    """True if ``path = "auto"`` chooses this transport."""
     why: str = ""
-    """Why it is chosen."""
+    """The reason why this transport is chosen."""
     round_trip_us: float = 0.0
-    """Median of a call that moves no value."""
+    """The median duration of a call that moves no value."""
     get_bytes_per_s: float = 0.0
     put_bytes_per_s: float = 0.0
     error: str = ""
 
 
-def ways(config: ClientConfig) -> list[Way]:
-    """Measure all nodes that own buckets. Raises P2PKVError if no node answers."""
+def ways(config: ClientConfig) -> list[PathMeasurement]:
+    """Measures each transport to each node that owns buckets. Raises P2PKVError if none answers."""
     with Client.from_config(replace(config, path="auto")) as kv:
         stats = {s.member: s for s in kv.stats().values()}
         keys = {m: k for m, k in _keys_of_each(kv).items() if m in stats}
-    found: list[Way] = []
-    for wanted in WAYS:
+    found: list[PathMeasurement] = []
+    for wanted in PATHS:
         for way in _all_nodes(config, wanted, stats, keys):
             if not any((w.node, w.path) == (way.node, way.path) for w in found):
                 found.append(way)
@@ -73,7 +76,7 @@ def _all_nodes(
     wanted: str,
     stats: Mapping[Member, NodeStats],
     keys: Mapping[Member, Sequence[str]],
-) -> Iterator[Way]:
+) -> Iterator[PathMeasurement]:
     with Client.from_config(replace(config, path=wanted)) as kv:
         for member, theirs in keys.items():
             if wanted == "ucx" and not _has_ucx(stats[member]):
@@ -81,17 +84,19 @@ def _all_nodes(
             try:
                 yield _measured(kv, wanted, stats[member], theirs)
             except P2PKVError as e:
-                yield Way(node=str(member), path=wanted, chosen=wanted == "auto", error=str(e))
+                yield PathMeasurement(
+                    node=str(member), path=wanted, chosen=wanted == "auto", error=str(e)
+                )
 
 
-def _has_ucx(said: NodeStats) -> bool:
-    """Whether it can be used between there and here."""
-    there = Ability[said.labels.get("ucx", "none").upper()]
+def _has_ucx(node: NodeStats) -> bool:
+    """Returns true if both the node and this process can use UCX."""
+    there = Ability[node.labels.get("ucx", "none").upper()]
     return Ability.NONE not in (there, ucx_library.ability("ucx"))
 
 
 def _keys_of_each(kv: Client) -> dict[Member, list[str]]:
-    """VALUES new keys for every node that owns a bucket."""
+    """Returns up to VALUES new keys for every node that owns a bucket."""
     table = kv._ops.router.table
     assert table is not None
     keys: dict[Member, list[str]] = {}
@@ -107,9 +112,9 @@ def _keys_of_each(kv: Client) -> dict[Member, list[str]]:
     return {member: found for member, found in keys.items() if found}
 
 
-def _measured(kv: Client, wanted: str, said: NodeStats, keys: Sequence[str]) -> Way:
-    room = int(said.figures["memory_limit_bytes"]) // 8 // len(keys)
-    value = secrets.token_bytes(min(VALUE_BYTES, room))
+def _measured(kv: Client, wanted: str, node: NodeStats, keys: Sequence[str]) -> PathMeasurement:
+    share_bytes = int(node.figures["memory_limit_bytes"]) // 8 // len(keys)
+    value = secrets.token_bytes(min(VALUE_BYTES, share_bytes))
     values = dict.fromkeys(keys, value)
     buffers = [bytearray(len(value)) for _ in keys]
     try:
@@ -119,15 +124,15 @@ def _measured(kv: Client, wanted: str, said: NodeStats, keys: Sequence[str]) -> 
         put = total / _best(lambda: kv.batch_put(values, ttl=TTL_S))
         get = total / _best(lambda: kv.batch_get_into(keys, buffers))
         trip = _median(lambda: kv.exists(keys[0]))
-        path = _path_of(kv, said.member)
+        path = _path_of(kv, node.member)
     finally:
         kv.batch_delete(keys)
-    welcome = kv._ops.router.welcomes.of.get(said.member)
-    return Way(
-        node=str(said.member),
+    welcome = kv._ops.router.welcomes.of.get(node.member)
+    return PathMeasurement(
+        node=str(node.member),
         path=path,
         chosen=wanted == "auto",
-        why=_why(path, said, welcome) if wanted == "auto" else "",
+        why=_why(path, node, welcome) if wanted == "auto" else "",
         round_trip_us=trip * 1e6,
         get_bytes_per_s=get,
         put_bytes_per_s=put,
@@ -135,14 +140,14 @@ def _measured(kv: Client, wanted: str, said: NodeStats, keys: Sequence[str]) -> 
 
 
 def path_to(config: ClientConfig, node: NodeStats) -> str | None:
-    """The path that a client here takes to it; None if it finds none."""
+    """Returns the transport that a client on this host uses for the node, or None if none works."""
 
     def greet() -> Operation[None]:
         (answer,) = yield Exchange(
             [Request(node.labels["endpoint"], Kind.ROUTES, Routes(0))], deadline
         )
         if isinstance(answer, Lost) or answer.kind != Kind.TABLE:
-            raise Unreachable(f"{node.member} does not tell the ring")
+            raise Unreachable(f"{node.member} did not send the ring")
         router.install(answer.body)
         for _ in range(WARM_UPS):
             yield Exchange([Request(node.member, Kind.PING, Empty())], deadline)
@@ -161,10 +166,10 @@ def _path_of(kv: Client, member: Member) -> str:
     return driver.path_to(member)
 
 
-def _why(path: str, said: NodeStats, welcome: Welcome | None) -> str:
+def _why(path: str, node: NodeStats, welcome: Welcome | None) -> str:
     if path in ("tcp", "ucx") and welcome is not None and (why := why_not_mapped(welcome)):
         return why
-    there = Ability[said.labels.get("ucx", "none").upper()]
+    there = Ability[node.labels.get("ucx", "none").upper()]
     choice = choose("auto", path == "shm", ucx_library.ability("auto"), there)
     return choice.why if choice.path == path else f"{choice.path} was chosen and did not work"
 
@@ -186,8 +191,8 @@ def _timed(call: Callable[[], Any]) -> float:
 # -- as checks ------------------------------------------------------------------------------------
 
 
-def check_of(way: Way, host: str) -> DoctorCheck:
-    """A way as a line of the doctor's table; ``host`` is the node's."""
+def check_of(way: PathMeasurement, host: str) -> DoctorCheck:
+    """Turns a measurement into a row of the doctor's table. ``host`` is the node's host."""
     name = f"path {way.node} {way.path}"
     if way.error:
         return DoctorCheck(name, "failed" if way.chosen else "note", way.error, _remedy(way, host))
@@ -205,8 +210,8 @@ def _rate(bytes_per_s: float) -> str:
     return f"{size(int(bytes_per_s))}/s"
 
 
-def _remedy(way: Way, host: str) -> str:
-    """What would make a better path of the one that is chosen."""
+def _remedy(way: PathMeasurement, host: str) -> str:
+    """Returns advice on getting a faster transport than the chosen one, or "" if there is none."""
     if not way.chosen or way.path in ("shm", "ucx"):
         return ""
     if way.path == "zmq":
@@ -222,4 +227,4 @@ def _remedy(way: Way, host: str) -> str:
     return f"for RDMA both hosts need an adapter and UCX with verbs (docs/rdma.md): {advice}"
 
 
-__all__ = ["Way", "check_of", "ways"]
+__all__ = ["PathMeasurement", "check_of", "ways"]

@@ -1,4 +1,4 @@
-"""``p2pkv mooncake-shim``: a program that was written for Mooncake Store, over a p2pkv cluster."""
+"""``p2pkv mooncake-shim`` runs a program that was written for Mooncake Store on p2pkv."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig
 from p2pkv.settings import config_sources
 
 SHIM = Path(__file__).parent.parent / "adapters" / "shim"
-"""A directory with a package ``mooncake``."""
+"""This directory holds the stand-in package ``mooncake``."""
 
 
 @with_connection
@@ -26,16 +26,18 @@ def mooncake_shim(
         typer.Argument(metavar="-- COMMAND [ARGUMENT]...", help="The program and its arguments."),
     ],
 ) -> None:
-    """Run a program for which mooncake.store is p2pkv's.
+    """Run a program with p2pkv in place of mooncake.store.
 
     In the program, and in every process that it starts, "from mooncake.store import
-    MooncakeDistributedStore" gives the class of p2pkv, whether Mooncake is installed or not; its
-    other modules are found as ever. The program finds the cluster that the options here name.
+    MooncakeDistributedStore" imports p2pkv's class, whether or not Mooncake is installed.
+    Mooncake's other modules are imported as usual. The program connects to the cluster that the
+    options of this command name.
 
     p2pkv must be installed for the Python that runs the program. The exit code is the program's.
     """
     environ = {**os.environ, **environment(config)}
-    if config.etcd is not None:  # else seeds of the environment would put the option aside
+    # Seeds in the environment would otherwise override the etcd option.
+    if config.etcd is not None:
         environ.pop(config_sources.variable_of("seeds"), None)
     environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SHIM), os.environ.get("PYTHONPATH"))))
     try:
@@ -45,7 +47,10 @@ def mooncake_shim(
 
 
 def environment(config: ClientConfig) -> dict[str, str]:
-    """The variables for what was set. What was only found, the program looks for by itself."""
+    """Returns environment variables for the settings that were given explicitly.
+
+    The program works out the defaults, and the etcd of a local ``p2pkv up``, by itself.
+    """
     given = config_sources.given(config).items()
     return config_sources.variables(
         {n: g for n, g in given if g.origin not in (RUNS_HERE, BY_DEFAULT)}

@@ -1,4 +1,4 @@
-"""``p2pkv node``: one node in this process."""
+"""``p2pkv node`` runs one node in this process."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from p2pkv.commands.parameters import Json, dotted, field_options, option, with_
 from p2pkv.config import NodeConfig, load
 
 LEVELS = ("debug", "info", "warning", "error")
-LogLevel = Annotated[str, typer.Option(metavar="|".join(LEVELS), help="What goes to stderr.")]
-LogFormat = Annotated[str, typer.Option(metavar="text|json", help="Of each line there.")]
+LogLevel = Annotated[str, typer.Option(metavar="|".join(LEVELS), help="The lowest level to log.")]
+LogFormat = Annotated[
+    str, typer.Option(metavar="text|json", help="The format of the log on stderr.")
+]
 
-_FILE = option("config", str | None, "--config", metavar="FILE", help="TOML file with the fields.")
+_FILE = option("config", str | None, "--config", metavar="FILE", help="A TOML file of settings.")
 
 
 def _collect(given: dict[str, Any]) -> NodeConfig:
@@ -30,16 +32,18 @@ def node(
     log_format: LogFormat = "text",
     as_json: Json = False,
 ) -> None:
-    """Run one node of a cluster in the foreground; one for each host is usual.
+    """Run one node of a cluster in the foreground. Usually each host runs one.
 
-    Each field comes from its option, else from its environment variable, else from --config,
-    else from its default. Sizes: 4096, 64MiB, 1g.
+    Each setting comes from the first of these that has it: its option, its environment variable,
+    the --config file, its default. docs/configuration.md explains the settings. Write sizes as
+    4096, 64MiB or 1g.
 
-    SIGTERM hands all buckets over to the other nodes, then stops; with code 1 if they have not
-    taken them after --drain-timeout-s.
-    SIGINT, or a second SIGTERM, stops at once; what the node held is then lost.
-    With --json a line {"event": "ready", "member", "endpoint", "pid", "http"} says when it serves,
-    and {"event": "stopped", "drained"} that it has ended.
+    On SIGTERM the node hands all its buckets over to the other nodes and then stops. It exits with
+    code 1 if they have not taken them within --drain-timeout-s. On SIGINT or a second SIGTERM it
+    stops at once, and what it held in memory is lost.
+
+    With --json it prints {"event": "ready", "member", "endpoint", "pid", "http"} when it starts to
+    serve, and {"event": "stopped", "drained"} when it has ended.
     """
     from p2pkv.commands.serving import run
 

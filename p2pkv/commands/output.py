@@ -1,4 +1,4 @@
-"""What commands print: tables and sentences for people, JSON for programs; and exit codes."""
+"""Prints the output of commands, as tables and sentences or as JSON, and defines exit codes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ PIPE_WIDTH = 1 << 16
 
 
 class Failure(Exception):
-    """A command ends with a sentence for the user and an exit code."""
+    """Ends a command with a message for the user and an exit code."""
 
     def __init__(self, message: str, code: int = FAILED) -> None:
         super().__init__(message)
@@ -58,7 +58,7 @@ class Failure(Exception):
 
 
 def exit_code(error: BaseException) -> int:
-    """The exit code that stands for ``error``."""
+    """Returns the exit code that stands for ``error``."""
     if isinstance(error, Failure):
         return error.code
     if isinstance(error, errors.BatchError):
@@ -69,7 +69,7 @@ def exit_code(error: BaseException) -> int:
 
 
 def command(function: Callable[..., None]) -> Callable[..., None]:
-    """Makes a function a command: errors become a sentence on stderr and an exit code.
+    """Wraps a command so that its errors become a message on stderr and an exit code.
 
     With ``--json`` they become ``{"error", "message", "exit_code"}`` on stdout as well. With
     ``--log-format json`` the sentence is a line of that log.
@@ -103,7 +103,7 @@ def command(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def _cause(error: Exception) -> Exception | None:
-    """What an operator can act on. None for a bug of ours, whose traceback is wanted."""
+    """Returns the error to show to the operator, or None for a bug, which needs a traceback."""
     if isinstance(error, ExceptionGroup):
         causes = [_cause(inner) for inner in error.exceptions]
         return None if None in causes else causes[0]
@@ -119,7 +119,7 @@ def error_json(error: Exception) -> dict[str, Any]:
 
 
 def print_json(value: Any) -> None:
-    """One line of JSON on stdout."""
+    """Prints one line of JSON on stdout."""
     import msgspec
 
     sys.stdout.write(msgspec.json.encode(value).decode() + "\n")
@@ -127,7 +127,7 @@ def print_json(value: Any) -> None:
 
 
 def say(text: str) -> None:
-    """A sentence on stderr, where it does not mix with the output."""
+    """Prints a message on stderr, where it does not mix with the output."""
     sys.stderr.writelines(printable(line) + "\n" for line in text.split("\n"))
     sys.stderr.flush()
 
@@ -160,7 +160,7 @@ def print_table(
 
 @contextmanager
 def progress(text: str) -> Iterator[None]:
-    """A spinner on stderr, on a terminal only, once the block has taken over a second."""
+    """Shows a spinner once the block has run for a second, if stderr is a terminal."""
     if not sys.stderr.isatty():
         yield
         return

@@ -1,7 +1,7 @@
-"""Options that several commands share, and options made from the fields of a configuration.
+"""Defines the options that commands share, and derives options from a configuration's fields.
 
-typer reads a command's options from the signature of its function. What is shared is added to the
-signature here, and handed to the function as one object.
+typer reads a command's options from the signature of its function. This module adds the shared
+options to that signature, and hands their values to the function as one object.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from p2pkv.errors import ConfigError
 from p2pkv.settings.config_sources import is_size, variable_of
 from p2pkv.settings.config_syntax import duration
 
-Json = Annotated[bool, typer.Option("--json", help="Machine-readable output on stdout.")]
-Limit = Annotated[str, typer.Option("--limit", metavar="SECONDS", help="Wait at most so long.")]
-LIMIT: Any = 3600.0  # typer hands it on as text
-_FILE_HELP = "TOML file with fields of nodes and clients. (environment: P2PKV_CONFIG)"
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on stdout.")]
+Limit = Annotated[str, typer.Option("--limit", metavar="SECONDS", help="The longest time to wait.")]
+LIMIT: Any = 3600.0  # typer passes this default on as text.
+_FILE_HELP = "A TOML file of settings for nodes and clients. (environment: P2PKV_CONFIG)"
 File = Annotated[str | None, typer.Option("--config", metavar="FILE", help=_FILE_HELP)]
 LocalName = Annotated[
     str | None,
@@ -39,7 +39,10 @@ _Function = Callable[..., None]
 def with_parameters(
     parameters: list[inspect.Parameter], collect: Callable[[dict[str, Any]], Any]
 ) -> Callable[[_Function], _Function]:
-    """The decorated function's first argument is ``collect`` of what the parameters got."""
+    """Returns a decorator that adds ``parameters`` to a command's options.
+
+    Their values are passed to ``collect``, whose result becomes the command's first argument.
+    """
 
     def decorate(function: _Function) -> _Function:
         @functools.wraps(function)
@@ -58,7 +61,7 @@ def with_parameters(
 
 
 def option(name: str, kind: Any, *flags: str, **more: Any) -> inspect.Parameter:
-    """An option, by default not given, as a parameter of a signature."""
+    """Returns a parameter for a signature that typer reads as an option with the default None."""
     annotation = Annotated[kind, typer.Option(*flags, **more)]
     return inspect.Parameter(
         name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation
@@ -66,7 +69,8 @@ def option(name: str, kind: Any, *flags: str, **more: Any) -> inspect.Parameter:
 
 
 def is_given(context: typer.Context, option: str) -> bool:
-    """An option's default is weaker than the environment and the file."""
+    """Returns true if the user gave the option, which then overrides the environment and the
+    file."""
     source = context.get_parameter_source(option)
     return source is not None and source.name != "DEFAULT"
 
@@ -75,7 +79,7 @@ def is_given(context: typer.Context, option: str) -> bool:
 
 
 def number(field: str, text: str, low: float, high: float) -> float:
-    """Seconds from ``low`` to ``high``, or a time such as ``200ms``. Raises ConfigError."""
+    """Parses seconds, or a time such as ``200ms``, from ``low`` to ``high``. Raises ConfigError."""
     try:
         value = float(text)
     except ValueError:
@@ -86,7 +90,7 @@ def number(field: str, text: str, low: float, high: float) -> float:
 
 
 def whole(field: str, text: str, low: int, high: int) -> int:
-    """A whole number from ``low`` to ``high``. Raises ConfigError."""
+    """Parses a whole number from ``low`` to ``high``. Raises ConfigError."""
     value = int(text) if text.isdecimal() and len(text) < 20 else low - 1
     if not low <= value <= high:
         raise ConfigError(f"{field} = {text!r}: must be a whole number from {low} to {high}")
@@ -111,7 +115,7 @@ CONNECTION = [
     ),
     _connection(
         "seeds", str | None, "--seeds", "TCP,...",
-        "Instead of etcd: control endpoints of some nodes.", "P2PKV_SEEDS",
+        "The control endpoints of some nodes, to use instead of etcd.", "P2PKV_SEEDS",
     ),
     _connection(
         "cluster", str | None, "--cluster", "NAME",
@@ -119,17 +123,18 @@ CONNECTION = [
     ),
     _connection(
         "key_file", str | None, "--key-file", "FILE",
-        "The cluster's key, if it has one.", "P2PKV_KEY_FILE",
+        "The file with the cluster's key, if it has one.", "P2PKV_KEY_FILE",
     ),
     _connection(
         "timeout", str | None, "--timeout", "SECONDS",
-        f"Deadline of each operation. Default: {default(ClientConfig, 'timeout_s'):g}.",
+        f"The timeout of each operation. Default: {default(ClientConfig, 'timeout_s'):g}.",
         "P2PKV_TIMEOUT_S",
     ),
     _connection(
         "path", str | None, "--path", "auto|tcp|zmq|ucx",
-        "How bytes travel: by the best way there is, without shared memory, by ZeroMQ alone, "
-        f"or by UCX. Default: {default(ClientConfig, 'path')}.", "P2PKV_PATH",
+        "The transport for values. auto takes the best one, tcp avoids shared memory and UCX, "
+        f"zmq uses only ZeroMQ, and ucx uses UCX. Default: {default(ClientConfig, 'path')}.",
+        "P2PKV_PATH",
     ),
     _connection(
         "config", str | None, "--config", "FILE", _FILE_HELP,
@@ -138,7 +143,7 @@ CONNECTION = [
 
 
 def with_connection(function: _Function) -> _Function:
-    """The command's first argument is a ClientConfig, from the options for connecting."""
+    """Adds the connection options to a command, which gets them as a ClientConfig."""
 
     def collect(given: dict[str, Any]) -> Any:
         from p2pkv.commands.connection import client_config
@@ -152,7 +157,7 @@ def with_connection(function: _Function) -> _Function:
 
 
 def fields(kind: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
-    """The dotted name and the default of each field of a struct, and of the structs in it."""
+    """Yields the dotted name and the default of each field of a struct and its nested structs."""
     import msgspec
 
     for field in msgspec.structs.fields(kind):
@@ -166,12 +171,12 @@ def fields(kind: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
 
 
 def field_options(kind: Any) -> list[inspect.Parameter]:
-    """An option for each field: ``--etcd-session-ttl-s`` is the field ``etcd.session_ttl_s``."""
+    """Returns an option for each field, such as ``--etcd-user`` for ``etcd.user``."""
     return [_field_option(name, default) for name, default in fields(kind)]
 
 
 def flag(name: str) -> str:
-    """The option of a field."""
+    """Returns the command-line option of the field ``name``."""
     return "--" + name.replace(".", "-").replace("_", "-")
 
 
@@ -199,12 +204,13 @@ def _metavar(name: str, default: Any) -> str:
 
 
 def dotted(given: Mapping[str, Any]) -> dict[str, Any]:
-    """From the names of arguments back to the names of fields."""
+    """Returns ``given`` with the names of arguments (``a__b``) turned into field names
+    (``a.b``)."""
     return {name.replace("__", "."): value for name, value in given.items()}
 
 
 def shown(default: Any) -> str:
-    """A default as one would write it."""
+    """Formats a default as a user would write it."""
     if isinstance(default, tuple):
         return ",".join(map(str, default)) or "none"
     return str(default).lower() if isinstance(default, bool) else str(default) or "none"

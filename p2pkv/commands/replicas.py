@@ -1,4 +1,4 @@
-"""``p2pkv replicas``: how many copies of each bucket the cluster keeps."""
+"""``p2pkv replicas`` shows or changes how many copies of each bucket the cluster keeps."""
 
 from __future__ import annotations
 
@@ -22,18 +22,19 @@ def replicas(
     config: ClientConfig,
     *,
     count: Annotated[
-        str | None, typer.Argument(metavar="[N]", help="Copies to keep from now on.")
+        str | None, typer.Argument(metavar="[N]", help="The number of copies to keep from now on.")
     ] = None,
     follow: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait until every bucket has them.")
+        bool, typer.Option("--wait/--no-wait", help="Wait until every bucket has N copies.")
     ] = True,
     limit: Limit = LIMIT,
     as_json: Json = False,
 ) -> None:
     """Show or change the number of copies (replication_factor) of a running cluster.
 
-    Copies are made or dropped bucket by bucket, while the cluster serves. Code 1 if it waited, and
-    some buckets have another number at the end.
+    Copies are made or dropped bucket by bucket, while the cluster keeps serving. Exits with code 1
+    if it waited and some buckets still have a different number of copies.
+
     With --json: {"replication_factor", "buckets", "pending"}.
     """
     from p2pkv.commands import survey
@@ -83,13 +84,16 @@ def _check_number(wanted: int, view: View) -> None:
 
 
 def _check_nodes(config: ClientConfig, view: View) -> None:
-    """Raises Failure unless every node answers."""
+    """Raises Failure unless every node answers and supports changing the replication factor.
+
+    A node that does not know the setting would undo the change whenever it becomes the planner.
+    """
     from p2pkv.commands import survey
     from p2pkv.monitoring.observation import control_endpoints
 
     places = control_endpoints(view)
     answers = survey.ask_nodes(config, list(places.values()))
     for member, place in places.items():
-        said = answers[place]
-        if said.stats is None:
-            raise Failure(f"nothing was changed: {member} at {place}: {said.reason}", UNREACHABLE)
+        answer = answers[place]
+        if answer.stats is None:
+            raise Failure(f"nothing was changed: {member} at {place}: {answer.reason}", UNREACHABLE)

@@ -1,4 +1,4 @@
-"""``p2pkv ring show``: which node owns which buckets."""
+"""``p2pkv ring show`` shows which node owns which buckets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from p2pkv.config import ClientConfig
 if TYPE_CHECKING:
     from p2pkv.placement.records import View
 
-group = typer.Typer(no_args_is_help=True, help="Which node owns which buckets.")
+group = typer.Typer(no_args_is_help=True, help="Show which node owns which buckets.")
 
 
 @with_connection
@@ -25,11 +25,11 @@ def show(
     config: ClientConfig,
     *,
     buckets: Annotated[
-        bool, typer.Option("--buckets", help="Also the record of every bucket.")
+        bool, typer.Option("--buckets", help="Also show the record of every bucket.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """Show how many buckets each node owns, is meant to own, and has on the move.
+    """Show how many buckets each node owns, is assigned, and is receiving or handing over.
 
     With --json: {"cluster", "bucket_count", "hash_scheme", "revision", "nodes": [{"node",
     "registered", "owned", "assigned", "arriving", "leaving"}]}, and with --buckets "buckets":

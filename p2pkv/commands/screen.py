@@ -1,4 +1,4 @@
-"""What ``p2pkv top`` draws."""
+"""Draws the screen of ``p2pkv top``."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ BAR = 8
 
 
 def draw(shown: Overview, height: int = 1 << 20) -> RenderableType:
-    """What does not fit is cut off: the oldest events, and nodes that are well."""
+    """Returns the screen for an overview.
+
+    If it is taller than ``height``, the oldest events and healthy nodes are the ones left out.
+    """
     nodes = sorted(shown["nodes"], key=lambda node: node["state"] == "serving")
     parts: list[RenderableType] = [
         Text(f"cluster {shown['cluster']}  {time.strftime('%H:%M:%S')}", "bold"),
@@ -78,17 +81,20 @@ def _totals(shown: Overview) -> Iterator[str]:
 
 
 def _hits(shown: Overview) -> str:
-    """Engines get only what a lookup has found, so their gets always hit."""
+    """Returns the hit rate of the engines' lookups, or that of gets if no engine reports.
+
+    Engines get only what a lookup has found, so their gets always hit.
+    """
     found, missed = (
         sum(engine.counts[name] for engine in shown["engines"])
         for name in ("found_keys", "missed_keys")
     )
     if found + missed:
-        return f"{_share(found, missed)} of engines' lookups"
+        return f"{_percentage(found, missed)} of engines' lookups"
     rates, totals = shown["rates"], shown["totals"]
     return (
-        f"{_share(rates['hits'], rates['misses'])} of gets, "
-        f"{_share(totals['hits_total'], totals['misses_total'])} since the start"
+        f"{_percentage(rates['hits'], rates['misses'])} of gets, "
+        f"{_percentage(totals['hits_total'], totals['misses_total'])} since the start"
     )
 
 
@@ -114,7 +120,7 @@ def _node(node: dict[str, Any]) -> Sequence[str | Text]:
 def _engine(engine: EngineUsage) -> Sequence[str]:
     counts = engine.counts
     tokens = [f"{counts[f'{what}_tokens']:,}" for what in ("loaded", "saved", "dropped")]
-    hits = _share(counts["found_keys"], counts["missed_keys"])
+    hits = _percentage(counts["found_keys"], counts["missed_keys"])
     return engine.model, engine.fingerprint, hits, *tokens
 
 
@@ -124,7 +130,7 @@ def _events(shown: Overview) -> Iterator[Text]:
         yield Text.assemble((when, "dim"), (printable(event.message), _STYLES.get(event.level, "")))
 
 
-def _share(part: float, rest: float) -> str:
+def _percentage(part: float, rest: float) -> str:
     return f"{part / (part + rest):.1%}" if part + rest else "-"
 
 
@@ -138,14 +144,15 @@ def _table(
 
 @contextmanager
 def cancelled_by_q() -> Iterator[None]:
-    """Meanwhile that key cancels the running task."""
+    """Makes the key q cancel the current task while the block runs, if stdin is a terminal."""
     if not sys.stdin.isatty():
         yield
         return
     loop, task, keyboard = asyncio.get_running_loop(), asyncio.current_task(), sys.stdin.fileno()
 
     def pressed() -> None:
-        if os.read(keyboard, 1) in b"qQ" and task is not None:  # or the input's end
+        # The end of the input, b"", matches too.
+        if os.read(keyboard, 1) in b"qQ" and task is not None:
             task.cancel()
 
     mode = termios.tcgetattr(keyboard)

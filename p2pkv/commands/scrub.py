@@ -1,4 +1,4 @@
-"""``p2pkv scrub``: nodes check what they hold."""
+"""``p2pkv scrub`` makes nodes verify the values that they hold."""
 
 from __future__ import annotations
 
@@ -28,58 +28,67 @@ def scrub(
     config: ClientConfig,
     *,
     nodes: Annotated[
-        list[str] | None, typer.Argument(metavar="[NODE]...", help="Ids of nodes. Default: all.")
+        list[str] | None,
+        typer.Argument(metavar="[NODE]...", help="The ids of nodes. Default: all."),
     ] = None,
     rate: Annotated[
-        str, typer.Option("--rate", metavar="SIZE", help="Bytes per second, of each node.")
+        str,
+        typer.Option(
+            "--rate", metavar="SIZE", help="The bytes that each node verifies per second."
+        ),
     ] = RATE,
     follow: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait for the end, and tell how far it is.")
+        bool, typer.Option("--wait/--no-wait", help="Wait for the end, and show the progress.")
     ] = True,
     as_json: Json = False,
 ) -> None:
-    """Let nodes compare all their objects with their checksums, and drop those that differ.
+    """Make nodes verify all their values against their checksums, and drop the corrupt ones.
 
-    A scrub that is under way already is joined, at its own rate. Code 1 if something was corrupt.
+    If a node is already scrubbing, the command follows that scrub, which keeps its rate. Exits with
+    code 1 if a value was corrupt.
+
     With --json: {"nodes": [{"member", "runs", "running", "objects", "checked", "checked_bytes",
-    "without", "corrupt"}]}.
+    "without", "corrupt"}]}. "without" counts the values that have no checksum.
     """
     bytes_per_s = max(1, parse_size(rate, "rate"))
     with open_client(config) as client:
-        said = client.scrub(nodes or (), bytes_per_s=bytes_per_s)
-        if not said:
+        reports = client.scrub(nodes or (), bytes_per_s=bytes_per_s)
+        if not reports:
             raise Failure("no node answers", UNREACHABLE)
         if follow:
-            said = _to_the_end(client, nodes or [], said)
+            reports = _to_the_end(client, nodes or [], reports)
     if as_json:
-        print_json({"nodes": [_row(member, told) for member, told in said.items()]})
+        print_json({"nodes": [_row(member, report) for member, report in reports.items()]})
     else:
-        _print(said)
-    if any(told.corrupt for told in said.values()):
+        _print(reports)
+    if any(report.corrupt for report in reports.values()):
         raise typer.Exit(FAILED)
 
 
 def _to_the_end(
-    client: Client, nodes: list[str], said: Mapping[str, Scrubbed]
+    client: Client, nodes: list[str], reports: Mapping[str, Scrubbed]
 ) -> dict[str, Scrubbed]:
-    """Ask until none is running. A node that leaves meanwhile keeps what it said last."""
-    latest = dict(said)
+    """Polls until no scrub is running, and returns the last report of each node.
+
+    Raises Failure if a node stops answering before its scrub is done.
+    """
+    latest = dict(reports)
     while running := [m for m in latest if latest[m].running]:
         if sys.stderr.isatty():
             say("; ".join(f"{m}: {latest[m].checked} of {latest[m].objects}" for m in running))
         time.sleep(POLL_S)
-        told = client.scrub(nodes)
-        if lost := [m for m in running if m not in told]:
+        polled = client.scrub(nodes)
+        if lost := [m for m in running if m not in polled]:
             raise Failure(f"{', '.join(lost)} no longer answers", UNREACHABLE)
-        latest.update(told)
+        latest.update(polled)
     return latest
 
 
-def _row(member: str, told: Scrubbed) -> dict[str, Any]:
-    return {"member": member, **msgspec.structs.asdict(told)}
+def _row(member: str, report: Scrubbed) -> dict[str, Any]:
+    return {"member": member, **msgspec.structs.asdict(report)}
 
 
-def _print(said: Mapping[str, Scrubbed]) -> None:
+def _print(reports: Mapping[str, Scrubbed]) -> None:
     columns = ["node", "state", "objects>", "checked>", "bytes>", "without checksum>", "corrupt>"]
     print_table(
         "Scrub",
@@ -87,6 +96,6 @@ def _print(said: Mapping[str, Scrubbed]) -> None:
         (
             (m, "running" if t.running else "done", t.objects, t.checked, size(t.checked_bytes),
              t.without, t.corrupt)
-            for m, t in said.items()
+            for m, t in reports.items()
         ),
     )  # fmt: skip

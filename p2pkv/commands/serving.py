@@ -1,4 +1,4 @@
-"""One node in this process, from its start to the signal that ends it."""
+"""Runs one node in this process, from its start to the signal that ends it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = logging.getLogger("p2pkv.node")
 
 STDERR = 2
 TIMER_SLACK_S = 0.01
-"""The event loop's timers may be a little early."""
+"""The event loop's timers may fire this much too early."""
 
 
 class End(enum.Enum):
@@ -36,10 +36,10 @@ class End(enum.Enum):
 def run(
     config: NodeConfig, as_json: bool, log_level: str = "info", log_format: str = "text"
 ) -> None:
-    """Give this process to the node, and exit when it has ended."""
+    """Runs the node in this process, and exits the process when the node has ended."""
     logs.start(log_format, log_level, cluster=config.cluster, source=config.node_id)
-    faulthandler.enable(file=STDERR)  # should native code crash, it says where
-    gc.freeze()  # no collection need walk through the modules
+    faulthandler.enable(file=STDERR)  # If native code crashes, this prints where.
+    gc.freeze()  # Garbage collections then skip the imported modules.
     gc.enable()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         end = runner.run(serve(config, as_json))
@@ -49,30 +49,30 @@ def run(
 
 
 async def serve(config: NodeConfig, as_json: bool) -> End:
-    """Run the node until a signal or a failure."""
+    """Runs the node until a signal or a failure ends it, and returns how it ended."""
     node = Node(config)
-    orders = _Orders()
+    signals = _Signals()
     starting = asyncio.create_task(node.start())
-    await _first(starting, orders.leave)
+    await _first(starting, signals.leave)
     if not starting.done():
-        await asyncio.gather(node.stop(), starting)  # both raise what ends the start
+        await asyncio.gather(node.stop(), starting)  # Both raise the error that ended the start.
         return End.STOPPED
     await starting
     _announce(node, as_json)
     running = asyncio.create_task(node.wait())
-    await _first(running, orders.leave)
+    await _first(running, signals.leave)
     end = End.STOPPED
-    if not running.done() and not orders.stop.is_set():
-        end = await _drain(node, orders.stop)
+    if not running.done() and not signals.stop.is_set():
+        end = await _drain(node, signals.stop)
     await node.stop()
     await running
-    orders.close()
+    signals.close()
     log.info("stopped")
     return end
 
 
-class _Orders:
-    """What the signals ask for: to leave in order, or to stop at once."""
+class _Signals:
+    """Turns signals into two requests: ``leave`` drains the node first, and ``stop`` does not."""
 
     def __init__(self) -> None:
         self.leave = asyncio.Event()
@@ -82,7 +82,7 @@ class _Orders:
         loop.add_signal_handler(signal.SIGINT, self._on_interrupt)
 
     def close(self) -> None:
-        """Nothing is left to be interrupted: a signal now must not spoil the exit code."""
+        """Ignores further signals, so that one cannot change the exit code after the node's end."""
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().remove_signal_handler(number)
             signal.signal(number, signal.SIG_IGN)
@@ -98,7 +98,7 @@ class _Orders:
 
 
 async def _first(task: asyncio.Task[None] | asyncio.Task[bool], event: asyncio.Event) -> None:
-    """Wait for the task or the event, whichever comes first."""
+    """Waits for the task or the event, whichever comes first."""
     waiting = asyncio.create_task(event.wait())
     await asyncio.wait({task, waiting}, return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
@@ -130,10 +130,10 @@ async def _drain(node: Node, stop: asyncio.Event) -> End:
         return End.STOPPED
     if draining.result():
         return End.DRAINED
-    figures = node.stats().figures
-    held, left = int(figures["buckets_owned"]), int(figures["drain_values_left_behind"])
+    metrics = node.stats().figures
+    held, left = int(metrics["buckets_owned"]), int(metrics["drain_values_left_behind"])
     if left and not held:
-        log.warning("%d values were not handed over: others had no room or no disk for them", left)
+        log.warning("%d values were not handed over: others had no space or no disk for them", left)
         return End.LEFT_VALUES
     but = ", but for what is on disk if this node is back in time" * bool(node.config.disk_path)
     log.warning("%d buckets were not handed over; what they held is lost%s", held, but)

@@ -1,4 +1,4 @@
-"""What ``p2pkv doctor`` says of each node on this host: whether clients use its shared memory."""
+"""Checks whether clients can use the shared memory of this host's nodes, for ``p2pkv doctor``."""
 
 from __future__ import annotations
 
@@ -54,7 +54,8 @@ class _Listener(Router):
 
 
 def _welcomes(config: ClientConfig, endpoints: Sequence[str]) -> list[Welcome]:
-    """Begins a session with each node. Other checks tell of the nodes that do not answer."""
+    """Opens a session with each node, and returns the welcomes. Other checks report silent
+    nodes."""
 
     def greet() -> Operation[None]:
         deadline = clock.monotonic() + clock.seconds(config.timeout_s)

@@ -1,4 +1,4 @@
-"""``p2pkv status``: the cluster as etcd and nodes see it."""
+"""``p2pkv status`` shows the cluster as etcd and the nodes see it."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from p2pkv.errors import AuthorityUnavailable
 
 @with_connection
 def status(config: ClientConfig, *, as_json: Json = False) -> None:
-    """Say what is wrong and what to do; show the nodes and what they hold.
+    """Show the cluster's health, how to fix any problem, and what each node holds.
 
-    Code 4 if no node answers, or etcd does not. Without etcd any one node tells of the whole
-    cluster: one that was seen before, this host's, or one of --seeds. A narrow terminal shows
-    fewer columns; a pipe gets all.
+    Exits with code 4 if etcd or all nodes do not answer. Without etcd, any one node can report on
+    the whole cluster: a node that the command has seen before, this host's node, or one of --seeds.
+    A narrow terminal shows fewer columns, and a pipe gets all of them.
 
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "buckets": {"total",
@@ -41,8 +41,8 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total", "load_ratio",
     "hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total",
     "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", and "seen_as": how many others
-    take it for "alive", "suspect", "dead", "left". "gone" has the same of members that were not
-    asked.
+    see it as "alive", "suspect", "dead" or "left". "gone" has these counts for the nodes that were
+    not asked.
     """
     from p2pkv.commands import survey
     from p2pkv.monitoring.overview import overview
@@ -61,7 +61,8 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
 
 
 def _in_words(seen_as: dict[str, int]) -> str:
-    """``alive``; ``2 dead, 1 suspect`` where they differ."""
+    """Formats how other nodes see a node: ``alive`` if they agree, or else ``2 dead, 1
+    suspect``."""
     if len(seen_as) < 2:
         return next(iter(seen_as), "")
     return ", ".join(f"{count} {status}" for status, count in sorted(seen_as.items()))
@@ -71,7 +72,7 @@ _COLUMNS = ("member", "endpoint", "state", "seen as", "primary+backup>", "object
             "hits>", "misses>", "etcd contact>")  # fmt: skip
 _OPTIONAL = ("etcd contact", "misses", "hits", "endpoint", "seen as", "objects", "primary+backup",
              "memory")  # fmt: skip
-"""A narrow terminal does without these columns, in this order."""
+"""A narrow terminal leaves these columns out, in this order."""
 
 
 def _print_status(report: dict[str, Any]) -> None:

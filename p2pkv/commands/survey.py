@@ -1,4 +1,4 @@
-"""What etcd and the nodes say of a cluster, gathered for commands."""
+"""Gathers what etcd and the nodes report about a cluster, for the commands."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ T = TypeVar("T")
 
 
 def read_view(config: ClientConfig) -> View:
-    """The cluster's records. Raises AuthorityUnavailable, and Failure without etcd or cluster."""
+    """Reads the cluster's records from etcd.
+
+    Raises AuthorityUnavailable if etcd does not answer, and Failure if the configuration names no
+    etcd or the cluster does not exist.
+    """
     return asyncio.run(_read_view(config))
 
 
@@ -52,7 +56,8 @@ async def _read_view(config: ClientConfig) -> View:
 
 
 def change(config: ClientConfig, how: Callable[[EtcdAuthority], Awaitable[T]]) -> T:
-    """Write an operator's word to etcd, after ``read_view`` has found the cluster."""
+    """Runs ``how`` to write an operator's change to etcd. Call ``read_view`` first, which checks
+    that the cluster exists."""
 
     async def run() -> T:
         assert config.etcd is not None
@@ -63,7 +68,7 @@ def change(config: ClientConfig, how: Callable[[EtcdAuthority], Awaitable[T]]) -
 
 
 class ClusterObserver:
-    """Looks at a cluster: first by etcd if that answers, from then on by the nodes that it saw."""
+    """Observes a cluster: the first time through etcd, and later through the nodes that it saw."""
 
     def __init__(self, config: ClientConfig) -> None:
         self._config = config
@@ -79,16 +84,20 @@ class ClusterObserver:
         await self._driver.aclose()
 
     async def observe(self) -> Observation:
-        """Raises as ``read_view`` does, but AuthorityUnavailable only if no node is known;
-        ClusterMismatch if none admits us; and Unreachable if no seed can be resolved."""
+        """Returns the present state of the cluster.
+
+        Raises what ``read_view`` raises, but AuthorityUnavailable only if no node is known either.
+        Also raises ClusterMismatch if no node accepts the key, and Unreachable if no seed can be
+        resolved.
+        """
         config = self._config
         seen = await self._by_nodes(self._known or await self._seeds())
         if config.etcd is not None and seen.view is None:
             seen = await self._by_etcd(config.etcd)
         self._known = list(seen.answers) if seen.answering else ()
-        for place, said in seen.answers.items():
-            if said.wants_key and not seen.answering:
-                raise ClusterMismatch(f"{place}: {said.reason}")
+        for place, reply in seen.answers.items():
+            if reply.wants_key and not seen.answering:
+                raise ClusterMismatch(f"{place}: {reply.reason}")
         return seen
 
     async def _seeds(self) -> Sequence[str]:
@@ -113,15 +122,15 @@ class ClusterObserver:
         return Observation(cluster, view, await self.ask(places), "", self._engines())
 
     async def _by_nodes(self, places: Sequence[str], etcd_error: str = "") -> Observation:
-        """The records are those of the node that heard of etcd last."""
+        """Observes without etcd, using the records of the node that was in contact with it last."""
         answers = await self.ask(places)
-        able = [place for place, said in answers.items() if said.report.events]
+        able = [place for place, reply in answers.items() if reply.report.events]
         view = None
         if able:
             best = min(able, key=lambda place: answers[place].figure("etcd_contact_age_s"))
             view = (await self._poller.inspect(best, records=True)).report.view
         if view is not None:
-            own = [said.label("endpoint") for said in answers.values() if said.stats]
+            own = [reply.label("endpoint") for reply in answers.values() if reply.stats]
             answers = await self.ask([*control_endpoints(view).values(), *own])
         return Observation(self._config.cluster, view, answers, etcd_error, self._engines())
 
@@ -132,17 +141,17 @@ class ClusterObserver:
         return await self._poller.latest(endpoints)
 
     async def trace(self, seen: Observation, key: bytes) -> dict[str, KeyTrace]:
-        """What each member knows of a key; any of them may have had it once."""
+        """Asks every node what it knows of the key, because any of them may have held it once."""
         asked = (
             self._poller.ask(seen.places[who], Kind.TRACE, wire.Trace(key))
             for who in seen.answering
         )
         answers = zip(seen.answering, await asyncio.gather(*asked), strict=True)
-        return {who: told for who, answer in answers if (told := document(answer, KeyTrace))}
+        return {who: trace for who, answer in answers if (trace := document(answer, KeyTrace))}
 
 
 def _node_here(cluster: str) -> list[str]:
-    """Where this host's node listens, if the environment or its file fixes that."""
+    """Returns the endpoint of this host's node, if the environment or the file sets its port."""
     with suppress(ConfigError):
         node = load(NodeConfig, {})
         if node.cluster == cluster and node.control_port:
@@ -151,7 +160,7 @@ def _node_here(cluster: str) -> list[str]:
 
 
 def observe(config: ClientConfig) -> Observation:
-    """See ``ClusterObserver.observe``."""
+    """Observes the cluster once. ``ClusterObserver.observe`` says what it raises."""
     return asyncio.run(_once(config, ClusterObserver.observe))
 
 
@@ -165,17 +174,17 @@ async def _once(config: ClientConfig, how: Callable[[ClusterObserver], Awaitable
 
 
 class RingShare(msgspec.Struct):
-    """One node's part of the ring, in buckets."""
+    """Counts one node's part of the ring, in buckets."""
 
     owned: int = 0
     assigned: int = 0
-    """Where the plan wants them."""
+    """The buckets of which the plan wants this node to be the primary."""
     arriving: int = 0
     leaving: int = 0
 
 
 def shares(view: View) -> dict[NodeId, RingShare]:
-    """Each node's part, also of nodes that own buckets and are gone."""
+    """Returns each node's part of the ring, including nodes that are gone but still own buckets."""
     result = {node: RingShare() for node in sorted(view.nodes)}
     for versioned in view.buckets.values():
         record = versioned.record

@@ -1,4 +1,4 @@
-"""Tables that fit a terminal without cutting a name or a number short."""
+"""Prints tables that fit a terminal without cutting a name or a number short."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rich.text import Text
 from p2pkv.monitoring.formatting import printable
 
 GAP = 2
-"""The blanks between two columns."""
+"""The number of spaces between two columns."""
 PROSE_WIDTH_MIN = 20
 """A column of sentences is not made narrower than this."""
 

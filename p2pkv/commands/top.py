@@ -1,4 +1,4 @@
-"""``p2pkv top``: the page, in a terminal."""
+"""``p2pkv top`` shows the status page in a terminal."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ from p2pkv.errors import P2PKVError
 def top(
     config: ClientConfig,
     *,
-    interval: Annotated[str, typer.Option(metavar="SECONDS", help="Between updates.")] = "1",
-    once: Annotated[bool, typer.Option("--once", help="Print one screen, and end.")] = False,
+    interval: Annotated[
+        str, typer.Option(metavar="SECONDS", help="The time between updates.")
+    ] = "1",
+    once: Annotated[bool, typer.Option("--once", help="Print one screen and exit.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Watch the cluster: what is wrong, load, nodes, moves, engines and events. q ends it.
+    """Watch the cluster's health, load, nodes, moves, engines and events. Press q to quit.
 
-    Goes on without etcd, as long as any node lives. Without a terminal it prints one screen.
-    With --json: what `p2pkv status --json` prints, once.
+    The command keeps working without etcd, as long as any node lives. Without a terminal it prints
+    one screen. With --json it prints the same as `p2pkv status --json`, once.
     """
     import asyncio
 

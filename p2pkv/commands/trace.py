@@ -1,4 +1,4 @@
-"""``p2pkv trace``: one key's way."""
+"""``p2pkv trace`` shows the location and the history of one key."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ if TYPE_CHECKING:
     from p2pkv.monitoring.observation import Observation
     from p2pkv.monitoring.reports import KeyTrace
 
-_LEFT = {"evicted": "evicted for room", "dropped": "dropped with its bucket",
+_LEFT = {"evicted": "evicted to free memory", "dropped": "dropped with its bucket",
          "corrupt": "dropped as corrupt"}  # fmt: skip
 
 
 @with_connection
 def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json = False) -> None:
-    """Tell where a key lies, and when it was written, read, moved or dropped.
+    """Show which nodes hold a key, and when it was written, read, moved or dropped.
 
-    Does not count as a read, and works without etcd. Code 3 if the key is not there, 4 if its
-    primary cannot tell.
+    A trace does not count as a read, and works without etcd. Exits with code 3 if the key is not
+    there, and with code 4 if its primary does not answer.
 
     With --json: {"key", "key_hex", "bucket", "epoch", "generation", "found", "transport", "events",
     "nodes": [{"member", "role", "error", "bytes", "options", "expires_s", "written_s", "read_s",
-    "left_s", "reason"}]}. Times are seconds ago, or to go.
+    "left_s", "reason"}]}. "expires_s" is in seconds from now; other times are seconds ago.
     """
     import asyncio
 
@@ -43,17 +43,17 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     name = encode_key(parse_key(key, is_hex), config.limits)
     with progress("asking the nodes"):
         seen, traces = asyncio.run(_ask(config, name))
-        way = _way(name, seen, traces)
-        primary = seen.answering.get(way["nodes"][0]["member"])
-        way["transport"] = (
+        report = _report(name, seen, traces)
+        primary = seen.answering.get(report["nodes"][0]["member"])
+        report["transport"] = (
             measure.path_to(config, primary.stats) if primary and primary.stats else None
         )
     if as_json:
-        print_json(way)
+        print_json(report)
     else:
-        for line in _lines(way):
+        for line in _lines(report):
             print_line(line)
-    raise typer.Exit({True: OK, False: MISS, None: UNREACHABLE}[way["found"]])
+    raise typer.Exit({True: OK, False: MISS, None: UNREACHABLE}[report["found"]])
 
 
 async def _ask(config: ClientConfig, key: bytes) -> tuple[Observation, dict[str, KeyTrace]]:
@@ -64,23 +64,25 @@ async def _ask(config: ClientConfig, key: bytes) -> tuple[Observation, dict[str,
         return seen, await observer.trace(seen, key)
 
 
-def _way(key: bytes, seen: Observation, traces: dict[str, KeyTrace]) -> dict[str, Any]:
+def _report(key: bytes, seen: Observation, traces: dict[str, KeyTrace]) -> dict[str, Any]:
     from p2pkv import ring
     from p2pkv.monitoring.reports import HOT_COPY
 
     if seen.view is None or seen.view.meta is None:
-        raise Failure("neither etcd nor a node tells the ring: see `p2pkv status`", UNREACHABLE)
+        raise Failure(
+            "the ring is available from neither etcd nor a node: see `p2pkv status`", UNREACHABLE
+        )
     bucket = BucketId(ring.bucket_of(key, seen.view.meta.bucket_count))
     if bucket not in seen.view.buckets:
-        raise Failure(f"its bucket {bucket} has no owner: see `p2pkv status`", UNREACHABLE)
+        raise Failure(f"the key's bucket {bucket} has no owner: see `p2pkv status`", UNREACHABLE)
     record = seen.view.buckets[bucket].record
     roles = {str(record.primary): "primary"}
     roles |= {str(member): "backup" for member in record.in_sync if member != record.primary}
-    for who, told in traces.items():
-        if HOT_COPY in told.options:
+    for who, traced in traces.items():
+        if HOT_COPY in traced.options:
             roles.setdefault(who, "holder")
-        elif told.written_s is not None:
-            roles.setdefault(who, "formerly" if told.bytes is None else "not in sync")
+        elif traced.written_s is not None:
+            roles.setdefault(who, "formerly" if traced.bytes is None else "not in sync")
     nodes = [_node(who, role, seen, traces.get(who)) for who, role in roles.items()]
     return {
         **key_names(key),
@@ -89,30 +91,31 @@ def _way(key: bytes, seen: Observation, traces: dict[str, KeyTrace]) -> dict[str
         "generation": record.generation,
         "found": None if nodes[0]["error"] else nodes[0]["bytes"] is not None,
         "nodes": nodes,
-        "events": max((told.events for told in traces.values()), key=len, default=[]),
+        "events": max((traced.events for traced in traces.values()), key=len, default=[]),
     }
 
 
-def _node(who: str, role: str, seen: Observation, told: KeyTrace | None) -> dict[str, Any]:
+def _node(who: str, role: str, seen: Observation, traced: KeyTrace | None) -> dict[str, Any]:
     from p2pkv.monitoring.reports import KeyTrace
 
     silence = (
         "gives no trace; older versions cannot" if who in seen.answering else "does not answer"
     )
-    facts = msgspec.structs.asdict(told or KeyTrace())
+    facts = msgspec.structs.asdict(traced or KeyTrace())
     del facts["events"]
-    return {"member": who, "role": role, "error": "" if told else silence, **facts}
+    return {"member": who, "role": role, "error": "" if traced else silence, **facts}
 
 
-def _lines(way: dict[str, Any]) -> Iterator[str]:
+def _lines(report: dict[str, Any]) -> Iterator[str]:
     verdict = {True: "is there", False: "is not there", None: "may or may not be there"}
-    yield f"{way['key']!r} {verdict[way['found']]}"
-    yield f"bucket      {way['bucket']}, epoch {way['epoch']}, generation {way['generation']}"
-    if way["transport"]:
-        yield f"transport   {way['transport']}, from here to the primary"
-    for node in way["nodes"]:
+    yield f"{report['key']!r} {verdict[report['found']]}"
+    epoch, generation = report["epoch"], report["generation"]
+    yield f"bucket      {report['bucket']}, epoch {epoch}, generation {generation}"
+    if report["transport"]:
+        yield f"transport   {report['transport']}, from here to the primary"
+    for node in report["nodes"]:
         yield f"{node['role']:11} {node['member']}: {node['error'] or ', '.join(_facts(node))}"
-    for event in way["events"]:
+    for event in report["events"]:
         yield f"{_ago(time.time() - event.time):11} {event.message}"
 
 

@@ -1,5 +1,5 @@
-"""Whether a cluster is well, and if not, why. ``findings`` has the rules.
+"""Finds out whether a cluster is healthy, and if not, why. The rules are in ``findings``.
 
-Each node's ``monitor`` keeps a ``event_log`` and answers with ``reports``. A command, or a node for
-its ``site``, gathers these by ``polling`` and shows their ``overview``.
+Each node's ``monitor`` keeps an ``event_log`` and answers with ``reports``. A command, or a node
+that serves its HTTP ``site``, gathers the reports by ``polling`` and shows their ``overview``.
 """

@@ -1,4 +1,4 @@
-"""What inference engines have reported, by fingerprint. Pure."""
+"""Sums the usage that inference engines report to a node, by fingerprint. Pure."""
 
 from __future__ import annotations
 
@@ -8,12 +8,18 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.monitoring.reports import EngineUsage
 from p2pkv.protocol.wire import USAGE, Usage
 
-SHOWN_MAX, KEPT_MAX = 50, 500
+SHOWN_MAX = 50
+"""Reports and metrics include only this many of the busiest fingerprints."""
+KEPT_MAX = 500
+"""A node keeps counters for at most this many fingerprints."""
 HALF_LIFE_NS = 600 * SECOND_NS
-"""Of what makes a fingerprint busy: yesterday's model gives way to today's."""
+"""A fingerprint's activity decays with this half-life, so that current models displace old ones."""
 
 
 class Engines:
+    """Keeps the counters of up to KEPT_MAX fingerprints, and drops the least active for a new
+    one."""
+
     def __init__(self) -> None:
         self._engines: dict[str, EngineUsage] = {}
         self._activity: dict[str, tuple[float, int]] = {}
@@ -36,7 +42,7 @@ class Engines:
 
 
 def merged(engines: Iterable[EngineUsage]) -> list[EngineUsage]:
-    """The sums of what several nodes were told, the largest first."""
+    """Sums the usage from several nodes by fingerprint. Returns the SHOWN_MAX largest, in order."""
     sums: dict[str, EngineUsage] = {}
     for engine in engines:
         _add(sums, engine)
@@ -46,7 +52,7 @@ def merged(engines: Iterable[EngineUsage]) -> list[EngineUsage]:
 def _add(sums: dict[str, EngineUsage], more: EngineUsage | Usage) -> None:
     before = sums[more.fingerprint].counts if more.fingerprint in sums else {}
     counts = {name: before.get(name, 0) + more.counts.get(name, 0) for name in USAGE}
-    # As a counter wraps: no message holds more.
+    # The counters wrap around, because a message cannot hold a larger number.
     counts = {name: count % (1 << 63) for name, count in counts.items()}
     sums[more.fingerprint] = EngineUsage(more.fingerprint, more.model, counts)
 

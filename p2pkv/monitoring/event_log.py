@@ -1,6 +1,6 @@
 """Turns what a node hears from gossip and etcd into events that people can read. Pure.
 
-News comes in the middle of a failover, so it is only noted; ``tick`` does the work afterwards.
+News arrives in the middle of a failover, so ``hear`` only queues it. ``tick`` does the work later.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from p2pkv.types import BucketId, Member
 
 EVENTS_MAX, OWN_EVENTS_MAX, BUCKET_EVENTS_MAX = 30, 10, 8
 REMEMBER_NS = 3600 * SECOND_NS
-"""A node that died, and was neither started again nor forgotten."""
+"""A node that died is remembered for this long, unless it is restarted or forgotten first."""
 PACE_NS = 60 * SECOND_NS
+"""The rate at which moves finish is measured over this period."""
 QUIET_NS = SECOND_NS
-"""The planner assigns moves in portions; after so long without one it is done."""
+"""The planner assigns moves in batches. It counts as done once no move has ended for this long."""
 
 News = Mapping[BucketId, Versioned | None]
 
@@ -41,17 +42,18 @@ _CONDITIONS = {
 class _Outage:
     since: int
     unserved: set[BucketId]
-    """Those that still have the member as their primary."""
+    """The buckets that still have the absent member as their primary."""
     taken_over: int = 0
     served_at: int = 0
     dead: bool = False
-    told: Event | None = None
+    event: Event | None = None
 
 
 class EventLog:
-    """``view`` is the node's own, which changes in place.
+    """Keeps the recent events of the cluster, of this node, and of each bucket.
 
-    ``refuses`` tells whether a member refuses this node's keys. Gossip takes that for a death.
+    ``view`` is the node's own view, which changes in place. ``refuses`` returns true if a member
+    refuses this node's keys, which gossip mistakes for a death.
     """
 
     def __init__(
@@ -61,7 +63,7 @@ class EventLog:
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self.own_events: deque[Event] = deque(maxlen=OWN_EVENTS_MAX)
         self.counts: Counter[str] = Counter()
-        """Events by their name."""
+        """The number of events so far, by event name."""
         self._me = me
         self._view = view
         self._heard: list[tuple[News | members.Event, int]] = []
@@ -72,7 +74,7 @@ class EventLog:
         self._boots = {m.node: m.boot for m in registered(view) if m != me}
         self._outages: dict[Member, _Outage] = {}
         self._hurt_at: int | None = None
-        """When the outage began that has cost copies, until they are all there again."""
+        """When the outage that has cost copies began. It is None once all copies are restored."""
         self._emptied: list[BucketRecord] = []
         self._unsettled = {bucket for bucket, record in self._records.items() if unsettled(record)}
         self._settled_at: deque[int] = deque(maxlen=256)
@@ -84,7 +86,10 @@ class EventLog:
         self._heard.append((news, now))
 
     def tick(self, now: int, time: float, **conditions: bool) -> list[Event]:
-        """The new events for this node's log. ``time`` is the calendar's."""
+        """Processes the queued news, and returns the new events for this node's log.
+
+        ``time`` is the wall-clock time. ``conditions`` says which of ``_CONDITIONS`` hold now.
+        """
         self._time = time
         heard, self._heard = self._heard, []
         for news, then in heard:
@@ -92,14 +97,14 @@ class EventLog:
                 self._take_records(news, then)
             else:
                 self._take_gossip(news, then)
-        self._tell_outages(now)
-        self._tell_arrivals()
+        self._record_outages(now)
+        self._record_arrivals()
         if heard:
-            self._tell_emptied()
-            self._tell_healed(now)
-        self._tell_settled(now)
+            self._record_emptied()
+            self._record_healed(now)
+        self._record_settled(now)
         for name, holds in conditions.items():
-            self._tell_condition(name, holds, now)
+            self._record_condition(name, holds, now)
         new, self._new = self._new, []
         return new
 
@@ -121,10 +126,10 @@ class EventLog:
         return len(lately) * SECOND_NS / max(now - lately[0], SECOND_NS) if lately else 0.0
 
     def spent_s(self, condition: str, now: int) -> float:
-        """How long it has held in all."""
+        """Returns the total number of seconds for which the condition has held."""
         return (self._spent_ns[condition] + now - self._began.get(condition, now)) / SECOND_NS
 
-    def _tell(self, level: str, name: str, who: Member, message: str, own: bool = False) -> Event:
+    def _record(self, level: str, name: str, who: Member, message: str, own: bool = False) -> Event:
         event = Event(self._time, level, name, message, str(who))
         (self.own_events if own else self.events).append(event)
         self._new.append(event)
@@ -137,28 +142,28 @@ class EventLog:
         who = news.member
         if isinstance(news, members.Left):
             self._outages.pop(who, None)
-            self._tell("info", "node_left", who, f"{who.node} left")
+            self._record("info", "node_left", who, f"{who.node} left")
         elif isinstance(news, members.Alive):
             outage = self._outages.pop(who, None)
-            if outage and outage.told:
+            if outage and outage.event:
                 message = f"{who.node} answers again after {_span(now - outage.since)}"
-                self._tell("info", "node_back", who, message)
+                self._record("info", "node_back", who, message)
         else:
             if who not in self._outages:
                 owned = {bucket for bucket, r in self._records.items() if r.primary == who}
                 self._outages[who] = _Outage(now, owned)
             self._outages[who].dead |= isinstance(news, members.Dead)
 
-    def _tell_outages(self, now: int) -> None:
+    def _record_outages(self, now: int) -> None:
         for who, outage in list(self._outages.items()):
             replaced = self._view.boots.get(who.node, 0) > who.boot
             outage.dead |= replaced or who.node not in self._view.nodes
-            self._tell_outage(who, outage)
+            self._record_outage(who, outage)
             if not outage.unserved and (replaced or now - outage.since > REMEMBER_NS):
                 del self._outages[who]
 
-    def _tell_outage(self, who: Member, outage: _Outage) -> None:
-        """One event, which is told anew as more becomes known."""
+    def _record_outage(self, who: Member, outage: _Outage) -> None:
+        """Records one event for the outage, and replaces it whenever more becomes known."""
         if self._refuses(who):
             level, name, message = "warning", "node_has_other_key", f"{who.node} {OTHER_KEY}"
         elif outage.dead:
@@ -169,30 +174,30 @@ class EventLog:
             buckets = counted(outage.taken_over, "bucket was", "buckets were")
             message += f"; its {buckets} served again after "
             message += _span(outage.served_at - outage.since)
-        if outage.told is None or outage.told.message != message:
-            if outage.told and outage.told in self.events:
-                self.events.remove(outage.told)
-            began = outage.told.time if outage.told else self._time
-            told = self._tell(level, name, who, message)
-            outage.told = self.events[-1] = replace(told, time=began)
+        if outage.event is None or outage.event.message != message:
+            if outage.event and outage.event in self.events:
+                self.events.remove(outage.event)
+            began = outage.event.time if outage.event else self._time
+            event = self._record(level, name, who, message)
+            outage.event = self.events[-1] = replace(event, time=began)
 
-    def _tell_arrivals(self) -> None:
+    def _record_arrivals(self) -> None:
         for node, record in self._view.nodes.items():
             if self._boots.get(node) != record.boot:
                 message = f"{node} {'started again' if node in self._boots else 'joined'}"
-                self._tell("info", "node_joined", Member(node, record.boot), message)
+                self._record("info", "node_joined", Member(node, record.boot), message)
                 self._boots[node] = record.boot
 
-    def _tell_condition(self, name: str, holds: bool, now: int) -> None:
+    def _record_condition(self, name: str, holds: bool, now: int) -> None:
         level, begins, end_name, ends = _CONDITIONS[name]
         me = self._me
         if holds and name not in self._began:
             self._began[name] = now
-            self._tell(level, name, me, f"{me.node} {begins}", own=True)
+            self._record(level, name, me, f"{me.node} {begins}", own=True)
         elif not holds and name in self._began:
             lasted = now - self._began.pop(name)
             self._spent_ns[name] += lasted
-            self._tell("info", end_name, me, f"{me.node} {ends} after {_span(lasted)}", own=True)
+            self._record("info", end_name, me, f"{me.node} {ends} after {_span(lasted)}", own=True)
 
     # -- buckets
 
@@ -203,12 +208,13 @@ class EventLog:
             record = self._records[bucket] = found.record
             if before is not None:
                 self._note_losses(bucket, before, record, now)
-                self._tell_change(bucket, before, record)
+                self._record_change(bucket, before, record)
             if unsettled(record):
                 self._unsettled.add(bucket)
             elif bucket in self._unsettled:
                 self._unsettled.remove(bucket)
-                if before and before.assigned == record.assigned:  # done, not called off
+                # The move was completed, not cancelled.
+                if before and before.assigned == record.assigned:
                     self._settled_at.append(now)
                     self._settled += 1
 
@@ -225,8 +231,8 @@ class EventLog:
             if self._hurt_at is None and who in old.in_sync and who not in new.in_sync:
                 self._hurt_at = outage.since
 
-    def _tell_change(self, bucket: BucketId, old: BucketRecord, new: BucketRecord) -> None:
-        """Every node remembers it, and the bucket's primary logs it."""
+    def _record_change(self, bucket: BucketId, old: BucketRecord, new: BucketRecord) -> None:
+        """Records a change of a bucket. Every node remembers it, but only the primary logs it."""
         if change := _change(old, new, planned=old.primary not in self._outages):
             level, name, what = change
             message = f"bucket {bucket} {what}"
@@ -236,38 +242,38 @@ class EventLog:
             if new.primary == self._me:
                 self._new.append(event)
 
-    def _tell_emptied(self) -> None:
+    def _record_emptied(self) -> None:
         if self._emptied:
             holders = listed({member for record in self._emptied for member in record.in_sync})
             buckets = counted(len(self._emptied), "bucket starts", "buckets start")
             message = f"{buckets} again empty: their values were lost with {holders}"
             message += ", unless its disk brings them back"
-            self._tell("warning", "values_lost", self._emptied[0].primary, message)
+            self._record("warning", "values_lost", self._emptied[0].primary, message)
             self._emptied.clear()
 
-    def _tell_healed(self, now: int) -> None:
+    def _record_healed(self, now: int) -> None:
         if self._hurt_at is not None and not self._unsettled and self._is_whole():
             message = "healed: all buckets are served and have their copies, "
             message += f"{_span(now - self._hurt_at)} after the failure"
-            self._tell("info", "healed", self._me, message)
+            self._record("info", "healed", self._me, message)
             self._hurt_at, self._settled = None, 0
 
-    def _tell_settled(self, now: int) -> None:
+    def _record_settled(self, now: int) -> None:
         if self._settled_at and not self._unsettled and now - self._settled_at[-1] > QUIET_NS:
             if self._settled:
-                self._tell_moves()
+                self._record_moves()
             self._settled = 0
             self._settled_at.clear()
 
-    def _tell_moves(self) -> None:
-        """Those in a row are kept as one event, or balancing would soon push out all others."""
+    def _record_moves(self) -> None:
+        """Merges consecutive moves into one event, so that balancing does not push out the rest."""
         if self.events and self.events[-1].event == "settled":
             self.events.pop()
         else:
             self._settled_in_row = 0
         self._settled_in_row += self._settled
-        told = self._tell("info", "settled", self._me, _moves_ended(self._settled))
-        self.events[-1] = replace(told, message=_moves_ended(self._settled_in_row))
+        event = self._record("info", "settled", self._me, _moves_ended(self._settled))
+        self.events[-1] = replace(event, message=_moves_ended(self._settled_in_row))
 
     def _is_whole(self) -> bool:
         factor = self._view.replication_factor
@@ -276,7 +282,10 @@ class EventLog:
 
 
 def _change(old: BucketRecord, new: BucketRecord, planned: bool) -> tuple[str, str, str] | None:
-    """Level, name and words of the event. What goes by plan comes by the thousand."""
+    """Returns the level, name and text of the event for a change, or None if it needs no event.
+
+    Planned changes come by the thousand, so their level is debug.
+    """
     if new.generation > old.generation:
         return "info", "bucket_reset", f"started again empty on {new.primary}"
     if new.primary != old.primary:

@@ -1,6 +1,7 @@
-"""What is wrong with a cluster, in words, and what to do about it. Pure.
+"""Says in words what is wrong with a cluster, and what to do about it. Pure.
 
-``status``, ``doctor``, ``top`` and the page all show these. A new rule is a function in ``_RULES``.
+``status``, ``doctor``, ``top`` and the status page all show these findings. To add a rule, write a
+function and list it in ``_RULES``.
 """
 
 from __future__ import annotations
@@ -21,13 +22,17 @@ from p2pkv.placement.provisional import provisional_base
 from p2pkv.placement.records import View
 
 LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
-"""Requests fail; they are at risk, or slower than need be; good to know."""
+"""An error means that requests fail. A warning means that they are at risk, or slower than they
+need be. A note is only for information."""
 NEARLY_FULL = 0.9
 MISSING_SHARE = 0.25
-"""Backups lack too much beyond this share of all objects in memory. Some lack is usual, since each
-node evicts unread values at its own pace. The alert P2pkvCopiesMissing has the same number."""
-SLOW_S, SLOW_TIMES = 0.02, 5
-"""A slow node takes so long to answer a probe, and so many times as long as the others."""
+"""It is a warning if backups lack more than this fraction of all values in memory. Some missing
+copies are normal, because each node evicts unread values at its own pace. The alert
+P2pkvCopiesMissing uses the same number."""
+SLOW_S = 0.02
+"""A node counts as slow only if it takes at least this long to answer a probe."""
+SLOW_TIMES = 5
+"""A slow node also takes at least this many times as long as the other nodes."""
 SLOW_ETCD_S = 0.1
 
 
@@ -45,7 +50,7 @@ Findings = Iterator[Finding]
 
 
 def findings(seen: Observation) -> list[Finding]:
-    """The worst first, and causes before their effects."""
+    """Returns all findings, the most severe first, and causes before their effects."""
     found = [finding for rule in _RULES for finding in rule(seen)]
     return sorted(found, key=lambda finding: LEVELS.index(finding.level))
 
@@ -77,19 +82,19 @@ def _silent(seen: Observation) -> Findings:
             message = f"{node} is out of reach at {place}, though other nodes hear it"
             yield Finding(ERROR, "reach", message, "check its `advertise`, routes and firewalls")
         else:
-            remedy = f"check its process, its host, and the way to {place} ({said.reason})"
-            yield Finding(_harm(seen, who), "nodes", f"{node} does not answer", remedy)
+            remedy = f"check its process, its host, and the network path to {place} ({said.reason})"
+            yield Finding(_absence_level(seen, who), "nodes", f"{node} does not answer", remedy)
 
 
-def _harm(seen: Observation, who: str) -> str:
-    """Of a member's absence."""
+def _absence_level(seen: Observation, who: str) -> str:
+    """Returns the level for a member's absence: an error if it may be a primary, else a warning."""
     owns = seen.view is None or any(str(record.primary) == who for record in seen.records)
     return ERROR if owns else WARNING
 
 
 def _dead(seen: Observation) -> Findings:
     for member in seen.dead:
-        level = _harm(seen, str(member)) if seen.buckets.short_of_copies else WARNING
+        level = _absence_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
         remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
         yield Finding(level, "nodes", f"{member.node} died", remedy)
 
@@ -175,14 +180,14 @@ def _etcd(seen: Observation) -> Findings:
             message = f"no node has reached etcd for {age}, so nothing moves or fails over"
         else:
             message = f"etcd has not answered {listed(without)} for {age}"
-        yield Finding(WARNING, "etcd", message, "check etcd and the way to it; nodes log the cause")
+        yield Finding(WARNING, "etcd", message, "check etcd and the network; nodes log the cause")
     elif seen.etcd_error:
         message = "etcd does not answer here; this is what the nodes know"
         yield Finding(WARNING, "etcd", message, "check etcd and `etcd.endpoints`")
 
 
 def slow_etcd(round_trip_s: float) -> Findings:
-    """Of a member that ``doctor`` has timed."""
+    """Yields a warning if the round trip that ``doctor`` measured to an etcd member is too long."""
     if round_trip_s >= SLOW_ETCD_S:
         message = f"etcd takes {round_trip_s * 1e3:.0f} ms to answer, which delays each failover"
         yield Finding(WARNING, "etcd", message, "give it a fast disk and CPU, near the nodes")
@@ -244,7 +249,7 @@ def _copies(seen: Observation) -> Findings:
         return
     factor, takers = seen.view.replication_factor, seen.takers
     least = seen.view.meta.min_in_sync if seen.view.meta else 1
-    remedy = "they are copied anew, `rebuild_delay_s` after a loss; stop no node until then"
+    remedy = "they are copied again `rebuild_delay_s` after a loss; stop no node until then"
     if takers < factor:
         remedy = f"start {counted(factor - takers, 'more node', 'more nodes')}"
     if refusing := sum(n for record, n in seen.records.items() if len(record.in_sync) < least):
@@ -256,7 +261,7 @@ def _copies(seen: Observation) -> Findings:
         message = f"{_have(reset)} started again empty since the cluster was created"
         yield Finding(NOTE, "buckets", message)
     if factor == 1 < len(seen.alive):
-        remedy = "`p2pkv replicas 2` lets it outlive its node"
+        remedy = "run `p2pkv replicas 2` so that values survive the loss of a node"
         yield Finding(NOTE, "copies", "there is one copy of each value", remedy)
 
 
@@ -265,7 +270,7 @@ def _values(seen: Observation) -> Findings:
         sum(said.figure(name) for _, said in _each(seen))
         for name in ("copies_in_use_missing", "copies_found_missing", "copies_missing", "objects")
     )
-    remedy = "they die with their node; give all nodes the same `memory_limit_bytes`, or more"
+    remedy = "a failover loses them; give all nodes the same `memory_limit_bytes`, or more"
     if in_use:
         message = (
             f"{counted(in_use, 'value in use lacks', 'values in use lack')} a copy on a backup"
@@ -290,20 +295,23 @@ def _memory(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if missing := said.figure("memory_missing_bytes"):
             remedy = "enlarge /dev/shm (--shm-size) or its cgroup, or lower `memory_limit_bytes`"
-            message = f"{node} gets {size(missing)} less memory than it is to have"
+            message = f"{node} gets {size(missing)} less memory than `memory_limit_bytes`"
             yield Finding(WARNING, "memory", message, remedy)
         used, limit = said.figure("metadata_bytes"), said.figure("metadata_limit_bytes")
         if limit and used >= NEARLY_FULL * limit:
             taken = f"{size(used)} of {size(limit)}"
-            message = f"{node} evicts for the number of its keys, which take {taken}"
+            message = f"{node} evicts because of the number of its keys, which take {taken}"
             yield Finding(WARNING, "memory", message, "raise `metadata_limit_bytes`")
         if said.report.rates.get("refused_puts"):
             remedy = "pin less, or raise `memory_limit_bytes` or `hard_pin_quota`"
-            yield Finding(WARNING, "memory", f"{node} refuses puts for lack of room", remedy)
+            yield Finding(WARNING, "memory", f"{node} refuses puts for lack of free memory", remedy)
 
 
 def _shared_memory(seen: Observation) -> Findings:
-    """Nodes take their memory as they fill, so those of one host can promise the same bytes."""
+    """Warns if the limits of a host's nodes add up to more than its /dev/shm can give.
+
+    Nodes take their memory only as they fill, so each of them may count on the same free bytes.
+    """
     hosts: dict[tuple[str, int], dict[str, Said]] = defaultdict(dict)
     for node, said in _each(seen):
         if said.report.shm_free_bytes is not None and not said.figure("memory_missing_bytes"):
@@ -322,7 +330,7 @@ def _disk(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if error := int(said.figure("disk_errno")):
             message = f"{node} has turned its disk off ({errorcode.get(error, error)})"
-            remedy = "mend or replace the drive, then restart the node"
+            remedy = "repair or replace the drive, then restart the node"
             yield Finding(WARNING, "disk", message, remedy)
         elif said.figure("disk_full"):
             message = f"{node} has a full drive, so its disk holds less than `disk_limit`"

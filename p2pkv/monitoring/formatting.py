@@ -1,4 +1,4 @@
-"""Numbers and lists as people read them. Pure."""
+"""Formats numbers and lists for people to read. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ OTHER_KEY = "runs, but has another key"
 
 
 def size(number: float) -> str:
-    """``3.2 MiB``."""
+    """Formats a number of bytes, such as ``3.2 MiB``."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if abs(number) < 1024:
             return f"{number:.0f} B" if unit == "B" else f"{number:.1f} {unit}"
@@ -18,7 +18,7 @@ def size(number: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """``0.4 s``, ``12 s``, ``3 min``."""
+    """Formats a number of seconds, such as ``0.4 s``, ``12 s`` or ``3 min``."""
     for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:
             return f"{seconds / length:.0f} {unit}"
@@ -26,7 +26,7 @@ def duration(seconds: float) -> str:
 
 
 def listed(things: Iterable[object]) -> str:
-    """``a, b and c``."""
+    """Formats a sorted list, such as ``a, b and c``. Items beyond LISTED_MAX are only counted."""
     names = sorted(map(str, things))
     if len(names) > LISTED_MAX:
         names[LISTED_MAX:] = [f"{len(names) - LISTED_MAX} more"]
@@ -34,7 +34,7 @@ def listed(things: Iterable[object]) -> str:
 
 
 def counted(number: float, one: str, many: str) -> str:
-    """``1 bucket has``, ``2 buckets have``."""
+    """Formats a number with the singular or plural words: ``1 bucket has``, ``2 buckets have``."""
     return f"{number:.0f} {one if number == 1 else many}"
 
 

@@ -1,6 +1,6 @@
-"""A small HTTP server. h11 speaks the protocol; each connection has a thread and a deadline.
+"""A small HTTP server. h11 speaks the protocol, and each connection has a thread and a deadline.
 
-The node's event loop only accepts, so a node whose loop hangs does not pass for alive.
+Connections are accepted on the node's event loop, so a node whose loop hangs fails health checks.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from p2pkv.transport.zeromq import endpoint_of
 log = logging.getLogger("p2pkv.node")
 
 CONNECTIONS_MAX = 32
-"""One more ends the oldest: those that say nothing cannot keep a health check out."""
+"""A connection beyond this number closes the oldest, so idle ones cannot block a health check."""
 DEADLINE_S = 5.0
-"""For a whole request to arrive, and for a whole answer to leave."""
+"""A whole request must arrive within this time, and so must a whole answer be sent."""
 HEAD_BYTES_MAX = 32 << 10
 
 
@@ -41,11 +41,13 @@ class HttpResponse(NamedTuple):
 
 
 Respond = Callable[[str, bytes, str], HttpResponse]
-"""Is given a GET's path, Authorization header and peer, on the connection's thread."""
+"""Answers a GET from its path, Authorization header and peer. It runs on the connection's
+thread."""
 
 
 class HttpServer:
-    """Listens at once, unless ``http_address`` is off. Raises ConfigError."""
+    """Binds ``http_address`` on construction, unless that is off. Raises ConfigError if it
+    cannot."""
 
     def __init__(self, config: NodeConfig, deadline_s: float = DEADLINE_S) -> None:
         self.url = ""
@@ -56,18 +58,20 @@ class HttpServer:
         self._lock = threading.Lock()
         self._open: list[socket.socket] = []
         self._threads = threading.Semaphore(2 * CONNECTIONS_MAX)
-        """The thread of a connection that was ended may still wait for its answer."""
+        """Limits the threads. It allows more than CONNECTIONS_MAX, because the thread of a closed
+        connection may still be waiting for its answer."""
         if config.http is not None:
             self._listen(config, *config.http)
 
     def _listen(self, config: NodeConfig, address: str, port: int) -> None:
+        # Health checks come to the node's own address, which may be IPv6. "::" accepts IPv4 too.
         if address == "0.0.0.0" and ":" in config.advertised:
-            address = "::"  # Probes come to the node's own address. This takes IPv4 as well.
+            address = "::"
         try:
             self._listener = listen(address, port)
         except ConfigError as e:
-            told = config_sources.told(config, "http_address")
-            raise ConfigError(f"{e}: correct {told}", "http_address") from None
+            setting = config_sources.told(config, "http_address")
+            raise ConfigError(f"{e}: correct {setting}", "http_address") from None
         port = self._listener.getsockname()[1]
         shown = config.advertised if ipaddress.ip_address(address).is_unspecified else address
         self.url = endpoint_of(shown, port).replace("tcp", "http", 1)
@@ -87,7 +91,7 @@ class HttpServer:
         self._end_all_but(CONNECTIONS_MAX)
         try:
             threading.Thread(None, self._serve, "p2pkv-http", (sock, respond), daemon=True).start()
-        except RuntimeError:  # the process may have no more threads
+        except RuntimeError:  # The process has reached its limit of threads.
             self._release(sock)
 
     def _end_all_but(self, newest: int) -> None:
@@ -110,7 +114,7 @@ class HttpServer:
         self._threads.release()
 
     def close(self) -> None:
-        """May be called again."""
+        """Stops listening and closes all connections. It is safe to call this again."""
         if listening := self._acceptor or self._listener:
             listening.close()
         self._acceptor = self._listener = None
@@ -127,10 +131,13 @@ class _Connection:
         self._http = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
 
     def serve(self, respond: Respond) -> None:
-        """Until the peer is done, or sends a body. Raises OSError, also for one that is slow."""
+        """Answers requests until the peer is done or sends a body.
+
+        Raises OSError if the connection fails or the peer is too slow.
+        """
         try:
             while isinstance(request := self._receive(), h11.Request):
-                self._http.next_event()  # its end
+                self._http.next_event()  # This consumes the end of the request.
                 answer = _answer(request, self._peer, respond)
                 self._send(answer, with_body=request.method != b"HEAD")
                 if set(self._http.states.values()) != {h11.DONE}:
@@ -169,4 +176,4 @@ def _answer(request: h11.Request, peer: str, respond: Respond) -> HttpResponse:
         return respond(path, dict(request.headers).get(b"authorization", b""), peer)
     except Exception:
         log.exception("GET %r failed", path)
-        return HttpResponse(500, b"that failed; the node's log says why\n")
+        return HttpResponse(500, b"the request failed; the node's log says why\n")

@@ -1,4 +1,4 @@
-"""Events as lines of a log: words with fields behind them, or JSON."""
+"""Writes events to the log, either as text followed by fields or as JSON."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FIELDS = ("event", "node", "bucket", "epoch")
 
 
 def write(event: Event) -> None:
-    """The fields are attributes of the record, too, for the handlers of an embedding program."""
+    """Logs an event. Its fields also become attributes of the record, for a program's handlers."""
     level = getattr(logging, event.level.upper())
     if log.isEnabledFor(level):
         fields = _fields(event)
@@ -67,7 +67,7 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One object a line, each with the ``constant`` fields."""
+    """Writes each message as one line of JSON, which includes the ``constant`` fields."""
 
     def __init__(self, **constant: str) -> None:
         super().__init__()

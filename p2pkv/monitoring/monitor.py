@@ -1,4 +1,7 @@
-"""A node's part in monitoring, on its event loop. What it hands out are copies, for any thread."""
+"""Collects a node's events, rates and reports, on its event loop.
+
+Everything that it returns is a copy, which any thread may use.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +40,13 @@ from p2pkv.transport.guard import Refusal
 TICK_S = 0.1
 POLL_TIMEOUT_S = 1.0
 SAMPLES = 5
-"""One a second; rates are taken over them."""
+"""Rates are computed over this many samples, which are taken one second apart."""
 LINES_PER_CHUNK = 16
 _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN}
 
 
 class Monitor:
-    """``parts`` are those of the node; ``url`` is that of its site, if it has one."""
+    """Monitors one node. ``parts`` are its components, and ``url`` is its HTTP address or ""."""
 
     def __init__(self, parts: Metrics, driver: AsyncDriver, url: str) -> None:
         self._parts = parts
@@ -61,7 +64,7 @@ class Monitor:
         self._event_log.hear(news, clock.monotonic())
 
     async def run(self, pause: Pause) -> None:
-        """Keep the chronicle and the rates, until cancelled."""
+        """Updates the event log and the rates until it is cancelled."""
         try:
             while True:
                 await self._tick(clock.monotonic())
@@ -81,7 +84,8 @@ class Monitor:
             key_refused=self._is_shut_out(),
         )
         if any(event.bucket is None for event in events):
-            self._changed_ns = now + clock.seconds(TICK_S)  # by then the others have it, too
+            # By then the other nodes know of it too.
+            self._changed_ns = now + clock.seconds(TICK_S)
         for number, event in enumerate(events, 1):
             logs.write(event)
             if number % LINES_PER_CHUNK == 0:
@@ -100,13 +104,16 @@ class Monitor:
         return self._parts.listeners.gossip.is_shut_out(registered(self._view) - {self._me})
 
     def _stalled(self, now: int) -> int:
-        """A bucket that is being handed over pauses by plan."""
+        """Returns how many of its buckets this node cannot serve as their primary.
+
+        Buckets that are being handed over pause by plan, and are not counted.
+        """
         records = ((bucket, found.record) for bucket, found in self._view.buckets.items())
         ours = [bucket for bucket, r in records if r.primary == self._me and not moving(r)]
         return sum(map(bool, self._parts.handlers.admission.refusals(ours, now)))
 
     def why_not_ready(self) -> str:
-        """Empty if it is."""
+        """Returns the reason why the node is not ready, or "" if it is ready."""
         now = clock.monotonic()
         if self._is_draining():
             return "draining"
@@ -126,7 +133,7 @@ class Monitor:
         )
 
     def _activity(self) -> dict[str, int]:
-        """The counters behind the rates."""
+        """Returns the counters from which the rates are computed."""
         stats, flows = self._parts.store.stats(), self._flows().items()
         counters, guard, tier = stats.counters, self._parts.listeners.guard, self._parts.store.tier
         return {
@@ -167,7 +174,7 @@ class Monitor:
         return Scrape(cluster, self.stats(), ready, store.counters, self._flows(), engines)
 
     async def observe(self) -> Observation:
-        """The whole cluster."""
+        """Polls all nodes, and returns the state of the whole cluster."""
         view = self._view
         view = msgspec.structs.replace(
             view,

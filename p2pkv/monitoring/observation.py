@@ -1,4 +1,4 @@
-"""A cluster at one moment, as its records and its nodes tell it. Pure."""
+"""Describes a cluster at one moment, from its records and the answers of its nodes. Pure."""
 
 from __future__ import annotations
 
@@ -17,55 +17,60 @@ from p2pkv.types import Member
 
 
 class Buckets(msgspec.Struct):
-    """The ring as a whole, in buckets."""
+    """Counts the buckets of the whole cluster by their state."""
 
     total: int
     without_owner: int = 0
-    """No node has ever been given them."""
+    """Buckets that have never been given to a node."""
     moving: int = 0
-    """Owned by another node than the plan wants."""
+    """Buckets whose primary is not the node that the plan wants."""
     lost_owner: int = 0
-    """Owned by a node that is gone."""
+    """Buckets whose primary is gone."""
     short_of_copies: int = 0
-    """With fewer copies than the cluster is to keep."""
+    """Buckets with fewer copies than the replication factor."""
     reset: int = 0
-    """Have started again empty since the cluster was created."""
+    """Buckets that have started again empty since the cluster was created."""
 
 
 def moving(record: BucketRecord) -> bool:
-    """Whether the bucket is not where the plan wants it."""
+    """Returns true if the bucket's primary is not the node that the plan wants."""
     return record.assigned[:1] != (record.primary.node,)
 
 
 def unsettled(record: BucketRecord) -> bool:
-    """Whether it, or a copy of it, has yet to get there."""
+    """Returns true if the bucket's primary or one of its copies is not yet where the plan wants."""
     return moving(record) or not {m.node for m in record.in_sync}.issuperset(record.assigned)
 
 
 def control_endpoints(view: View) -> dict[Member, str]:
-    """Where each registered node is asked."""
+    """Returns the control endpoint of each registered node."""
     return {Member(n, r.boot): r.control[0] for n, r in sorted(view.nodes.items()) if r.control}
 
 
 def node_of(who: str) -> str:
-    """``n2`` of ``n2@1``. An endpoint stays as it is."""
+    """Returns the node id of a member, such as ``n2`` for ``n2@1``. An endpoint stays unchanged."""
     return who.partition("@")[0]
 
 
 @dataclass(frozen=True)
 class Observation:
-    """``answers`` are by endpoint. ``etcd_error``: why the observer had no word from etcd."""
+    """What an observer has learnt about a cluster.
+
+    ``answers`` maps endpoints to the nodes' answers. ``etcd_error`` says why the observer could not
+    reach etcd, and is empty otherwise.
+    """
 
     cluster: str
     view: View | None
     answers: Mapping[str, Said]
     etcd_error: str = ""
     earlier_engines: Mapping[str, list[EngineUsage]] = field(default_factory=dict)
-    """What members have told the observer before; it counts for those that no longer answer."""
+    """The engine usage that members reported earlier. It is used for those that no longer
+    answer."""
 
     @cached_property
     def places(self) -> dict[str, str]:
-        """The endpoint of each member. One whose name is not known goes by its endpoint."""
+        """Maps each member to its endpoint. If a member's name is unknown, its endpoint is used."""
         names = {e: m for m, e in control_endpoints(self.view or View()).items()}
         names |= {e: said.stats.member for e, said in self.answers.items() if said.stats}
         return {str(names.get(endpoint, endpoint)): endpoint for endpoint in self.answers}
@@ -80,12 +85,12 @@ class Observation:
 
     @cached_property
     def with_another_key(self) -> Set[str]:
-        """The members that run, and refuse the observer's key."""
+        """Returns the members that are running but refuse the observer's key."""
         return {who for who, said in self.nodes.items() if said.wants_key}
 
     @cached_property
     def dead(self) -> list[Member]:
-        """The members that gossip calls dead, except those that answer or refuse the observer."""
+        """Returns the members that gossip calls dead, except those that answer or refuse us."""
         living = {who for who, said in self.nodes.items() if said.stats or said.refuses}
         return [member for member in self.witness.dead if str(member) not in living]
 
@@ -96,7 +101,7 @@ class Observation:
 
     @cached_property
     def witness(self) -> NodeReport:
-        """That of the node which has seen most of the cluster's past."""
+        """Returns the report of the node that has seen the most of the cluster's past."""
 
         def rank(said: Said) -> tuple[bool, bool, float]:
             report = said.report
@@ -106,7 +111,8 @@ class Observation:
 
     @cached_property
     def opinions(self) -> dict[str, Counter[str]]:
-        """What the nodes that answered take each other member for: how many say so."""
+        """Returns, for each member, how many answering nodes see it as alive, suspect, and so
+        on."""
         opinions: dict[str, Counter[str]] = defaultdict(Counter)
         for said in self.answering.values():
             for opinion in filter(None, said.label("members").split(",")):
@@ -115,29 +121,32 @@ class Observation:
         return dict(opinions)
 
     def is_down(self, who: str) -> bool:
-        """Whether it is silent, and not only to the observer."""
+        """Returns true if the member does not answer, unless all other nodes see it as alive."""
         silent = who in self.nodes and who not in self.answering
         return silent and set(self.opinions.get(who, ())) != {"alive"}
 
     @cached_property
     def alive(self) -> Set[Member]:
-        """If nobody answers, the observer may be the one that is cut off: then etcd is believed."""
+        """Returns the registered members that are not down.
+
+        If no node answers, the observer itself may be cut off, so all registered members count.
+        """
         members = registered(self.view or View())
         return {m for m in members if not (self.answering and self.is_down(str(m)))}
 
     @property
     def takers(self) -> int:
-        """Living nodes that take buckets."""
+        """Returns the number of living nodes that accept buckets."""
         records = [self.view.nodes[member.node] for member in self.alive] if self.view else []
         return sum(record.weight > 0 and not record.draining for record in records)
 
     def copies(self, record: BucketRecord) -> int:
-        """Those in sync that live."""
+        """Returns the number of the bucket's in-sync copies that are on living nodes."""
         return sum(member in self.alive for member in record.in_sync)
 
     @cached_property
     def records(self) -> Counter[BucketRecord]:
-        """How many buckets have each record; most are alike."""
+        """Returns how many buckets have each distinct record. Most records are equal."""
         view = self.view or View()
         total = view.meta.bucket_count if view.meta else 0
         return Counter(found.record for bucket, found in view.buckets.items() if bucket < total)

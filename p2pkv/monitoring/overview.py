@@ -1,4 +1,4 @@
-"""An observation as it is shown: by ``status --json``, ``/status``, the page and ``top``. Pure."""
+"""Turns an observation into what ``status``, ``top`` and the status page show. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from p2pkv.types import NodeId
 EVENTS_MAX = 30
 _DISK = ("disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total")
 _LOAD = ("hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total")
-FIGURES = (
+NODE_METRICS = (
     "buckets_owned", "buckets_backed_up", "buckets_copying", "buckets_lacking_copies", "objects",
     "memory_used_bytes", "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes",
     "metadata_limit_bytes", "hits_total", "misses_total", "etcd_contact_age_s", "uptime_s", *_DISK,
@@ -64,7 +64,7 @@ def disk_in_words(totals: dict[str, int]) -> str:
 
 
 def _balance(totals: dict[str, int]) -> str:
-    """Empty if the load has never called for anything."""
+    """Describes the moves and hot copies that the load has caused, or returns "" if none."""
     moved, copies, parts = totals["buckets_balanced_total"], totals["hot_copies"], []
     if moved:
         parts.append(f"{counted(moved, 'bucket', 'buckets')} moved to even out the load")
@@ -76,7 +76,7 @@ def _balance(totals: dict[str, int]) -> str:
 
 
 def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:
-    figures = said.stats.figures if said.stats else {}
+    metrics = said.stats.figures if said.stats else {}
     labels = said.stats.labels if said.stats else {}
     record = seen.view.nodes.get(NodeId(node_of(who))) if seen.view else None
     return {
@@ -94,7 +94,7 @@ def _node(seen: Observation, who: str, said: Said) -> dict[str, Any]:
         "keys": labels.get("keys"),
         "seen_as": seen.opinions.get(who, {}),
         "rates": {name: said.report.rates.get(name, 0) for name in RATES},
-        **{name: _plain(name, figures.get(name)) for name in FIGURES},
+        **{name: _plain(name, metrics.get(name)) for name in NODE_METRICS},
     }
 
 
@@ -107,12 +107,15 @@ def _state(said: Said, draining: bool) -> str:
 
 
 def _plain(name: str, value: float | None) -> float | int | None:
-    """Counts are whole numbers; seconds and ratios are not."""
+    """Returns a count as an int, and leaves seconds, ratios and None unchanged."""
     return value if value is None or name.endswith(("_s", "_ratio")) else int(value)
 
 
 def _moves(seen: Observation) -> dict[str, Any]:
-    """The time left goes by the pace so far; None while nothing has got anywhere."""
+    """Counts the buckets left to move or repair, and estimates the time from the rate so far.
+
+    ``left_s`` is None if nothing is left, or if no move has finished lately.
+    """
     possible = min(seen.view.replication_factor if seen.view else 1, seen.takers)
     queued = sum(said.report.moves_queued for said in seen.answering.values())
     left: Counter[str] = Counter(moving=queued, repairing=0)
@@ -138,7 +141,10 @@ def _events(seen: Observation) -> list[Event]:
 
 
 def _corrected(seen: Observation, event: Event) -> Event:
-    """Nodes of release 0.2.0 take one with another key for dead. The observer knows better."""
+    """Corrects a "died" event about a node that the observer knows to have another key.
+
+    Nodes of release 0.2.0 mistake such a node for dead.
+    """
     if event.event == "node_died" and event.node in seen.with_another_key:
         return replace(event, message=event.message.replace(" died", f" {OTHER_KEY}", 1))
     return event

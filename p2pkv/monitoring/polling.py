@@ -1,7 +1,7 @@
-"""Asks nodes how they are. Silence and refusals are answers too.
+"""Asks nodes for their state. Silence and refusals are recorded as answers too.
 
-They are asked by endpoint, so by control connections: there an older node only refuses what it
-does not know, and no question waits behind a large value.
+Nodes are addressed by endpoint, so the requests use control connections. On those, an older node
+merely refuses a request that it does not know, and no request waits behind a large value.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ T = TypeVar("T")
 
 FRESH_NS = clock.SECOND_NS
 GRACE_S = 0.1
-"""So long a node that has just answered, or failed to, is waited for."""
+"""How long a poll waits for a new answer from a node before it uses the node's previous answer."""
 REMEMBERED_MAX = 256
-"""The engines of so many members are remembered."""
+"""The engine usage of at most this many members is remembered."""
 
 
 def document(answer: Answer, kind: type[T]) -> T | None:
@@ -38,30 +38,32 @@ def document(answer: Answer, kind: type[T]) -> T | None:
 
 
 class Poller:
-    """Each node is asked once a second at most, however many are looking, and not if none is."""
+    """Asks nodes on demand, and each at most once a second however many callers there are."""
 
     def __init__(self, driver: AsyncDriver, timeout_s: float) -> None:
         self._driver = driver
         self._timeout_ns = clock.seconds(timeout_s)
-        self._said: dict[str, tuple[Said, int]] = {}
+        self._answers: dict[str, tuple[Said, int]] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
         self.engines: dict[str, list[EngineUsage]] = {}
-        """What each member said last of its engines, oldest first. It outlasts the member, so that
-        totals do not fall when a node ends."""
+        """The engine usage that each member reported last, oldest first. An entry outlasts its
+        member, so that totals do not fall when a node ends."""
 
     async def latest(self, endpoints: Collection[str], changed_ns: int = 0) -> dict[str, Said]:
-        """Answers from before ``changed_ns`` are renewed. A silent node holds up the first call
-        only."""
+        """Returns a recent answer for each endpoint, and renews those from before ``changed_ns``.
+
+        A silent node makes only the first call wait for the timeout.
+        """
         now = clock.monotonic()
         oldest = now - self._timeout_ns - 2 * FRESH_NS
-        self._said = {e: known for e, known in self._said.items() if known[1] > oldest}
+        self._answers = {e: known for e, known in self._answers.items() if known[1] > oldest}
         due = max(changed_ns, now - FRESH_NS)
-        fresh = {endpoint for endpoint, (_, asked) in self._said.items() if asked > due}
+        fresh = {endpoint for endpoint, (_, asked) in self._answers.items() if asked > due}
         if begun := [self._renewal(e) for e in set(endpoints) - fresh - self._asking.keys()]:
             await asyncio.wait(begun, timeout=GRACE_S)
-        while unknown := [self._renewal(e) for e in endpoints if e not in self._said]:
+        while unknown := [self._renewal(e) for e in endpoints if e not in self._answers]:
             await asyncio.shield(asyncio.gather(*unknown))
-        return {endpoint: self._said[endpoint][0] for endpoint in endpoints}
+        return {endpoint: self._answers[endpoint][0] for endpoint in endpoints}
 
     def _renewal(self, endpoint: str) -> asyncio.Task[None]:
         if endpoint not in self._asking:
@@ -71,7 +73,7 @@ class Poller:
     async def _renew(self, endpoint: str) -> None:
         try:
             said = await self.inspect(endpoint)
-            self._said[endpoint] = said, clock.monotonic()
+            self._answers[endpoint] = said, clock.monotonic()
             if said.stats and said.report.engines:
                 self._remember(str(said.stats.member), said.report.engines)
         finally:
@@ -84,7 +86,7 @@ class Poller:
             del self.engines[next(iter(self.engines))]
 
     async def inspect(self, endpoint: str, records: bool = False) -> Said:
-        """``records``: with the node's copy of what stands in etcd."""
+        """Asks one node for its metrics and report. ``records`` adds its copy of etcd's records."""
         answer = await self.ask(endpoint, Kind.STATS, wire.Empty())
         if isinstance(answer, Lost):
             if answer.wrong_key:

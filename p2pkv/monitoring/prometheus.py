@@ -1,6 +1,7 @@
-"""A node's figures as Prometheus' metrics.
+"""Renders a node's metrics in Prometheus' text format. ``catalog`` has their help texts.
 
-A figure ``x_s`` is the metric ``p2pkv_x_seconds``, unless ``_LABELLED`` makes it one of a family.
+The value ``x_s`` of ``stats()`` becomes the metric ``p2pkv_x_seconds``. A value that matches a
+pattern of ``_LABELLED`` becomes one labelled series of a shared metric instead.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from p2pkv.store.objects import Counters, RemovalReason
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _DURATIONS = [(i, f"{2 ** (i + 1) / 1e9:.4g}") for i in (*range(11, 23), *range(23, 34, 2))]
-"""Which of the log2 buckets are shown, and their bounds: 4 µs to 17 s."""
+"""The index and upper bound of each log2 histogram bucket that is exported, from 4 µs to 17 s."""
 _AGES = [(i, f"{2**i:.1f}") for i in range(0, 19, 2)]
 
 _LABELLED = (
@@ -44,16 +45,16 @@ class Scrape(NamedTuple):
 
 
 def render(scrape: Scrape) -> bytes:
-    import prometheus_client as library  # slow to import, and many nodes never need it
+    import prometheus_client as library  # The import is slow, and many nodes never need it.
 
     families = _Families()
-    for add in (_node, _figures, _memory, _requests, _removals, _engines):
+    for add in (_node, _stats, _memory, _requests, _removals, _engines):
         add(families, scrape)
     return "".join(families.lines()).encode() + library.generate_latest(library.PROCESS_COLLECTOR)
 
 
 _Series = tuple[str, tuple[tuple[str, str], ...]]
-"""What follows the family's name, and the labels."""
+"""Identifies a series within its family, by the suffix of its name and its labels."""
 
 
 class _Families:
@@ -83,7 +84,10 @@ class _Families:
 
 @lru_cache(256)
 def _form(name: str, kind: str, series: tuple[_Series, ...]) -> tuple[str, list[str]]:
-    """A family's text without its values. Checking and escaping it is most of a scrape's cost."""
+    """Returns a family's header, and the line of each series without its value.
+
+    The result is cached, because validating and escaping it is most of a scrape's cost.
+    """
     import prometheus_client as library
 
     text = METRICS[name].help if name in METRICS else ""
@@ -102,29 +106,29 @@ def _node(out: _Families, scrape: Scrape) -> None:
     out.add("fenced", stats.labels["serving"] != "true")
 
 
-def _figures(out: _Families, scrape: Scrape) -> None:
-    for figure, value in scrape.stats.figures.items():
-        name, labels = _metric_of(figure)
+def _stats(out: _Families, scrape: Scrape) -> None:
+    for stat, value in scrape.stats.figures.items():
+        name, labels = _metric_of(stat)
         out.add(name, value, **labels)
 
 
 @cache
-def _metric_of(figure: str) -> tuple[str, dict[str, str]]:
+def _metric_of(stat: str) -> tuple[str, dict[str, str]]:
     for pattern, name, label, value in _LABELLED:
-        if found := re.fullmatch(pattern, figure):
+        if found := re.fullmatch(pattern, stat):
             return name, {label: found.expand(value)}
-    name = re.sub(r"^bytes_(\w+)_total", r"\1_bytes_total", figure)
+    name = re.sub(r"^bytes_(\w+)_total", r"\1_bytes_total", stat)
     return re.sub(r"_s(_total)?$", r"_seconds\1", name), {}
 
 
 def _memory(out: _Families, scrape: Scrape) -> None:
-    figures = scrape.stats.figures
+    metrics = scrape.stats.figures
     uses = {
-        "values": figures["value_bytes"],
-        "reservations": figures["memory_rooms_bytes"],
-        **{use: figures[f"memory_{use}_bytes"] for use in ("retiring", "free", "missing")},
+        "values": metrics["value_bytes"],
+        "reservations": metrics["memory_rooms_bytes"],
+        **{use: metrics[f"memory_{use}_bytes"] for use in ("retiring", "free", "missing")},
     }
-    uses["other"] = figures["memory_limit_bytes"] - sum(uses.values())
+    uses["other"] = metrics["memory_limit_bytes"] - sum(uses.values())
     for use, size in uses.items():
         out.add("memory_bytes", size, use=use)
 

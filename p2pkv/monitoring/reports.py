@@ -1,6 +1,7 @@
-"""What nodes tell of themselves beside their figures. Pure.
+"""Defines what nodes report about themselves in addition to their metrics. Pure.
 
-It travels by field name in a ``wire.Document``, so later versions may add fields with defaults.
+Reports are encoded by field name in a ``wire.Document``, so later versions may add fields that have
+defaults.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.types import Member
 
 HOT_COPY = "hot copy"
-"""Among the options of a trace."""
+"""This appears among the options of a KeyTrace if the node holds the value as a hot copy."""
 
 
 class Event(msgspec.Struct, frozen=True):
-    """``node`` is whom it is about; ``time`` is in seconds since 1970."""
+    """One entry of the event log. ``node`` is the member it is about, and ``time`` is Unix time."""
 
     time: float
     level: str
@@ -29,7 +30,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class EngineUsage(msgspec.Struct, frozen=True):
-    """What engines of one fingerprint have reported; ``counts`` by ``wire.USAGE``."""
+    """The usage that engines of one fingerprint reported. ``counts`` has the keys of wire.USAGE."""
 
     fingerprint: str
     model: str
@@ -39,32 +40,33 @@ class EngineUsage(msgspec.Struct, frozen=True):
 class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     without_etcd: bool = False
     stalled: int = 0
-    """Buckets that it should serve, and may not without etcd."""
+    """The number of buckets that the node should serve, but may not without etcd."""
     rates: dict[str, float] = {}
-    """Per second, lately."""
+    """The node's activity per second, over the last few seconds."""
     round_trips_s: dict[str, float] = {}
-    """Of its latest probes, by member."""
+    """The median round trip of the node's latest probes, by member."""
     shm_free_bytes: int | None = None
     shm_device: int = 0
-    """Tells the /dev/shm of a host's containers apart."""
+    """The device number of /dev/shm. It shows whether containers on one host share their
+    /dev/shm."""
     engines: list[EngineUsage] = []
     curve: MissRatioCurve | None = None
     dead: list[Member] = []
     moves_queued: int = 0
-    """Only the planner knows of those that it has not assigned yet."""
+    """The moves that are planned but not assigned yet. Only the planner knows of them."""
     settled_per_s: float = 0.0
-    """Buckets of the whole cluster whose moves and repairs ended lately."""
+    """The recent rate at which moves and repairs of buckets have ended, in the whole cluster."""
     events: list[Event] = []
-    """Of the cluster."""
+    """The recent events of the whole cluster."""
     own_events: list[Event] = []
     view: View | None = None
 
 
 class KeyTrace(msgspec.Struct, kw_only=True):
-    """What one node knows of a key. Times are seconds ago, or to go."""
+    """What one node knows of a key. ``expires_s`` is seconds from now, other times seconds ago."""
 
     bytes: int | None = None
-    """None: it is not here."""
+    """The size of the value, or None if the node does not hold it."""
     options: list[str] = []
     expires_s: float | None = None
     written_s: int | None = None
@@ -72,20 +74,20 @@ class KeyTrace(msgspec.Struct, kw_only=True):
     left_s: int | None = None
     reason: str = ""
     events: list[Event] = []
-    """Of its bucket."""
+    """The recent events of the key's bucket."""
 
 
 class Said(msgspec.Struct, frozen=True):
-    """A node's answer, or why there is none. Older versions give no report."""
+    """A node's answer to a poll, or the reason why there is none. Older versions give no report."""
 
     stats: NodeStats | None
     reason: str = ""
     round_trip_us: float = 0.0
-    """Of a request on a connection that is open."""
+    """The duration of one request on a connection that was already open."""
     report: NodeReport = NodeReport()
     unconnected: bool = False
     refuses: bool = False
-    """It is there, and ``reason`` is its own."""
+    """True if the node is running but refused the request, for the given ``reason``."""
     wants_key: bool = False
 
     def figure(self, name: str) -> float:

@@ -1,4 +1,4 @@
-"""What a node answers by HTTP. Its event loop only hands out copies; threads render them."""
+"""Serves a node's HTTP paths. The event loop only hands out copies, and threads render them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from p2pkv.monitoring.overview import overview
 from p2pkv.transport.guard import AccessGuard
 
 REUSE_S = 0.1
-"""So long all who ask get the same answer: that bounds what they cost the node."""
+"""All requests for a path get the same answer for this long, which bounds their cost to the
+node."""
 _POLICY = (
     "Content-Security-Policy",
     "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
@@ -35,7 +36,7 @@ _NO_TOKEN = HttpResponse(
 
 
 class Site:
-    """To be made on the node's event loop."""
+    """Answers the HTTP requests of one node. It must be created on the node's event loop."""
 
     def __init__(self, monitor: Monitor, guard: AccessGuard) -> None:
         self._monitor = monitor
@@ -54,15 +55,15 @@ class Site:
         if path not in self._public and not self._guard.admits_token(_token(authorization), peer):
             return _NO_TOKEN
         if path not in self._paths:
-            return HttpResponse(404, f"there are {' '.join(sorted(self._paths))}\n".encode())
+            return HttpResponse(404, f"the paths are {' '.join(sorted(self._paths))}\n".encode())
         return self._paths[path].answer()
 
     def close(self) -> None:
-        """Before the node's parts go."""
+        """Stops asking the node. Call it before the node's components are closed."""
         self._closed = True
 
     def _ask(self, question: Callable[[], Any]) -> Any:
-        """On the node's loop. Raises TimeoutError, CancelledError."""
+        """Runs ``question`` on the node's event loop. Raises TimeoutError or CancelledError."""
 
         async def ask() -> Any:
             if self._closed:
@@ -113,7 +114,7 @@ def _json(value: object) -> HttpResponse:
 
 
 def _targets(seen: Observation) -> list[dict[str, object]]:
-    """For Prometheus' ``http_sd_configs``."""
+    """Returns the answering nodes in the format of Prometheus' ``http_sd_configs``."""
     return [
         {
             "targets": [url.removeprefix("http://")],
@@ -125,7 +126,7 @@ def _targets(seen: Observation) -> list[dict[str, object]]:
 
 
 def _token(authorization: bytes) -> str:
-    """Browsers send it as a password."""
+    """Returns the token in an Authorization header, or "". Browsers send it as a Basic password."""
     scheme, _, value = authorization.partition(b" ")
     try:
         if scheme.lower() == b"basic":

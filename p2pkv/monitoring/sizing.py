@@ -1,4 +1,4 @@
-"""How much memory is worth it, for the whole cluster and in words. Pure."""
+"""Estimates the cluster's hit rate for other sizes of memory, and puts it into words. Pure."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from p2pkv.monitoring.reports import Said
 from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 
 SAMPLES_MIN = 1000
-"""With fewer, chance alone makes more than two points."""
+"""With fewer samples than this, chance alone changes the hit rate by over two percentage points."""
 LITTLE = 0.01
-"""A point of the hit rate."""
+"""A difference in hit rate up to one percentage point counts as little."""
 SHOWN = (0.125, 0.25, 0.5, 0.75, 1, 1.5, 2, 3, 4)
 
 
@@ -27,15 +27,15 @@ class Point(msgspec.Struct, frozen=True):
 class Sizing(msgspec.Struct, frozen=True):
     message: str
     curve: list[Point] = []
-    """Empty if there is no telling."""
+    """The hit rate at each size of memory. It is empty if there is no estimate."""
     enough_bytes: int | None = None
-    """The least memory within a point of four times the present one."""
+    """The least memory whose hit rate is within LITTLE of what four times the memory would give."""
 
 
 def sizing(seen: Observation) -> Sizing:
     curves = {who: said.report.curve for who, said in seen.nodes.items() if said.report.curve}
     nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
-    if reason := _why_no_telling(nodes, curve):
+    if reason := _why_no_estimate(nodes, curve):
         return Sizing(reason)
     memory = sum(n.figure("memory_limit_bytes") - n.figure("memory_missing_bytes") for n in nodes)
     points = [
@@ -55,9 +55,9 @@ def sizing(seen: Observation) -> Sizing:
     return Sizing(" ".join(sentences), shown, _least_like(points, STEPS).memory_bytes)
 
 
-def _why_no_telling(nodes: Collection[Said], curve: MissRatioCurve) -> str:
+def _why_no_estimate(nodes: Collection[Said], curve: MissRatioCurve) -> str:
     if not nodes:
-        return "No node tells what it would have found: none answers, or all are of older versions."
+        return "No node reports what it would have found: none answers, or all are too old."
     if any(n.figure("metadata_bytes") > 0.99 * n.figure("metadata_limit_bytes") for n in nodes):
         return (
             "The number of keys causes evictions, not memory: raise `metadata_limit_bytes` first."
@@ -89,7 +89,7 @@ def _verdict(points: list[Point], unit: str) -> Iterator[str]:
             f"With {times} the memory ({size(more.memory_bytes)}) {more.hit_rate:.0%} instead of "
             f"{now.hit_rate:.0%} of the {unit} would have been found."
         )
-        if enough.factor <= 3:  # nearer to the curve's end, a slope looks like a plateau
+        if enough.factor <= 3:  # Nearer to the curve's end, a slope looks like a plateau.
             yield f"Beyond {size(enough.memory_bytes)} you gain little."
     if least.factor <= 0.75:
         yield f"Down to {size(least.memory_bytes)} you lose little."

@@ -1,9 +1,9 @@
-"""The figures of a node, by name: what ``stats()`` returns and ``p2pkv status`` shows.
+"""Collects a node's metrics by name, which ``stats()`` returns and ``p2pkv status`` shows.
 
-To add one, count it in a public attribute of the part where it happens, and give it a line in the
-method for its topic here, and one in ``monitoring/catalog.py``. Units end the
-names; what only rises ends in ``_total``.
-A plain count, which has no unit, is also listed in ``tests/test_node_thread.py``.
+To add a metric, count it in a public attribute of the component where it happens. Add a line to the
+method for its topic here, add its help text to ``monitoring/catalog.py``, and run
+``scripts/gen_metrics.py``. A name ends in its unit, and that of a counter ends in ``_total``. A
+plain count, which has no unit, must also be listed in ``tests/test_node_thread.py``.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def kind_label(kind: int) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Metrics:
-    """Reads the parts of one node."""
+    """Reads the metrics from the components of one node."""
 
     config: NodeConfig
     cluster_view: ClusterView
@@ -88,11 +88,11 @@ class Metrics:
     fabric: Fabric | None
     started_ns: int
     contact_ns: Callable[[], int]
-    """When etcd was last in contact; 0: never."""
+    """Returns the time of the last contact with etcd, or 0 if there has been none."""
     may_serve: Callable[[int], bool]
 
     def collect(self, now: int) -> wire.NodeStats:
-        """All labels and figures. A figure that several topics have is their sum."""
+        """Returns all labels and metrics. A metric that several topics report is their sum."""
         store, request_counters = self.store.stats(), self.listeners.data.request_counters()
         topics: tuple[NodeMetrics, ...] = (
             self._membership(now),
@@ -111,11 +111,11 @@ class Metrics:
             self._read_threads(request_counters),
             self._by_kind(store, request_counters),
         )
-        figures: NodeMetrics = {}
+        metrics: NodeMetrics = {}
         for topic in topics:
             for name, value in topic.items():
-                figures[name] = figures.get(name, 0) + value
-        return wire.NodeStats(self.cluster_view.me, self._labels(now), figures)
+                metrics[name] = metrics.get(name, 0) + value
+        return wire.NodeStats(self.cluster_view.me, self._labels(now), metrics)
 
     def _labels(self, now: int) -> dict[str, str]:
         fabric, entries = self.fabric, self.detector.entries()
@@ -314,7 +314,7 @@ class Metrics:
         }
 
     def _read_threads(self, request_counters: list[RequestCounters]) -> NodeMetrics:
-        """Reads that were answered without Python, or left to it."""
+        """Counts the reads that native threads answered, and those that they left to Python."""
         reads = [counter for counter in request_counters if counter.kind in READS]
         return {
             "read_connections": self.listeners.data.survey().reading,

@@ -39,7 +39,7 @@ def rising(factor):
         (node(rising, asked=0), "too little traffic"),
         (node(rising, asked=999), "999 of 1000"),
         (node(rising, metadata_bytes=9), "raise `metadata_limit_bytes`"),
-        (node(None), "No node tells"),
+        (node(None), "No node reports"),
     ],
 )
 def test_words(said, words):
