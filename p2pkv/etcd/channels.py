@@ -1,4 +1,4 @@
-"""From EtcdConfig to gRPC channels, one for each endpoint."""
+"""Creates a gRPC channel for each endpoint of an EtcdConfig."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ from p2pkv.settings.config_syntax import is_host_name
 log = logging.getLogger("p2pkv.etcd")
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
-"""Limit for one answer of etcd's."""
+"""The largest answer that is accepted from etcd."""
 
 _CHANNEL_OPTIONS = [
     # etcd ends connections that ping more often than every 5 s, or while no call is under way.
     ("grpc.keepalive_time_ms", 6000),
     ("grpc.keepalive_timeout_ms", 2000),
     ("grpc.keepalive_permit_without_calls", 0),
-    # Else pings end after two on a silent stream, and a dead peer of a watch is never noticed.
+    # Without this, pings stop after two on a silent stream, and a watch never notices a dead peer.
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 500),
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
-    # Its probes are pings, too, and would make the server end the connection.
+    # Bandwidth probes are pings too, and would make the server end the connection.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -62,7 +62,7 @@ class Rpc(Generic[Answer]):
         )
 
     def _decode(self, data: bytes) -> Answer | None:
-        """None: it is no answer of etcd's."""
+        """Decodes an answer. Returns None if the bytes are not an answer of etcd."""
         try:
             answer: Answer = self.answer.FromString(data)
         except DecodeError:
@@ -71,7 +71,7 @@ class Rpc(Generic[Answer]):
 
 
 class Channels:
-    """How to reach each endpoint. Raises ConfigError for a configuration that makes no sense."""
+    """Creates the channels to etcd's endpoints. Raises ConfigError for an invalid configuration."""
 
     def __init__(self, config: EtcdConfig) -> None:
         self.targets = _targets(config)
@@ -80,7 +80,7 @@ class Channels:
         self._files = _read_files(config)
 
     def open(self) -> list[Any]:
-        """A channel for each target, in the running event loop. Nothing is sent yet."""
+        """Returns a channel for each target, in the running event loop. Nothing is sent yet."""
         credentials = self._credentials()
         return [self._open(target, credentials) for target in self.targets]
 
@@ -89,7 +89,7 @@ class Channels:
         return self._open(self.targets[index], self._credentials())
 
     def may_have_moved(self, index: int, channel: Any) -> bool:
-        """Returns whether the target is a name, none of whose known addresses took a connection.
+        """Returns true if the target is a host name, and none of its known addresses connects.
 
         A channel resolves its name again after 30 s, and after up to two minutes if the name was
         unknown for a while. A new channel resolves it at once.
@@ -98,10 +98,11 @@ class Channels:
         return failing and is_host_name(urlsplit(self._config.endpoints[index]).hostname or "")
 
     def read_again(self) -> bool:
-        """Whether the certificates are others by now, so that ``open`` gives other channels.
+        """Reads the certificate files again, and returns true if they have changed.
 
-        gRPC keeps to those that a channel was made with. Raises ConfigError, and keeps those that
-        it has, while a file is missing or half written.
+        A channel keeps the certificates that it was created with, so the caller must then ``open``
+        new ones. While a file is missing or half written, this raises ConfigError and keeps the old
+        files.
         """
         files = _read_files(self._config, self._files)
         changed = files != self._files
@@ -156,11 +157,14 @@ def _warn_unused(cert_file: str) -> None:
 
 
 Files = tuple[bytes | None, bytes | None, bytes | None]
-"""What ca_file, cert_file and key_file hold."""
+"""The contents of ca_file, cert_file and key_file."""
 
 
 def _read_files(config: EtcdConfig, known: Files | None = None) -> Files:
-    """Raises ConfigError if they are not there, or make no sense. ``known`` do."""
+    """Reads and validates the TLS files. Contents equal to ``known`` are not validated again.
+
+    Raises ConfigError if a file is missing, invalid, or changing.
+    """
     if not _tls(config):
         return None, None, None
     files = _contents(config)
@@ -180,7 +184,7 @@ def _contents(config: EtcdConfig) -> Files:
 
 
 def _check_files(config: EtcdConfig) -> None:
-    """gRPC would only say that it cannot connect."""
+    """Raises ConfigError for an invalid TLS file. gRPC would only say that it cannot connect."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if config.ca_file:
         try:

@@ -1,15 +1,15 @@
 """A thin asyncio client of etcd's v3 API, for what p2pkv needs of it.
 
-It differs from a general client in what it promises under failure:
+It differs from a general client in what it guarantees under failure:
 
-* Several endpoints. One is asked at a time; the one that fails or stays silent for
-  ``attempt_timeout_s`` is left for the next, so a stopped or cut-off member costs one attempt.
+* It asks one endpoint at a time. If that one fails or stays silent for ``attempt_timeout_s``, it
+  moves on to the next, so a stopped or cut-off member costs one attempt.
 * Each call ends within ``total_timeout_s``, with a definite answer or AuthorityUnavailable.
 * A watch loses no event: it resumes after the last *delivered* event, never at a revision from a
   header (which may be ahead of events still to come).
 * ``last_contact_ns`` may be relied on for fencing.
-* A refusal is told at once, so that a wrong configuration is noticed. After ``endure`` it is an
-  outage like any other: etcd may be mended, but what a node holds would be lost with it.
+* A refusal is raised at once, so that a wrong configuration is noticed. After ``endure`` it counts
+  as an outage like any other, because etcd can be fixed, but a node that exits loses its values.
 
 **Calls whose outcome is unknown.** An attempt without an answer may or may not have been carried
 out. It is repeated, unchanged, until an answer comes or time is up. For reads this is harmless; for
@@ -52,18 +52,18 @@ _RESTARTED_READS_MAX = 3
 _DENIALS_MAX = 2
 PAUSE_MIN_S = 0.05
 PAUSE_MAX_S = 0.5
-"""Between two attempts while nobody answers: a lease may be saved."""
+"""The longest pause between attempts while etcd is silent. It is short so as to save the lease."""
 REFUSED_PAUSE_MAX_S = 2.0
-"""The same while etcd answers and refuses: it is to get well."""
+"""The longest pause between attempts while etcd refuses. It is longer so that etcd can recover."""
 RESOLVE_EVERY_NS = SECOND_NS
-"""The name of an endpoint that takes no connection is resolved again so often."""
+"""The host name of an endpoint that accepts no connection is resolved again this often."""
 
-# A member that has lost the quorum then answers with an error at once, and ends its watches.
+# With this header, a member that has lost the quorum fails at once and ends its watches.
 _REQUIRE_LEADER = ("hasleader", "true")
 
 
 class LeaseLost(Exception):
-    """The lease does not exist (any more), and with it none of its keys."""
+    """The lease does not exist, or no longer exists, and neither do its keys."""
 
 
 class EtcdLease(NamedTuple):
@@ -81,20 +81,21 @@ class Range(NamedTuple):
 
 
 class Txn(NamedTuple):
-    """What became of a transaction."""
+    """The outcome of a transaction."""
 
     succeeded: bool
-    """Whether the guards held, so that the success branch was carried out."""
+    """True if the guards held, so that the success branch was carried out."""
     revision: int
-    """The store's revision then; after a put, the ``mod_revision`` of what was put."""
+    """etcd's revision after the transaction. After a put, it is the key's ``mod_revision``."""
     reads: list[list[pb.KeyValue]]
-    """The answer to each operation of the branch: what a ``get`` found, else nothing."""
+    """One list for each operation of the branch: what a ``get`` found, and empty for other
+    operations."""
     repeated: bool
-    """An earlier attempt of this call may have been carried out."""
+    """True if an earlier attempt of this call may have been carried out."""
 
 
 class Witness(Protocol):
-    """Looks at etcd each time that a watch begins there."""
+    """Is notified each time that a watch's stream is opened or has ended, so it can check etcd."""
 
     async def opened(self) -> None: ...
 
@@ -105,29 +106,29 @@ class Witness(Protocol):
 
 
 def put(key: bytes, value: bytes, lease: int = 0) -> pb.RequestOp:
-    """Write ``key``."""
+    """Returns an operation that writes ``key``."""
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))
 
 
 def get(key: bytes) -> pb.RequestOp:
-    """Read ``key``."""
+    """Returns an operation that reads ``key``."""
     return pb.RequestOp(request_range=pb.RangeRequest(key=key))
 
 
 def delete(key: bytes) -> pb.RequestOp:
-    """Delete ``key``."""
+    """Returns an operation that deletes ``key``."""
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key))
 
 
 def if_revision(key: bytes, revision: int) -> pb.Compare:
-    """Guard: ``key`` was last changed at ``revision``; 0: it does not exist."""
+    """Returns a guard that ``key`` was last changed at ``revision``, or for 0 that it is absent."""
     return pb.Compare(
         key=key, target=pb.Compare.MOD, result=pb.Compare.EQUAL, mod_revision=revision
     )
 
 
 def if_value(key: bytes, value: bytes) -> pb.Compare:
-    """Guard: ``key`` exists and has this value."""
+    """Returns a guard that ``key`` exists and has this value."""
     return pb.Compare(key=key, target=pb.Compare.VALUE, result=pb.Compare.EQUAL, value=value)
 
 
@@ -146,17 +147,19 @@ _AUTHENTICATE = Rpc("Auth/Authenticate", pb.AuthenticateResponse)
 _STATUS = Rpc("Maintenance/Status", pb.StatusResponse)
 
 Attempt = Callable[[Any, float, Metadata], Awaitable[Answer]]
-"""One try: over this channel, with this timeout in seconds and this metadata."""
+"""Makes one attempt of a call, given a channel, a timeout in seconds, and the metadata."""
 
 
 class EtcdClient:
     """Talks to one etcd cluster. ``open`` it in the event loop that uses it, and ``close`` it.
 
-    Each call raises AuthorityUnavailable when no endpoint gave a definite answer within
-    ``config.total_timeout_s`` (or ``total_s``), or an alarm is raised; ConfigError when etcd
-    refuses the user, or no endpoint is a member that serves; and InvalidArgument when it refuses
-    the request. After ``endure`` all of these are AuthorityUnavailable. Raises ConfigError for a
-    bad configuration. One that is not ``patient`` does not wait for an etcd that is not there.
+    A call raises AuthorityUnavailable if no endpoint gave a definite answer within
+    ``config.total_timeout_s`` (or ``total_s``), or if etcd has raised an alarm. It raises
+    ConfigError if etcd refuses the user or no endpoint is a serving member, and InvalidArgument if
+    etcd refuses the request. After ``endure``, all of these are AuthorityUnavailable.
+
+    The constructor raises ConfigError for an invalid configuration. If ``patient`` is false, a call
+    fails as soon as every endpoint has shown that no etcd is there.
     """
 
     def __init__(
@@ -168,7 +171,7 @@ class EtcdClient:
     ) -> None:
         self._config = config
         self._patient = patient
-        self._told_absence = False
+        self._absence_logged = False
         self._clock = clock
         self._rng = rng or random.Random()
         self._endpoints = Channels(config)
@@ -181,14 +184,15 @@ class EtcdClient:
         self._last_contact_ns: int | None = None
         self._closed = False
         self._renewals: dict[Any, Any] = {}
-        """The last keep-alive stream, by its channel, while unused: a new one costs much more."""
+        """The last keep-alive stream by its channel, kept for reuse because a new one costs far
+        more."""
         self._enduring = False
         self._outage = Outage(clock)
         self._last_trouble = "none"
 
     @property
     def last_contact_ns(self) -> int | None:
-        """When the latest answered request was *sent*, monotonic; None before the first one.
+        """Returns when the latest answered request was *sent* (monotonic), or None before that.
 
         Only answers that need the cluster's leader count: reads, transactions, leases and their
         keep-alives; no refusals and nothing from watches. Hence the leader was there at that time
@@ -198,7 +202,7 @@ class EtcdClient:
         return self._last_contact_ns
 
     def endure(self) -> None:
-        """From now on no refusal is final: whatever etcd says is logged, and asked again."""
+        """Treats refusals as outages from now on: they are logged, and the call is tried again."""
         self._enduring = True
         self._outage.silent = False
 
@@ -229,12 +233,12 @@ class EtcdClient:
     # -- keys
 
     async def get(self, key: bytes, revision: int = 0) -> pb.KeyValue | None:
-        """A linearizable read of one key; or as it was at ``revision``, which raises Compacted."""
+        """Reads one key linearizably, or as it was at ``revision``, which may raise Compacted."""
         answer, _ = await self._unary(_RANGE, pb.RangeRequest(key=key, revision=revision))
         return answer.kvs[0] if answer.kvs else None
 
     async def may_read(self, key: bytes) -> bool:
-        """Whether our user may. A refusal is final even after ``endure``, and is no outage."""
+        """Returns true if our user may read the key. A refusal is final even after ``endure``."""
         attempt = _unary_attempt(_RANGE, pb.RangeRequest(key=key, keys_only=True))
         try:
             await self._retry(_RANGE.path, attempt, enduring=False)
@@ -243,12 +247,12 @@ class EtcdClient:
         return True
 
     async def get_prefix(self, prefix: bytes) -> Range:
-        """All keys that begin with ``prefix``, as of one revision, read in pages."""
+        """Reads all keys that begin with ``prefix``, in pages, as of one revision."""
         for _ in range(_RESTARTED_READS_MAX):
             try:
                 return await self._read_pages(prefix)
             except Compacted:
-                continue  # compacted between two pages: the next try reads a newer revision
+                continue  # etcd compacted between two pages. The next try reads a newer revision.
         raise AuthorityUnavailable(f"{prefix!r} was compacted again and again while it was read")
 
     async def _read_pages(self, prefix: bytes) -> Range:
@@ -264,7 +268,7 @@ class EtcdClient:
             start = answer.kvs[-1].key + b"\0"
 
     async def children(self, prefix: bytes, most: int) -> list[bytes]:
-        """The names between ``prefix`` and the next slash; one key is read for each."""
+        """Returns up to ``most`` names between ``prefix`` and the next slash, at one read each."""
         names: list[bytes] = []
         start, end = prefix, prefix_end(prefix)
         while len(names) < most:
@@ -307,9 +311,9 @@ class EtcdClient:
         await self._unary(_COMPACT, pb.CompactionRequest(revision=revision, physical=True))
 
     async def status(self) -> pb.StatusResponse:
-        """Version and size of the member that is asked at present.
+        """Returns the version and size of the member that is currently being asked.
 
-        Not everybody may ask: a refusal is always final.
+        Not every user may ask for this, so a refusal is always final.
         """
         attempt = _unary_attempt(_STATUS, pb.StatusRequest())
         answer, _ = await self._retry(_STATUS.path, attempt, counts=False, enduring=False)
@@ -318,19 +322,22 @@ class EtcdClient:
     # -- leases
 
     async def grant(self, ttl_s: int) -> EtcdLease:
-        """A new lease; etcd may choose a longer time. A lost answer leaves one to run out."""
+        """Creates a lease, to which etcd may give a longer time to live.
+
+        If an answer is lost, an unused lease is left behind to expire.
+        """
         answer, _ = await self._unary(_GRANT, pb.LeaseGrantRequest(TTL=ttl_s))
         return EtcdLease(answer.ID, answer.TTL)
 
     async def revoke(self, lease: int) -> None:
-        """End a lease and delete its keys. One that is gone already is no error."""
+        """Ends a lease and deletes its keys. It is not an error if the lease is gone already."""
         try:
             await self._unary(_REVOKE, pb.LeaseRevokeRequest(ID=lease))
         except LeaseLost:
             return
 
     async def keep_alive(self, lease: int, *, total_s: float | None = None) -> int:
-        """Renew a lease once; returns the seconds it has left: 0 if it is gone."""
+        """Renews a lease once. Returns the seconds that it has left, or 0 if it is gone."""
         request = pb.LeaseKeepAliveRequest(ID=lease)
 
         async def attempt(
@@ -342,7 +349,7 @@ class EtcdClient:
             try:
                 renewed: pb.LeaseKeepAliveResponse = await _exchange(call, request, timeout_s)
             except BaseException:
-                call.cancel()  # a late answer must not pass for that to the next request
+                call.cancel()  # A late answer must not be taken for that of the next request.
                 raise
             for other in self._renewals.values():
                 other.cancel()
@@ -358,12 +365,11 @@ class EtcdClient:
         alive: Callable[[int], None] = lambda _: None,
         every_s: float = math.inf,
     ) -> None:
-        """Keep a lease alive; returns when etcd says that it is gone, and only then.
+        """Keeps a lease alive, and returns only when etcd says that it is gone.
 
-        It is renewed after a third of its time, or after ``every_s`` if that is less.
-
-        While etcd does not answer it goes on trying: the lease may have outlived the outage.
-        ``alive`` is told, after each answer that shows the lease alive, when it was asked for.
+        The lease is renewed after a third of its time, or after ``every_s`` if that is less. While
+        etcd does not answer, renewal keeps trying, because the lease may outlive the outage. After
+        each successful renewal, ``alive`` is called with the time at which it was requested.
         """
         pause_s = min(lease.ttl_s / 3, every_s)
         while True:
@@ -385,13 +391,15 @@ class EtcdClient:
     async def watch(
         self, prefix: bytes, start_revision: int, witness: Witness | None = None
     ) -> AsyncGenerator[list[pb.Event], None]:
-        """Each change of keys under ``prefix`` from ``start_revision`` on, in order, once.
+        """Yields each change of keys under ``prefix`` from ``start_revision`` on, in order, once.
 
-        A batch holds whole revisions. The watch goes on through lost members and outages, for as
-        long as it is iterated: an endpoint that does not even answer a request for progress is
-        left for the next. Close it (``contextlib.aclosing``) to end the stream at once. Raises
-        Compacted when events it still has to deliver are gone, ConfigError when access is denied,
-        and what ``witness`` raises, who is told when a stream is opened and when it has ended.
+        A batch holds whole revisions. The watch survives lost members and outages for as long as it
+        is iterated: if an endpoint does not even answer a request for progress, the next one is
+        used. Close the generator (``contextlib.aclosing``) to end the stream at once.
+
+        ``witness`` is notified when a stream is opened and when it has ended. Raises Compacted if
+        events that are still to be delivered are gone, ConfigError if access is denied, and
+        whatever ``witness`` raises.
         """
         if start_revision < 1:
             # 0 means "now" to etcd: what happens while the watch is being resumed would be lost.
@@ -417,7 +425,7 @@ class EtcdClient:
             except Denied as e:
                 denials += 1
                 tried[index] = self._judge_denial(e, denials)
-            except AuthorityUnavailable as e:  # we have no token, and have waited for one
+            except AuthorityUnavailable as e:  # We have no token, and have already waited for one.
                 self._judge(e)
                 await asyncio.sleep(PAUSE_MIN_S)
                 continue
@@ -446,7 +454,7 @@ class EtcdClient:
         authenticate: bool = True,
         enduring: bool = True,
     ) -> tuple[Answer, bool]:
-        """The answer, and whether an earlier attempt remained without one."""
+        """Returns the answer, and a flag that is true if an earlier attempt got no answer."""
         total_s = total_s or self._config.total_timeout_s
         end = self._clock() + seconds(total_s)
         failures = 0
@@ -478,7 +486,7 @@ class EtcdClient:
             raise AuthorityUnavailable("the etcd client is not open")
         return self._channels[index]
 
-    # -- what follows when an attempt brought nothing
+    # -- after a failed attempt
 
     async def _move_on(
         self,
@@ -488,34 +496,40 @@ class EtcdClient:
         left_s: float = math.inf,
         enduring: bool = True,
     ) -> None:
-        """Wait, to ask another endpoint then. ``tried`` is what this call had from each of them;
-        raises what is final of it, unless nothing is."""
+        """Switches to the next endpoint and pauses, or raises if etcd's refusal is final.
+
+        ``tried`` holds this call's last failure at each endpoint.
+        """
         refused = refusal(tried, len(self._targets))
         if refused is not None and not (self._enduring and enduring):
             raise self._error(tried[refused], self._config.endpoints[refused])
         if not self._enduring and is_absent(tried, len(self._targets)):
-            self._tell_absence(f"cannot reach etcd at {self._report(tried)}")
+            self._report_absence(f"cannot reach etcd at {self._report(tried)}")
         await self._renew_channels(index, tried)
         await self._resolve_again(index)
         self._last_trouble = self._report(tried)
         failing_s = self._outage.failed(call, self._last_trouble, refused is not None)
-        if self._preferred == index:  # else somebody has moved on already
+        if self._preferred == index:  # Otherwise another call has moved on already.
             self._preferred = (index + 1) % len(self._targets)
         silent = tried[index].against in (Against.NOTHING, Against.ADDRESS)
         most_s = PAUSE_MAX_S if silent else REFUSED_PAUSE_MAX_S
         pause_s = min(max(PAUSE_MIN_S, failing_s / 2), most_s) * self._rng.uniform(0.5, 1.0)
         await asyncio.sleep(max(0.0, min(pause_s, left_s)))
 
-    def _tell_absence(self, why: str) -> None:
-        """At once, also where we wait: etcd may be starting along with a node."""
+    def _report_absence(self, why: str) -> None:
+        """Reports at once that no etcd is there: by an error, or by a warning if we wait for it.
+
+        Waiting makes sense because etcd may be starting at the same time as a node.
+        """
         if not self._patient:
             raise AuthorityUnavailable(why)
-        if not self._told_absence:
-            self._told_absence = True
+        if not self._absence_logged:
+            self._absence_logged = True
             log.warning("%s; trying for %g s", why, self._config.total_timeout_s)
 
     async def _renew_channels(self, index: int, tried: dict[int, EtcdTrouble]) -> None:
-        """It may be for want of the certificates that are there by now."""
+        """Reopens the channels if the certificate files have changed, which may cure the
+        failure."""
         try:
             if self._closed or not self._endpoints.read_again():
                 return
@@ -551,7 +565,7 @@ class EtcdClient:
             case _:
                 return AuthorityUnavailable(f"etcd at {endpoint} refuses to serve: {trouble}")
 
-    # -- who we are
+    # -- authentication
 
     async def _metadata(self, total_s: float) -> Metadata:
         if not self._config.user:
@@ -568,7 +582,7 @@ class EtcdClient:
         return (_REQUIRE_LEADER, ("token", self._token)) if self._token else (_REQUIRE_LEADER,)
 
     async def _authenticate(self, total_s: float) -> str:
-        """A token; empty if etcd has users but does not ask for them, or has none."""
+        """Returns a token, or "" if etcd has authentication switched off."""
         request = pb.AuthenticateRequest(name=self._config.user, password=self._config.password)
         ask = _unary_attempt(_AUTHENTICATE, request)
 
@@ -586,14 +600,14 @@ class EtcdClient:
         return answer.token
 
     def _judge_denial(self, error: Denied, denials: int) -> EtcdTrouble:
-        """A watch was denied: because the token is no longer known to a restarted member?"""
+        """Classifies a denied watch. The first denials may only mean that our token is stale."""
         self._token = None
         if self._config.user and denials <= _DENIALS_MAX:
             return EtcdTrouble(str(error))
         return explain("PERMISSION_DENIED", str(error))
 
     def _judge(self, error: BaseException) -> EtcdTrouble:
-        """Why an attempt brought nothing; raises what is an answer all the same.
+        """Returns why an attempt failed, or raises if the error is in fact a definite answer.
 
         gRPC reports a closed channel as a cancellation, which a task must not mistake for its own.
         """
@@ -624,12 +638,13 @@ _AUTHENTICATION_OFF = "etcdserver: authentication is not enabled"
 
 
 def _wants_token(details: str) -> bool:
-    """Ours is older than a change of the users, or authentication was switched on since."""
+    """Returns true if etcd wants a new token, as users changed or authentication was switched
+    on."""
     return "auth store is old" in details or "user name is empty" in details
 
 
 def _genuine(answer: Answer | None) -> Answer:
-    """Another service may understand the call, and answer with something."""
+    """Returns the answer, or raises Broken if it comes from a service that is not etcd."""
     if answer is None or not answer.header.cluster_id:  # type: ignore[attr-defined]
         raise Broken("what answers is no etcd: correct etcd.endpoints")
     return answer

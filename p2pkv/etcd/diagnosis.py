@@ -1,4 +1,4 @@
-"""What etcd's troubles mean: what an error says, whom it speaks against, and the way out. Pure."""
+"""Interprets etcd's errors: what each says, what is at fault, and how to fix it. Pure."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 
 class Against(enum.Enum):
-    """What has to change before another attempt can help."""
+    """Names what is at fault, and so has to change before another attempt can succeed."""
 
     NOTHING = "time alone: nobody answered, or there is no leader at the moment"
     ADDRESS = "what listens at the address: nothing, or nothing that speaks with us"
-    LOAD = "less load: it answers, and asks for patience"
+    LOAD = "less load: it answers, and asks us to slow down"
     ENDPOINT = "the endpoint: another one may serve us"
     USER = "who we are"
     REQUEST = "what is asked for"
@@ -21,7 +21,7 @@ class Against(enum.Enum):
 
 
 class EtcdTrouble(NamedTuple):
-    """Why an attempt brought nothing."""
+    """Why an attempt failed: the error's text, what is at fault, and the remedy."""
 
     said: str
     against: Against = Against.NOTHING
@@ -61,7 +61,8 @@ _KNOWN = (
     ("errors resolving", Against.ADDRESS, _NO_NAME),
     ("dns resolution failed", Against.ADDRESS, _NO_NAME),
 )
-"""A part of what etcd says, with what it means. Its codes differ between versions."""
+"""Each entry is a part of an error's text, what is at fault, and the remedy. Errors are matched by
+text because their codes differ between versions of etcd."""
 _CODES = {
     "INVALID_ARGUMENT": Against.REQUEST,
     "OUT_OF_RANGE": Against.REQUEST,
@@ -72,11 +73,11 @@ _CODES = {
     "DATA_LOSS": Against.CLUSTER,
     "RESOURCE_EXHAUSTED": Against.LOAD,
 }
-"""The same for what is not known by its words."""
+"""What is at fault, by status code, for errors whose text is not in ``_KNOWN``."""
 
 
 def explain(code: str, details: str) -> EtcdTrouble:
-    """The trouble behind a status of gRPC's."""
+    """Returns the meaning of a gRPC status."""
     said = _CODE_AND_ADDRESS.sub("", details.rpartition("last error: ")[2]) or code
     text = said.lower()
     for words, against, remedy in _KNOWN:
@@ -89,12 +90,15 @@ def explain(code: str, details: str) -> EtcdTrouble:
 
 
 def is_absent(tried: Mapping[int, EtcdTrouble], endpoints: int) -> bool:
-    """Whether each endpoint was tried, and has shown that no etcd is there for us."""
+    """Returns true if every endpoint was tried, and no usable etcd listens at any of them."""
     return len(tried) == endpoints and all(t.against is Against.ADDRESS for t in tried.values())
 
 
 def refusal(tried: Mapping[int, EtcdTrouble], endpoints: int) -> int | None:
-    """The endpoint whose refusal more attempts will not mend, once each of them was tried."""
+    """Returns the index of an endpoint whose refusal is final.
+
+    Returns None until every endpoint has been tried, or if more attempts may help.
+    """
     if len(tried) < endpoints:
         return None
     for against in (Against.USER, Against.REQUEST, Against.CLUSTER):

@@ -1,4 +1,4 @@
-"""One watch on one endpoint of etcd, until it breaks. The client makes a lasting one of many."""
+"""Runs one watch stream on one endpoint. The client chains such streams into a lasting watch."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class Compacted(Exception):
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after all that begin with ``prefix``, as etcd wants it."""
+    """Returns the first key after all keys that begin with ``prefix``, as etcd's range end."""
     head = prefix.rstrip(b"\xff")
     return head[:-1] + bytes([head[-1] + 1]) if head else b"\0"
 
 
 class Broken(Exception):
-    """A stream ended, or its peer is silent: go to the next endpoint."""
+    """A stream has ended or its peer is silent, so the caller should try the next endpoint."""
 
 
 class Denied(Broken):
@@ -49,7 +49,7 @@ class WatchStream:
         self._tail: list[pb.Event] = []
 
     async def open(self, prefix: bytes, start_revision: int) -> None:
-        """Ask for the watch and wait until it is there."""
+        """Requests the watch, and waits until etcd has confirmed it."""
         request = pb.WatchCreateRequest(
             key=prefix,
             range_end=prefix_end(prefix),
@@ -63,7 +63,7 @@ class WatchStream:
         self._take()
 
     async def next_batch(self) -> list[pb.Event]:
-        """The next events: complete revisions, at least one."""
+        """Returns the next events, which make up one or more complete revisions."""
         while True:
             await self._await_message()
             response = self._take()
@@ -121,7 +121,7 @@ class WatchStream:
 
 
 def _split_last_revision(events: list[pb.Event]) -> tuple[list[pb.Event], list[pb.Event]]:
-    """A fragment may end inside a revision: keep that one until its rest is here."""
+    """Splits off the last revision's events, because a fragment may end inside a revision."""
     last = events[-1].kv.mod_revision
     cut = len(events)
     while cut and events[cut - 1].kv.mod_revision == last:

@@ -1,7 +1,7 @@
-"""This process and its machine: other processes, forks, descriptors, limits on memory."""
+"""Deals with this process and its machine: other processes, forks, descriptors, memory limits."""
 
 from pathlib import Path
 
 SHM_DIRECTORY = "/dev/shm"
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""Linux draws its content at each boot, and shows the same to all containers."""
+"""Linux fills this file with a random id at each boot. All containers of a host see the same id."""

@@ -1,7 +1,7 @@
-"""How many more files this process may open.
+"""Finds out how many more file descriptors this process may open.
 
-Libraries that we use (libzmq, gRPC) end the process when a descriptor that they need is refused; so
-whoever is about to start one asks here first.
+libzmq and gRPC abort the process when they are refused a descriptor. Code that is about to use them
+therefore checks here first.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from p2pkv.errors import TooManyOpenFiles
 from p2pkv.host.interrupts import raise_if_interrupt
 
 RESERVE_MAX = 128
-"""Of a node's descriptors so many are kept from clients, or a fourth if that is less."""
+"""A node keeps this many descriptors back from clients, or a quarter of its limit if that is
+less."""
 
 PROGRAM_RESERVE_MAX = 1024
 """A client opens connections for a further thread only if that leaves its program this many
@@ -28,7 +29,7 @@ _OPEN = "/proc/self/fd"
 
 
 class DescriptorUse(Enum):
-    """Whom a node's new descriptor is for."""
+    """Says whom a node may use a new descriptor for."""
 
     FREE = "anybody"
     NODES = "other nodes"
@@ -36,7 +37,7 @@ class DescriptorUse(Enum):
 
 
 def free() -> int:
-    """How many more descriptors this process may open."""
+    """Returns how many more descriptors this process may open."""
     limit, used = _limit_and_used()
     return limit - used
 
@@ -52,12 +53,12 @@ def require(count: int, what: str) -> None:
 
 
 def can_spare(count: int) -> bool:
-    """Returns whether a client may take ``count`` more, and still leave its program enough."""
+    """Returns true if a client may open ``count`` more and still leave its program enough."""
     return _are_free(count + min(PROGRAM_RESERVE_MAX, _limit_and_reserve()[0] // 4))
 
 
 def _are_free(count: int) -> bool:
-    try:  # since Linux 6.2 they need not be listed to be counted
+    try:  # Since Linux 6.2, the directory's size is the number of open descriptors.
         if 0 < os.stat(_OPEN).st_size <= _limit_and_reserve()[0] - count:
             return True
     except OSError as e:
@@ -66,13 +67,16 @@ def _are_free(count: int) -> bool:
 
 
 def used() -> str:
-    """How many are open, of how many, for people."""
+    """Returns the use of descriptors for a message, such as ``900 of 1024``."""
     limit, taken = _limit_and_used()
     return f"{taken} of {limit}"
 
 
 def place(descriptor: int) -> DescriptorUse:
-    """Whom a descriptor is for that was opened just now: the kernel gives the lowest free one."""
+    """Returns whom a descriptor that was just opened may be used for.
+
+    The kernel always gives out the lowest free number, so the number shows how many are in use.
+    """
     limit, reserve = _limit_and_reserve()
     if descriptor < limit - reserve:
         return DescriptorUse.FREE
@@ -87,18 +91,18 @@ def _limit_and_reserve() -> tuple[int, int]:
 
 
 def way_out() -> str:
-    """How to allow more; for whoever reads that there are too few."""
+    """Returns the advice for a message about too few descriptors."""
     return "close some, or raise the limit (`ulimit -n`; LimitNOFILE= of systemd)"
 
 
 def _limit_and_used() -> tuple[int, int]:
-    """The limit, and how many descriptors below it are taken."""
+    """Returns the limit, and how many descriptors below it are open."""
     limit, _ = _limit_and_reserve()
     try:
         names = os.listdir(_OPEN)
     except OSError as e:
         raise_if_interrupt(e)
-        # The listing takes a descriptor itself. Without /proc nothing can be told.
+        # The listing needs a descriptor itself. Without /proc, the count is unknown.
         return limit, limit if e.errno in (errno.EMFILE, errno.ENFILE) else 0
-    # One of them was the listing's. Those above a limit that was lowered later take no place.
+    # One descriptor belonged to the listing. Those above a lowered limit do not count against it.
     return limit, sum(int(name) < limit for name in names) - 1

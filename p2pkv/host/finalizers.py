@@ -1,7 +1,7 @@
-"""What a program drops without closing it is given back all the same, and nobody waits for that.
+"""Releases what a program drops without closing it, and never makes the program wait for that.
 
-The garbage collector may come to it in any thread, whatever locks that holds at the moment. So what
-may take time is done *aside*, on a thread of its own.
+The garbage collector may finalize an object in any thread, whatever locks that thread holds. Work
+that may block therefore runs on a thread of its own, through ``aside``.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from p2pkv.host import descriptors
 log = logging.getLogger(__name__)
 
 DESCRIPTORS: Final = 12
-"""Of a context (six) and a monitored socket (four), and some for other threads meanwhile."""
+"""A context takes six descriptors and a monitored socket four. Two are spare for other threads."""
 
 
 def aside(end: Callable[[], object]) -> None:
-    """Run it on a thread that nobody waits for, at the interpreter's exit neither.
+    """Runs ``end`` on a daemon thread, which not even the interpreter's exit waits for.
 
-    ``threading`` waits for a thread to begin, and takes locks that the caller may have: so another
-    thread starts it.
+    ``threading`` waits for a new thread to begin, and takes locks that the caller may hold. A
+    low-level thread therefore starts the real one.
     """
     if not sys.is_finalizing():
-        with suppress(RuntimeError):  # no more threads, since the process ends
+        with suppress(RuntimeError):  # No thread can be started while the process ends.
             _thread.start_new_thread(_start, (end,))
 
 
@@ -47,17 +47,17 @@ def _run(end: Callable[[], object]) -> None:
     try:
         end()
     except Exception:
-        log.warning("what was dropped could not be closed in order", exc_info=True)
+        log.warning("an object that was dropped could not be closed cleanly", exc_info=True)
 
 
 def watch(
     owner: object, end: Callable[[], object], warn: bool = True
 ) -> weakref.finalize[..., Any]:
-    """Call ``end`` once nobody uses ``owner`` any more, in whatever thread that is noticed.
+    """Calls ``end`` when ``owner`` is garbage collected, in whichever thread that happens.
 
-    ``end`` must not know the owner, and must not wait. To be detached when the owner is closed. At
-    the interpreter's exit, and in a forked process, nothing is done. With ``warn``, dropping the
-    owner also issues a ResourceWarning.
+    ``end`` must not refer to the owner, and must not block. Detach the returned finalizer when the
+    owner is closed. It does nothing at the interpreter's exit or in a forked process. With ``warn``,
+    dropping the owner also issues a ResourceWarning.
     """
     watching = weakref.finalize(owner, _drop, end, type(owner).__name__, os.getpid(), warn)
     watching.atexit = False
@@ -73,29 +73,31 @@ def _drop(end: Callable[[], object], name: str, pid: int, warn: bool) -> None:
 
 
 class _Socket(zmq.Socket[bytes]):
-    """One that may be dropped while it is monitored.
+    """A ZeroMQ socket that may be dropped while it is being monitored.
 
-    What it has to tell goes to a socket that is dropped with it. If that went first, the thread
-    that does everything for the context would wait for another for ever.
+    Its events go to a monitor socket that is dropped with it. If the monitor went first, the
+    context's I/O thread would wait forever for another receiver.
     """
 
     def close(self, linger: int | None = None) -> None:
-        monitor = self._monitor_socket  # kept until nothing is told any more
+        # This reference keeps it alive until the events have stopped.
+        monitor = self._monitor_socket
         if monitor is not None and not self.closed and self.context.usable:
             self.disable_monitor()
         super().close(linger)
 
 
 class ZmqContext(zmq.Context[zmq.Socket[bytes]]):
-    """A context that may be dropped while sockets are open, also in one reference cycle with them.
+    """A context that may be dropped while sockets are open, even in a reference cycle with them.
 
-    That of ``zmq`` waits then for sockets that it does not know any more. Raises TooManyOpenFiles
-    without room for a first connection: ``zmq`` would end the process.
+    In that case ``zmq``'s own context waits for sockets that it no longer knows. Raises
+    TooManyOpenFiles if there are too few descriptors for a first connection, because ``zmq`` would
+    abort the process.
     """
 
     _socket_class = _Socket
     _made_by = 0
-    """The process."""
+    """The id of the process that created the context."""
 
     def __init__(self) -> None:
         descriptors.require(DESCRIPTORS, "a connection to a node")
@@ -104,7 +106,7 @@ class ZmqContext(zmq.Context[zmq.Socket[bytes]]):
 
     @property
     def usable(self) -> bool:
-        """Whether this is the process that made it."""
+        """Returns true in the process that created the context, and false in a forked child."""
         return os.getpid() == self._made_by
 
     def __del__(self) -> None:

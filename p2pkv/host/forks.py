@@ -1,11 +1,12 @@
-"""What a forked process lets go of at once, so that nobody takes it for its parent.
+"""Makes a forked child release its parent's locks, ports and shared memory at once.
 
-A child has copies of all descriptors and mappings. While it lives, a parent that was killed keeps
-its locks, its ports and its memory, and its peers see connections that nobody has ended. So in the
-child descriptors of nothing take the place of these, and empty memory that of an arena: what knows
-them by number or address does no harm.
+A child has copies of all descriptors and mappings. As long as it lived, a parent that was killed
+would keep its locks, ports and memory, and its peers would see connections that never end. So in
+the child, the registered descriptors are replaced with /dev/null, and an arena with empty memory.
+Code that still knows them by number or address then does no harm.
 
-Children that C code forks have no such hook; programs that are executed have none of it anyway.
+Children that C code forks do not run this hook. Programs that are executed inherit none of these
+resources anyway.
 """
 
 from __future__ import annotations
@@ -22,21 +23,21 @@ from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 _OPEN: Final = Path("/proc/self/fd")
-_MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000  # not in the mmap module
+_MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000  # The mmap module lacks these.
 _INET_START: Final = Struct("@HH")
-"""Family and port, with which the addresses of IPv4 and IPv6 begin."""
+"""The family and the port, with which both IPv4 and IPv6 socket addresses begin."""
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class File(Protocol):
-    """Something in a file that this process has open, perhaps more than once."""
+    """An object whose file this process has open, perhaps more than once."""
 
     @property
     def path(self) -> Path | str: ...
 
 
 class MappedFile(File, Protocol):
-    """A file that is mapped as well. ``closed``: it is to be left alone."""
+    """A file that is also mapped into memory. If it is ``closed``, the child leaves it alone."""
 
     address: int
     size: int
@@ -46,7 +47,7 @@ class MappedFile(File, Protocol):
 
 
 class Listening(Protocol):
-    """What listens, and has accepted connections."""
+    """A server, whose listening and accepted sockets are recognised by its ``ports``."""
 
     @property
     def ports(self) -> set[int]: ...
@@ -78,7 +79,8 @@ def _let_go() -> None:
 
 
 def _found(files: list[str], ports: set[int]) -> Iterator[int]:
-    """Descriptors of these files, and of sockets at these ports."""
+    """Yields the open descriptors of these files, and of the sockets that are bound to these
+    ports."""
     for name in os.listdir(_OPEN):
         with suppress(OSError):
             target = os.readlink(_OPEN / name).removesuffix(" (deleted)")
@@ -87,9 +89,10 @@ def _found(files: list[str], ports: set[int]) -> Iterator[int]:
 
 
 def _port(descriptor: int) -> int:
-    """That of an internet socket on this side, else 0.
+    """Returns the local port of an internet socket, or 0 for any other descriptor.
 
-    No ``socket`` is made: a default timeout would make it non-blocking, in the parent too.
+    It avoids creating a ``socket`` object, because a default timeout would make the descriptor
+    non-blocking, in the parent too.
     """
     name = ctypes.create_string_buffer(_INET_START.size)
     if _libc.getsockname(descriptor, name, ctypes.byref(ctypes.c_uint(len(name)))):
@@ -111,7 +114,7 @@ _mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.
 
 
 def _replace_memory(address: int, size: int) -> None:
-    """Zeros that take no room take its place."""
+    """Replaces a mapping with zero pages, which take no memory."""
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE | _MAP_FIXED
     _mmap(address, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
 

@@ -1,7 +1,7 @@
-"""How much more memory this process may take before somebody is ended for it.
+"""Finds out how much more memory this process may take before the kernel kills a process.
 
-Pages of shared memory count against the memory cgroups of who takes them, as everything else that
-he has; where a limit is reached the kernel ends a process instead of refusing the page.
+Pages of shared memory count against the memory cgroups of the process that takes them, like all its
+other memory. When a limit is reached, the kernel kills a process instead of refusing the page.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from pathlib import Path
 from typing import Final
 
 KEPT_SHARE: Final = 16
-"""Of a limit one part in so many is left to what else the processes need,"""
+"""One part in this many of each limit is left free for the processes' other needs."""
 KEPT_MAX: Final = 256 << 20
-"""and no more than that."""
+"""The part that is left free is at most this large."""
 
 _V1 = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
 _V2 = ("memory.max", "memory.current", "")
-"""The files of a cgroup, and what is before the names in its ``memory.stat``."""
+"""For cgroup v1 and v2: the file of the limit, that of the usage, and the prefix in memory.stat."""
 
 
 def headroom(proc: str | Path = "/proc", cgroups: str | Path = "/sys/fs/cgroup") -> float:
-    """Bytes that are left by the host and by each cgroup that this process is in.
+    """Returns the bytes that are left under the tightest limit of the host and of our cgroups.
 
-    What cannot be read limits nothing.
+    A limit that cannot be read is ignored.
     """
     left = [_left_of_group(group, *names) for group, names in _groups(Path(proc), Path(cgroups))]
     return min([_left_of_host(Path(proc)), *left])
 
 
 def _groups(proc: Path, root: Path) -> Iterator[tuple[Path, tuple[str, str, str]]]:
-    """The memory cgroups of this process, up to the one that is seen as the root here."""
+    """Yields the memory cgroups of this process, from its own up to the root that it can see."""
     try:
         lines = (proc / "self/cgroup").read_text().splitlines()
     except OSError:
@@ -55,23 +55,23 @@ def _left_of_group(group: Path, limit_file: str, used_file: str, prefix: str) ->
     try:
         limit = int((group / limit_file).read_text())
         used = int((group / used_file).read_text())
-        figures = _figures(group / "memory.stat")
-    except (OSError, ValueError):  # no such limit: "max", or not seen from here
+        counters = _read_counters(group / "memory.stat")
+    except (OSError, ValueError):  # The limit is "max", or cannot be seen from here.
         return math.inf
-    cached = figures.get(f"{prefix}active_file", 0) + figures.get(f"{prefix}inactive_file", 0)
+    cached = counters.get(f"{prefix}active_file", 0) + counters.get(f"{prefix}inactive_file", 0)
     return _without_kept(limit, limit - used + cached)
 
 
 def _left_of_host(proc: Path) -> float:
     try:
-        figures = _figures(proc / "meminfo")
-        left = figures["MemAvailable:"] + figures["SwapFree:"]
-        return _without_kept(figures["MemTotal:"] << 10, left << 10)
+        counters = _read_counters(proc / "meminfo")
+        left = counters["MemAvailable:"] + counters["SwapFree:"]
+        return _without_kept(counters["MemTotal:"] << 10, left << 10)
     except (OSError, ValueError, KeyError):
         return math.inf
 
 
-def _figures(file: Path) -> dict[str, int]:
+def _read_counters(file: Path) -> dict[str, int]:
     lines = (line.split() for line in file.read_text().splitlines())
     return {name: int(value) for name, value, *_ in lines}
 

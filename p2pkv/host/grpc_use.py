@@ -1,8 +1,9 @@
-"""What gRPC needs before it is used, as it does not say so itself.
+"""Checks that gRPC can be used safely in this process, because gRPC itself does not.
 
-It ends the process where it gets no descriptor. In a process that was forked while it was in use,
-it takes what is meant for the parent, whose session in etcd ends by that; and its own handlers of
-forks may end the child. Where threads are greenlets, its poller never lets another one run.
+gRPC aborts the process if it is refused a descriptor. In a process that was forked while gRPC was
+in use, it consumes messages that are meant for the parent, which ends the parent's etcd session,
+and its own fork handlers may crash the child. If threads are greenlets, its poller never lets
+another greenlet run.
 """
 
 from __future__ import annotations
@@ -17,18 +18,22 @@ from p2pkv.errors import ConfigError, ForkedClient
 from p2pkv.host import descriptors
 
 DESCRIPTORS: Final = 16
-"""Its own 7, sockets for each address of an endpoint, and some for other threads meanwhile."""
+"""gRPC takes 7 descriptors, and a socket for each address. The rest is spare for other threads."""
 
 FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
-"""Read when the first channel is made. Python's part of gRPC takes it for 0 unless it is set, the
-core for 1, and both together start threads in a child that was only forked."""
+"""gRPC reads this variable when the first channel is created. If it is unset, gRPC's Python part
+assumes 0 and its core assumes 1, and together they start threads in a child that was only forked.
+"""
 
 _users: WeakSet[object] = WeakSet()
 _inherited = False
 
 
 def begin(user: object) -> None:
-    """``user`` is about to make channels. Raises TooManyOpenFiles, ForkedClient, ConfigError."""
+    """Checks that ``user`` may create channels now, and registers it.
+
+    Raises TooManyOpenFiles, ForkedClient or ConfigError.
+    """
     if (patcher := _thread_patcher()) is not None:
         raise ConfigError(
             f"etcd cannot be asked in this process: {patcher} has patched its threads, and gRPC "
@@ -48,7 +53,7 @@ def begin(user: object) -> None:
 
 
 def end(user: object) -> None:
-    """Its channels are closed."""
+    """Unregisters ``user`` after it has closed its channels."""
     _users.discard(user)
 
 
@@ -61,8 +66,12 @@ def _thread_patcher() -> str | None:
 
 
 def _matters(record: logging.LogRecord) -> bool:
-    """gRPC wakes all loops of a process by one socket. It fails, without harm, in those that come
-    second, and where it has the end of a cancelled call for a loop that is closed by now."""
+    """A log filter that returns false for two harmless errors of gRPC's poller.
+
+    gRPC wakes all event loops of a process through one socket, and reading it fails in each loop
+    but the first. It also fails when it delivers the end of a cancelled call to a loop that is
+    closed.
+    """
     error = record.exc_info[1] if record.exc_info else None
     harmless = isinstance(error, OSError) or str(error) == "Event loop is closed"
     return not (harmless and "PollerCompletionQueue" in str(record.msg))

@@ -1,4 +1,4 @@
-"""Tells the exception of a signal handler from the errors of the code that it interrupts.
+"""Distinguishes an exception of a signal handler from the errors of the code it interrupts.
 
 Python runs a handler between any two steps of the main thread. A handler for an alarm typically
 raises TimeoutError, which is an OSError: ``except OSError`` would take it for a broken socket.
@@ -10,8 +10,8 @@ from __future__ import annotations
 def raise_if_interrupt(error: BaseException) -> None:
     """Raises the error again if it comes from a signal handler.
 
-    A handler is known by being given the frame that it was called from, which holds whichever
-    handler is installed by now.
+    A handler's frame is recognised by having its caller's frame as an argument. This works even if
+    another handler has been installed since.
     """
     entry = error.__traceback__
     while entry is not None and entry.tb_next is not None:

@@ -1,9 +1,10 @@
-"""What is known on this machine of a cluster that ``p2pkv up`` runs here.
+"""Keeps the state of the clusters that ``p2pkv up`` runs on this machine.
 
-Under ``$XDG_STATE_HOME/p2pkv/<cluster>`` (default ``~/.local/state``): ``lock``, held by the
-process that runs the cluster for as long as it lives; ``state.json``; and a log of each process.
-Whether the cluster runs is told by the lock alone: a file left by a crash misleads nobody.
-``nodes.json`` has the nodes that a command saw last, of any cluster, for when etcd is away.
+The files are in ``$XDG_STATE_HOME/p2pkv/<cluster>`` (by default under ``~/.local/state``):
+``state.json``, a log of each process, and ``lock``, which the process that runs the cluster holds
+for as long as it lives. Only the lock says whether the cluster runs, so a file that a crash left
+behind misleads nobody. For any cluster, local or not, ``nodes.json`` lists the nodes that a command
+saw last, for use when etcd is down.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from p2pkv.host.processes import start_time
 from p2pkv.types import NAME, NAME_IN_WORDS
 
 LOOKING_S = 0.5
-"""Who looks whether a cluster runs holds its lock for a moment: so long the lock is tried for."""
+"""Taking the lock is retried for this long, because a check of the cluster holds it briefly."""
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True):
-    """A process, and when it started (clock ticks since boot), since process ids come again."""
+    """Identifies a process by its id and start time (clock ticks since boot), as ids are reused."""
 
     name: str
     pid: int
@@ -51,7 +52,7 @@ class LocalState(msgspec.Struct, frozen=True):
 
 
 def directory(cluster: str) -> Path:
-    """Where the cluster's files are. Raises ConfigError for a bad name."""
+    """Returns the directory of the cluster's files. Raises ConfigError for an invalid name."""
     if not re.fullmatch(NAME, cluster) or cluster in (".", ".."):
         raise ConfigError(f"cluster = {cluster!r}: must be {NAME_IN_WORDS}", "cluster")
     found = _root(os.environ)
@@ -61,14 +62,14 @@ def directory(cluster: str) -> Path:
 
 
 def create(cluster: str, name: str, mode: str) -> IO[bytes]:
-    """One of the cluster's files, opened for writing. Raises ConfigError."""
+    """Opens one of the cluster's files for writing. Raises ConfigError."""
     path = directory(cluster) / name
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         return path.open(mode)
     except OSError as e:
         raise ConfigError(
-            f"cannot write {path}: {e.strerror}; set XDG_STATE_HOME to a folder of this user's"
+            f"cannot write {path}: {e.strerror}; set XDG_STATE_HOME to a writable directory"
         ) from None
 
 
@@ -88,7 +89,7 @@ class Lock:
 
     @classmethod
     def take(cls, cluster: str) -> Lock | None:
-        """None if another process has it."""
+        """Takes the cluster's lock. Returns None if another process holds it."""
         file = create(cluster, "lock", "ab")
         deadline = time.monotonic() + LOOKING_S
         while not _locked(file, fcntl.LOCK_EX):
@@ -103,7 +104,8 @@ class Lock:
 
 
 def read(cluster: str) -> LocalState | None:
-    """What was written last, whether or not it runs; None if there is nothing readable."""
+    """Returns the last state written, even if the cluster has ended, or None if it is
+    unreadable."""
     return _read(directory(cluster))
 
 
@@ -115,7 +117,7 @@ def _read(path: Path) -> LocalState | None:
 
 
 def write(state: LocalState) -> None:
-    """Replace the file as a whole."""
+    """Replaces ``state.json`` atomically."""
     path = directory(state.cluster) / "state.json"
     fresh = path.with_suffix(".new")
     fresh.write_bytes(msgspec.json.encode(state))
@@ -127,13 +129,13 @@ def remove(cluster: str) -> None:
 
 
 def running(cluster: str) -> LocalState | None:
-    """The state of a cluster that runs here now."""
+    """Returns the cluster's state if it runs here now, and None otherwise."""
     path = directory(cluster)
     return _read(path) if _held(path / "lock") else None
 
 
 def endpoints(cluster: str, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """The etcd of a cluster that runs here now; empty if there is none, or none can be seen."""
+    """Returns the etcd endpoints of the cluster if it can be seen to run here now, else ()."""
     root = _root(environ)
     if root is None or not re.fullmatch(NAME, cluster) or not _held(root / cluster / "lock"):
         return ()
@@ -142,7 +144,7 @@ def endpoints(cluster: str, environ: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def clusters() -> list[str]:
-    """The names of those that run here now."""
+    """Returns the names of the clusters that run here now."""
     root = _root(os.environ)
     try:
         found = sorted(path.parent.name for path in root.glob("*/lock")) if root else []
@@ -152,7 +154,8 @@ def clusters() -> list[str]:
 
 
 def _held(lock: Path) -> bool:
-    """Whether the process that runs the cluster lives."""
+    """Returns true if the lock is held, which means that the process that runs the cluster
+    lives."""
     try:
         with lock.open("rb") as file:
             return not _locked(file, fcntl.LOCK_SH)
@@ -169,7 +172,7 @@ def _locked(file: IO[bytes], how: int) -> bool:
 
 
 def left_behind(cluster: str) -> list[ProcessIdentity]:
-    """Processes that live although the one that ran them was killed."""
+    """Returns the cluster's processes that still live, as after their supervisor was killed."""
     state = read(cluster)
     return [p for p in state.processes if p.alive] if state else []
 
@@ -180,13 +183,14 @@ class _Seen(msgspec.Struct):
 
 
 def note_nodes(cluster: str, etcd: tuple[str, ...], nodes: list[str]) -> None:
-    """Keep these control endpoints, if this user has a place for them."""
+    """Saves the control endpoints of the cluster's nodes. Does nothing if they cannot be
+    written."""
     with contextlib.suppress(ConfigError, OSError), create(cluster, "nodes.json", "wb") as file:
         file.write(msgspec.json.encode(_Seen(etcd, nodes)))
 
 
 def noted_nodes(cluster: str, etcd: tuple[str, ...]) -> list[str]:
-    """What was noted last of the cluster in this etcd."""
+    """Returns the endpoints that ``note_nodes`` saved last for this cluster and this etcd."""
     try:
         seen = msgspec.json.decode((directory(cluster) / "nodes.json").read_bytes(), type=_Seen)
     except (ConfigError, OSError, msgspec.DecodeError):

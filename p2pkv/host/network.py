@@ -1,4 +1,4 @@
-"""What this host's network carries."""
+"""Finds out the bandwidth of this host's network."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ ASSUMED_MBIT = 10_000
 
 
 def link_bytes_per_s(links: Path = Path("/sys/class/net")) -> int:
-    """Of the fastest link that is up. Many virtual ones tell no speed."""
+    """Returns the bytes per second of the fastest link that is up.
+
+    Many virtual links report no speed. If no link does, ASSUMED_MBIT is used.
+    """
     fastest = 0
     for speed in links.glob("*/speed"):
         with suppress(OSError, ValueError):

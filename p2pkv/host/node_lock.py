@@ -1,9 +1,9 @@
-"""One process per node id and host.
+"""Ensures that only one process on a host runs with a given node id.
 
-A newer boot of a node proves that its older life is over, so that its buckets may start again at
-once. That holds only if the older process is really gone, not merely paused: hence a lock that the
-kernel gives back when a process ends, and only then. Who starts a node id on another host has to
-make sure of it himself.
+A newer boot of a node counts as proof that its older boot is over, so that its buckets may start
+again at once. That is true only if the older process is really gone, and not merely paused. The
+node therefore holds a lock that the kernel releases when the process ends, and only then. An
+operator who starts a node id on another host must make sure that the old process is gone.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from p2pkv.host.forks import leave_file
 
 DIRECTORY = Path(SHM_DIRECTORY)
 LOOK_S = 0.02
-"""Longer than anybody has a file who only looks whether it is stale."""
+"""This is longer than a process holds a lock file just to check whether it is stale."""
 
 
 class NodeIdInUse(ConfigError):
@@ -31,12 +31,12 @@ class NodeIdInUse(ConfigError):
 
 
 class HostLock:
-    """Held from ``acquire`` to ``release``, or to the end of the process.
+    """A lock that is held from ``acquire`` until ``release`` or the end of the process.
 
-    The file is locked twice. ``flock`` is what other versions look at, but a child that the process
-    has forked keeps it. That of ``fcntl`` ends with the process itself, and also when that closes
-    the file, however often it was opened: so this module opens none that is held here.
-    On NFS and SMB the two locks exclude each other, and that of ``fcntl`` does for both.
+    The file is locked twice. Other versions of p2pkv check the ``flock`` lock, but a forked child
+    keeps that one alive. The ``fcntl`` lock ends with the process itself. It also ends when the
+    process closes any descriptor of the file, so this module never opens a file that it holds. On
+    NFS and SMB the two locks exclude each other, and the ``fcntl`` lock serves for both.
     """
 
     def __init__(self, path: Path, fd: int) -> None:
@@ -48,15 +48,16 @@ class HostLock:
 
     @classmethod
     def acquire(cls, cluster: str, node: str, directory: Path = DIRECTORY) -> HostLock:
-        """Take the lock of a node of the cluster with this fingerprint.
+        """Takes the lock of a node. ``cluster`` is the cluster's fingerprint.
 
-        Also removes the files that killed nodes left. Raises NodeIdInUse if a live process has it,
-        ConfigError if the file is not ours to open.
+        It also removes the lock files that killed nodes left behind. Raises NodeIdInUse if a live
+        process holds the lock, and ConfigError if this user may not open the file.
         """
         path = directory / f".p2pkv.{cluster}.{node}.lock"
         with _guard:
             _remove_stale(directory)
-            if (fd := _open_locked(path)) is None:  # perhaps one that is looking for stale files
+            # The holder may only be checking for stale files.
+            if (fd := _open_locked(path)) is None:
                 time.sleep(LOOK_S)
                 fd = _open_locked(path)
             if fd is None:
@@ -65,12 +66,13 @@ class HostLock:
                     "has it; give this node another node_id or stop that process"
                 )
             os.ftruncate(fd, 0)
-            with contextlib.suppress(OSError):  # no room for it: the lock itself takes none
+            # The file system may be full. The lock needs no space.
+            with contextlib.suppress(OSError):
                 os.pwrite(fd, f"{os.getpid()}{_BY_PROCESS}".encode(), 0)
             return cls(path, fd)
 
     def release(self) -> None:
-        """Give it back; the file goes first, so that nobody locks one that is about to go."""
+        """Releases the lock. The file is removed first, so that nobody locks a doomed file."""
         if self._fd < 0:
             return
         with _guard:
@@ -83,21 +85,21 @@ class HostLock:
             self._fd = -1
 
     def __del__(self) -> None:
-        if not sys.is_finalizing():  # else the kernel gives it back
+        if not sys.is_finalizing():  # At exit, the kernel releases the lock.
             self.release()
 
 
 _BY_PROCESS = " (fcntl)"
-"""Stands in the file, behind the process, if that has both locks."""
+"""This follows the process id in the file if the process holds both locks."""
 _OURS, _ORPHANED, _TAKEN = range(3)
 
 _guard = threading.RLock()
 _held: set[tuple[int, int]] = set()
-"""Files, by device and inode."""
+"""The device and inode of each lock file that this process holds."""
 
 
 def _begin_anew() -> None:
-    """A forked process holds none of its parent's."""
+    """Resets the state in a forked child, which holds none of its parent's locks."""
     global _guard
     _guard = threading.RLock()
     _held.clear()
@@ -107,7 +109,7 @@ os.register_at_fork(after_in_child=_begin_anew)
 
 
 def _open_locked(path: Path) -> int | None:
-    """The file, which now is ours; None if a live process has it. Raises ConfigError."""
+    """Opens and locks the file. Returns None if a live process holds it. Raises ConfigError."""
     while not _held_here(path):
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -121,14 +123,18 @@ def _open_locked(path: Path) -> int | None:
             return fd
         if state == _ORPHANED and there:
             path.unlink()
-        os.close(fd)  # the file has gone, or its holder removed it between our open and our lock
+        os.close(fd)  # The file is gone, or its holder removed it between our open and our lock.
         if state == _TAKEN:
             break
     return None
 
 
 def _lock(fd: int) -> int:
-    """_OURS: both locks; _ORPHANED: only children of a process that has ended have the file."""
+    """Tries to lock the file.
+
+    Returns _OURS if this process now holds it, _ORPHANED if only the children of a process that has
+    ended hold it, and _TAKEN otherwise.
+    """
     if not _takes(fcntl.flock, fd):
         try:
             by_process = os.pread(fd, 32, 0).endswith(_BY_PROCESS.encode())
@@ -137,7 +143,8 @@ def _lock(fd: int) -> int:
         return _ORPHANED if by_process and _takes(fcntl.lockf, fd) else _TAKEN
     if _takes(fcntl.lockf, fd):
         return _OURS
-    fcntl.flock(fd, fcntl.LOCK_UN)  # on a network file system it is our own that is in the way
+    # On a network file system, our own flock is what blocks the other lock.
+    fcntl.flock(fd, fcntl.LOCK_UN)
     if not _takes(fcntl.lockf, fd):
         return _TAKEN
     _takes(fcntl.flock, fd)
@@ -178,7 +185,7 @@ def _remove_stale(directory: Path) -> None:
 
 def _held_here(path: Path) -> bool:
     try:
-        fd = os.open(path, os.O_PATH | os.O_CLOEXEC)  # which ends no lock when it is closed
+        fd = os.open(path, os.O_PATH | os.O_CLOEXEC)  # Closing an O_PATH descriptor ends no lock.
     except FileNotFoundError:
         return False
     try:

@@ -1,7 +1,7 @@
-"""Child processes that end with their parent, and directories that go with their owners.
+"""Ties child processes to their parent's life, and temporary directories to their owner's.
 
-A parent that is killed with SIGKILL can clean up nothing. So the kernel ends its children, and
-whoever starts next removes what it left in the temporary directory.
+A parent that is killed with SIGKILL cannot clean up. So the kernel kills its children, and the next
+process to start removes what the parent left in the temporary directory.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ _LOCK = "owner.lock"
 
 
 def dying_with_parent() -> Callable[[], None]:
-    """A ``preexec_fn`` for subprocess.Popen: SIGKILL when the *thread* that starts it has ended.
+    """Returns a ``preexec_fn`` that has the child killed when the *thread* that started it ends.
 
-    So the thread has to live as long as the child: the main thread, say.
+    That thread must therefore live as long as the child, as the main thread does.
     """
-    prctl = ctypes.CDLL(None).prctl  # before the fork, where nothing may be loaded
+    prctl = ctypes.CDLL(None).prctl  # Nothing may be loaded after the fork.
     parent = os.getpid()
 
     def prepare() -> None:
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:  # it has died before
+        if os.getppid() != parent:  # The parent has died already.
             os._exit(1)
 
     return prepare
@@ -39,8 +39,8 @@ def dying_with_parent() -> Callable[[], None]:
 class OwnedDirectory:
     """A new temporary directory, with a lock that its owner and the owner's children hold.
 
-    Making one removes those of the same prefix, and of this user, whose lock nobody holds. ``fd``
-    is for the children to inherit.
+    Creating one removes this user's directories with the same prefix whose lock nobody holds.
+    Children must inherit ``fd`` to hold the lock.
     """
 
     def __init__(self, prefix: str) -> None:
@@ -49,11 +49,11 @@ class OwnedDirectory:
         unready = self.path / f"{_LOCK}.new"
         self.fd = os.open(unready, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         fcntl.flock(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        unready.rename(self.path / _LOCK)  # so that it is never there and free
+        unready.rename(self.path / _LOCK)  # This way the lock file never exists unlocked.
         self._open = True
 
     def remove(self) -> None:
-        """Nothing if that was done."""
+        """Removes the directory. It is safe to call this again."""
         if self._open:
             self._open = False
             shutil.rmtree(self.path, ignore_errors=True)
@@ -61,7 +61,7 @@ class OwnedDirectory:
 
 
 def remove_ownerless(prefix: str) -> list[Path]:
-    """Remove the directories whose owner and its children are dead; answers which."""
+    """Removes the directories whose owner and its children are dead, and returns their paths."""
     removed = []
     for path in Path(tempfile.gettempdir()).glob(f"{prefix}*"):
         with suppress(OSError):
@@ -72,8 +72,10 @@ def remove_ownerless(prefix: str) -> list[Path]:
 
 
 def _ownerless(lock: Path) -> bool:
-    """Whether nobody holds it. Raises OSError if there is none, as in a directory that is just
-    being made."""
+    """Returns true if nobody holds the lock.
+
+    Raises OSError if there is no lock file, as in a directory that is just being created.
+    """
     fd = os.open(lock, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

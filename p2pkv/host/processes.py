@@ -1,4 +1,4 @@
-"""Starting our own processes, and whether the one that made something still runs."""
+"""Starts p2pkv's own child processes, and finds out whether a process still runs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def python_command(module: str) -> list[str]:
-    """Runs one of our modules, of the same installation as this process's.
+    """Returns the command that runs one of our modules from the same installation as this process.
 
     ``-m`` alone looks into the working directory first, which may be another checkout, or hold a
     user's ``random.py``.
@@ -17,10 +17,10 @@ def python_command(module: str) -> list[str]:
 
 
 def start_time(pid: int) -> int | None:
-    """When a process was started, in clock ticks since the machine was.
+    """Returns when a process started, in clock ticks since boot, or None if it has ended.
 
-    None if it is gone, or a zombie: that holds nothing any more, and its parent may let it be for
-    a long time. With the pid it names one process, since the kernel gives pids anew.
+    A zombie counts as ended: it holds nothing, and its parent may not reap it for a long time. The
+    kernel reuses process ids, so only the id and the start time together identify a process.
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()

@@ -1,1 +1,1 @@
-"""How settings are written, and where they are read from. ``p2pkv.config`` defines them."""
+"""Parses settings and reads them from their sources. ``p2pkv.config`` defines them."""

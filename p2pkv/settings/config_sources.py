@@ -1,8 +1,8 @@
-"""Where the values of a configuration come from, and errors that say so.
+"""Reads the values of a configuration from their sources, and names the source in every error.
 
-A *source* holds what one place says: arguments, the environment, a file. Its names are dotted, as
-in ``etcd.endpoints``. Sources are put on top of each other by whoever knows their order
-(``config``), and ``convert`` makes a configuration of the result.
+A *source* holds the values from one place: arguments, the environment or a file. Its names are
+dotted, as in ``etcd.endpoints``. ``config`` merges the sources in their order of precedence, and
+``convert`` turns the result into a configuration.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ log = logging.getLogger("p2pkv.config")
 
 PREFIX = "P2PKV_"
 _OURS = re.compile(r"^p2p[_-]?kv", re.IGNORECASE)
-"""The prefix, also where it is nearly right."""
+"""Matches the prefix of our variables, and near misspellings of it."""
 NO_FIELDS = frozenset(
     {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
     | {"UCX_PREFIX", "MUTATED", "SCHEDULES", "UNTESTED_ENGINES"}
 )
-"""Variables with our prefix that stand for no field: of commands, scripts and tests."""
+"""These variables have our prefix but name no field. Commands, scripts and tests use them."""
 OF_SCRIPTS = ("TEST_", "RDMA_", "BENCH_")
-"""What the names of more of them begin with."""
+"""Variables that continue like this after the prefix also belong to scripts and tests."""
 _OF_A_SERVICE = re.compile(
     r"_SERVICE_HOST$|_SERVICE_PORT(_\w+)?$|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?$"
 )
@@ -60,7 +60,7 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 
 class GivenValue(NamedTuple):
-    """A value, and who gave it; nobody is named where the caller did."""
+    """A value and the name of its source. ``origin`` is empty if the caller passed the value."""
 
     value: Any
     origin: str = ""
@@ -74,7 +74,7 @@ Source = dict[str, GivenValue]
 
 @cache
 def fields(kind: type[msgspec.Struct]) -> Mapping[str, Any]:
-    """The type of each field, also of those in the structs within it, by dotted name."""
+    """Returns the type of each field by its dotted name, including the fields of nested structs."""
     found: dict[str, Any] = {}
     for name, hint in _hints(kind).items():
         inner = struct_in(hint)
@@ -88,13 +88,13 @@ def _hints(kind: Any) -> dict[str, Any]:
 
 
 def struct_in(hint: Any) -> type[msgspec.Struct] | None:
-    """The struct that a field holds, if it holds one."""
+    """Returns the struct class in a field's type, or None if the field holds no struct."""
     options = get_args(hint) if get_origin(hint) is not None else (hint,)
     return next((k for k in options if isinstance(k, type) and issubclass(k, msgspec.Struct)), None)
 
 
 def nearest(name: str, known: Collection[str]) -> str:
-    """The known name that is probably meant; empty if none is near."""
+    """Returns the known name that ``name`` probably means, or "" if none is similar."""
     bare = {_bare(k): k for k in sorted(known, reverse=True)}
     wanted = _SYNONYMS.get(_bare(name), _bare(name))
     longer = [b for b in bare if len(wanted) > 3 and (b.startswith(wanted) or b.endswith(wanted))]
@@ -115,9 +115,9 @@ def from_tree(
     origin: str = "",
     others: Collection[str] = (),
 ) -> Source:
-    """Plain values, or configurations, in tables or under dotted names.
+    """Returns a source from plain values or configurations, in tables or under dotted names.
 
-    ``others``: fields of other configurations, which are passed over. Raises ConfigError.
+    Names in ``others`` belong to other configurations, and are skipped. Raises ConfigError.
     """
     try:
         tree = msgspec.to_builtins(tree, enc_hook=_plain)
@@ -133,7 +133,7 @@ def from_tree(
 
 
 def _plain(value: Any) -> Any:
-    """Paths, and numbers such as numpy's."""
+    """Converts a path or a foreign number, such as numpy's, to a built-in type."""
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, numbers.Real):
@@ -164,9 +164,10 @@ def _unknown(name: str, known: Collection[str], origin: str) -> ConfigError:
 def from_environment(
     kind: type[msgspec.Struct], environ: Mapping[str, str], known: Collection[str]
 ) -> Source:
-    """``P2PKV_ETCD__ENDPOINTS`` is the field ``etcd.endpoints``.
+    """Returns a source from variables: ``P2PKV_ETCD__ENDPOINTS`` sets ``etcd.endpoints``.
 
-    What names no ``known`` field is reported, save for what Kubernetes sets for a Service.
+    A variable with our prefix that names no ``known`` field causes a warning, unless Kubernetes set
+    it for a Service.
     """
     found: Source = {}
     for variable, value in environ.items():
@@ -182,7 +183,11 @@ def from_environment(
 
 
 def _of_a_tool(variable: str, value: str) -> bool:
-    """P2PKV_ETCD names a program, and P2PKV_SEED a number: with an address, a field was meant."""
+    """Returns true if the variable belongs to a command, a script or a test.
+
+    P2PKV_ETCD names a program and P2PKV_SEED a number, so if either holds an address, the user
+    meant a field.
+    """
     name = variable[len(PREFIX) :]
     is_address = re.search(r"://|:\d+$", value) is not None
     return (name in NO_FIELDS and not is_address) or name.startswith(OF_SCRIPTS)
@@ -196,21 +201,21 @@ def _of_a_service(variable: str, value: str) -> bool:
 
 @cache
 def _report(variable: str, known: frozenset[str]) -> None:
-    """Once in a process."""
+    """Warns of an unknown variable, once in each process."""
     near = nearest(_OURS.sub("", variable), known | {"config"})
     hint = f": did you mean {variable_of(near)}?" if near else ""
     log.warning("the variable %s names no field, and is not looked at%s", variable, hint)
 
 
 def variable_of(name: str) -> str:
-    """The environment variable of a field."""
+    """Returns the name of a field's environment variable."""
     return PREFIX + name.replace(".", "__").upper()
 
 
 def from_file(
     kind: type[msgspec.Struct], path: Any, others: Collection[str], named_by: str = ""
 ) -> Source:
-    """The fields in a TOML file. Raises ConfigError."""
+    """Returns a source with the fields of a TOML file. Raises ConfigError."""
     try:
         tree = config_syntax.read_toml(path)
     except ConfigError as e:
@@ -226,12 +231,12 @@ def _report_empty(path: str) -> None:
 
 
 def is_size(name: str) -> bool:
-    """Whether a field holds bytes, or bytes a second."""
+    """Returns true if the field holds bytes, or bytes per second."""
     return "bytes" in name or name == "disk_limit"
 
 
 def bytes_in(name: str, text: str, origin: str = "") -> int:
-    """A size, or for a name that ends in ``_s`` a rate. Raises ConfigError."""
+    """Parses a size, or a rate if the field's name ends in ``_s``. Raises ConfigError."""
     is_rate = name.endswith("_s")
     found = config_syntax.rate(text) if is_rate else config_syntax.size(text)
     if found is None:
@@ -242,7 +247,7 @@ def bytes_in(name: str, text: str, origin: str = "") -> int:
 
 
 def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
-    """A text becomes what the field holds, where that is written in a way of its own."""
+    """Parses a list, size, time or flag that is given as text. Other values stay unchanged."""
     if not isinstance(value, str):
         return value
     last = name.rpartition(".")[2]
@@ -263,7 +268,10 @@ def _read(name: str, hint: Any, value: Any, origin: str) -> Any:
 
 
 def convert(kind: type[S], source: Source) -> S:
-    """Raises ConfigError: field, value, what is allowed, and where the value is from."""
+    """Builds a configuration from a source.
+
+    Raises ConfigError, which names the field, the value, its source, and what is allowed.
+    """
     tree: dict[str, Any] = {}
     for name, (value, _) in source.items():
         _put(tree, name.split("."), value)
@@ -302,7 +310,7 @@ def _literals(hint: Any) -> list[str]:
 
 
 def _in_words(name: str, complaint: str) -> str:
-    """msgspec's, without regular expressions, and with how a value is written."""
+    """Rewrites msgspec's complaint so that it says how to write the value, without a regex."""
     if unread := re.match(r"Expected `(bool|int|float)\b.*`, got `str`", complaint):
         kind = "time" if name.endswith("_s") else unread[1]
         return f"must be {_WRITTEN[kind]}"
@@ -314,7 +322,10 @@ def _in_words(name: str, complaint: str) -> str:
 
 
 def refusal(name: str, value: Any, allowed: str, origin: str = "") -> ConfigError:
-    """Names the field, its value unless that is a secret, what is allowed, and who gave it."""
+    """Returns a ConfigError that names the field, its value, what is allowed, and the source.
+
+    A secret value is masked.
+    """
     return ConfigError(f"{name} = {shown(name, value)}: {allowed}{_from(origin)}", name)
 
 
@@ -323,7 +334,7 @@ def _from(origin: str) -> str:
 
 
 def shown(name: str, value: Any) -> str:
-    """A value for messages and logs, without what must not be read there."""
+    """Formats a value for messages and logs, with passwords and private keys masked."""
     if _secret(name) or (isinstance(value, str) and "PRIVATE KEY" in value):
         return "'***'"
     if isinstance(value, Mapping):
@@ -331,7 +342,7 @@ def shown(name: str, value: Any) -> str:
     if isinstance(value, list | tuple) and any(isinstance(v, Mapping | list) for v in value):
         return "[...]"
     if isinstance(value, str) and name.endswith("user"):
-        return repr(re.sub(r"(?s):.*", ":***", value))  # etcdctl takes user:password
+        return repr(re.sub(r"(?s):.*", ":***", value))  # etcdctl takes user:password.
     return _CREDENTIALS.sub(r"\1***@", repr(value))
 
 
@@ -340,23 +351,26 @@ def _secret(name: str) -> bool:
 
 
 def origins(config: msgspec.Struct) -> Mapping[str, str]:
-    """Who gave each field that is not left at its default: a variable, a file; empty: the caller.
+    """Returns the source of each field that was set: a variable, a file, or "" for the caller.
 
-    Of a configuration that came from another process, all fields count as given.
+    In a configuration that came from another process, all fields count as set by the caller.
     """
     found: Mapping[str, str] | None = getattr(config, "__dict__", {}).get(_ORIGINS)
     return dict.fromkeys(fields(type(config)), "") if found is None else found
 
 
 def told(config: msgspec.Struct, name: str) -> str:
-    """``name = value (from where)``, for messages."""
+    """Returns ``name = value (from source)`` for use in a message."""
     value = attrgetter(name)(config)
     return f"{name} = {shown(name, value)}{_from(origins(config).get(name, ''))}"
 
 
 @contextmanager
 def located(config: msgspec.Struct) -> Iterator[None]:
-    """A value that is refused only when it is used: the error gets to say where it is from."""
+    """Adds a field's source to an error in the block whose message is about that field.
+
+    It is for values that are only refused when they are used.
+    """
     try:
         yield
     except P2PKVError as e:
@@ -368,21 +382,21 @@ def located(config: msgspec.Struct) -> Iterator[None]:
 
 
 def given(config: msgspec.Struct) -> Source:
-    """The source that would make the same configuration."""
+    """Returns a source that would build the same configuration."""
     known = origins(config)
     source = from_tree(type(config), config)
     return {name: GivenValue(g.value, known[name]) for name, g in source.items() if name in known}
 
 
 def as_environment(config: msgspec.Struct, environ: Mapping[str, str]) -> dict[str, str]:
-    """``environ`` for another process, which is to make the same configuration."""
+    """Returns ``environ`` changed so that another process builds the same configuration from it."""
     kept = {PREFIX + name for name in NO_FIELDS - {"CONFIG"}}
     made = {k: v for k, v in environ.items() if k in kept or not k.startswith(PREFIX)}
     return made | variables(given(config))
 
 
 def variables(source: Source) -> dict[str, str]:
-    """The environment that says the same."""
+    """Returns the environment variables that set the same values as ``source``."""
     return {
         variable_of(name): ",".join(value) if isinstance(value, list | tuple) else str(value)
         for name, (value, _) in source.items()

@@ -1,4 +1,4 @@
-"""Values and files as people, their editors and their programs write them."""
+"""Parses values and files in the forms in which people, editors and programs write them."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _BITS = re.compile(r"[KMGT]i?b/s")
 _DURATION = re.compile(_NUMBER + r"\s*(ms|s|sec|m|min|h|d)", re.IGNORECASE)
 _SECONDS = {"ms": 0.001, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 _FLAGS = {"yes": True, "on": True, "no": False, "off": False}
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark it begins with
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # It comes before UTF-16's mark, which is a prefix of it.
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -31,7 +31,7 @@ _MARKS = (
 
 
 def size(text: str) -> int | None:
-    """Bytes from ``4096``, ``64MiB``, ``512Mi``, ``1.5g``; None if it is no size.
+    """Parses a size such as ``4096``, ``64MiB``, ``512Mi`` or ``1.5g``, or returns None.
 
     Units are powers of 1,024.
     """
@@ -43,36 +43,36 @@ def size(text: str) -> int | None:
 
 
 def rate(text: str) -> int | None:
-    """Bytes a second from a size, or ``1GiB/s``; None also for bits, as in ``10Gb/s``."""
+    """Parses bytes per second, such as ``1GiB/s``. Returns None for bits (``10Gb/s``) or junk."""
     return None if _BITS.search(text) else size(text.strip().removesuffix("/s"))
 
 
 def duration(text: str) -> float | None:
-    """Seconds from ``5s``, ``200ms``, ``1.5 min``; None without a unit that is known."""
+    """Parses ``5s``, ``200ms`` or ``1.5 min`` into seconds. Returns None without a known unit."""
     match = _DURATION.fullmatch(text.strip())
     return None if match is None else float(match[1]) * _SECONDS[match[2].lower()]
 
 
 def flag(text: str) -> bool | None:
-    """``yes``, ``on``, ``no``, ``off``; None for any other text."""
+    """Parses ``yes``, ``on``, ``no`` or ``off``. Returns None for any other text."""
     return _FLAGS.get(text.strip().lower())
 
 
 def items(text: str) -> list[str]:
-    """The parts of ``a, b``, or of ``["a", "b"]``."""
+    """Splits a list that is written as ``a, b`` or as ``["a", "b"]``."""
     text = text.strip()
     inner = text[1:-1] if text.startswith("[") and text.endswith("]") else text
     return [unquoted(part) for part in inner.split(",") if part.strip()]
 
 
 def unquoted(text: str) -> str:
-    """Without the space around it, and the quotes that ``docker --env-file`` leaves in a value."""
+    """Strips spaces, and the quotes that ``docker --env-file`` leaves around a value."""
     quoted = re.fullmatch(r"""(["'])([^"']*)\1""", text.strip())
     return quoted[2] if quoted else text.strip()
 
 
 def scheme_of_address(text: str) -> str | None:
-    """The scheme of ``scheme://host:port``; None if it has another form."""
+    """Returns the scheme of ``scheme://host:port``, or None if the text has another form."""
     try:
         parts = urlsplit(text)
         whole = parts.hostname and parts.port and not parts.path.strip("/") and not parts.query
@@ -82,7 +82,7 @@ def scheme_of_address(text: str) -> str | None:
 
 
 def is_host_name(host: str) -> bool:
-    """Returns whether it has to be resolved, as it is no IP address."""
+    """Returns true if ``host`` is a name that must be resolved, and false for an IP address."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -91,11 +91,11 @@ def is_host_name(host: str) -> bool:
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:
-    """The tables of a TOML file, whatever encoding and line ends it was saved with.
+    """Returns the tables of a TOML file, whatever encoding and line ends it was saved with.
 
     Raises ConfigError, which names the file.
     """
-    if re.search(r"""\n|=\s*["']""", str(path)):  # not shown: it may hold a password
+    if re.search(r"""\n|=\s*["']""", str(path)):  # It is not shown, as it may hold a password.
         raise ConfigError("configuration file: must be its path, not its content")
     place = f"configuration file {str(path)!r}"
     try:
@@ -111,11 +111,11 @@ def read_toml(path: str | Path) -> dict[str, Any]:
 
 
 def decode(content: bytes) -> str:
-    """Text in the encoding that its byte order mark, or else its content, tells.
+    """Decodes a file by its byte order mark, or guesses the encoding from the content.
 
     Raises UnicodeDecodeError.
     """
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if content.startswith(mark):
             return content[len(mark) :].decode(encoding)
     for zero_at, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
@@ -124,7 +124,7 @@ def decode(content: bytes) -> str:
     try:
         return content.decode()
     except UnicodeDecodeError:
-        return content.decode("cp1252")  # what editors on Windows call ANSI
+        return content.decode("cp1252")  # Editors on Windows call this encoding ANSI.
 
 
 def lines(text: str) -> str:
