@@ -56,8 +56,8 @@ def watch(
     """Calls ``end`` when ``owner`` is garbage collected, in whichever thread that happens.
 
     ``end`` must not refer to the owner, and must not block. Detach the returned finalizer when the
-    owner is closed. It does nothing at the interpreter's exit or in a forked process. With ``warn``,
-    dropping the owner also issues a ResourceWarning.
+    owner is closed. It does nothing at the interpreter's exit or in a forked process.
+    With ``warn``, dropping the owner also issues a ResourceWarning.
     """
     watching = weakref.finalize(owner, _drop, end, type(owner).__name__, os.getpid(), warn)
     watching.atexit = False

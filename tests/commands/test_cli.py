@@ -1043,16 +1043,18 @@ def test_doctor_says_what_would_make_a_better_path(
     path: str, host: str, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "here")
-    check = measure.check_of(measure.Way(node="n@1", path=path, chosen=True, why="so"), host)
+    check = measure.check_of(
+        measure.PathMeasurement(node="n@1", path=path, chosen=True, why="so"), host
+    )
     assert word in check.remedy
     assert check.state == ("note" if word else "ok")
-    unchosen = measure.check_of(measure.Way(node="n@1", path=path, chosen=False), host)
+    unchosen = measure.check_of(measure.PathMeasurement(node="n@1", path=path, chosen=False), host)
     assert (unchosen.state, unchosen.remedy) == ("ok", "")
 
 
 def test_doctor_fails_where_the_chosen_path_does_not_work() -> None:
-    broken = measure.Way(node="n@1", path="auto", chosen=True, error="gone")
-    other = measure.Way(node="n@1", path="ucx", chosen=False, error="gone")
+    broken = measure.PathMeasurement(node="n@1", path="auto", chosen=True, error="gone")
+    other = measure.PathMeasurement(node="n@1", path="ucx", chosen=False, error="gone")
     assert [measure.check_of(way, "").state for way in (broken, other)] == ["failed", "note"]
 
 

@@ -92,7 +92,10 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a=HUNGRY, b=HUNGRY), ["warning /dev/shm on h is 60 B too small for a and b"]),
         (seen(a=HUNGRY, b=HUNGRY | {"shm_device": 2}), []),
         (seen(a={"memory_missing_bytes": 5}), ["warning a gets 5 B less memory"]),
-        (seen(a={"metadata_bytes": 9, "metadata_limit_bytes": 10}), ["warning a evicts for"]),
+        (
+            seen(a={"metadata_bytes": 9, "metadata_limit_bytes": 10}),
+            ["warning a evicts because of"],
+        ),
         (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
         (seen(a={"copies_missing": 2}), ["note 2 values lack a copy"]),
         (seen(a=LACKING | {"objects": 8}), ["note 2 values lack a copy"]),
