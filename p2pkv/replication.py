@@ -5,12 +5,12 @@ log-based distributed storage systems" (MSR-TR-2008-25) and L. Lamport, D. Malkh
 "Vertical Paxos and primary-backup replication" (PODC 2009). ``docs/design.md`` has the invariants
 I1 to I17 that the comments name.
 
-A replica is told what happened (a record from etcd, a message, the time) by method calls, and
-appends what is to be done to ``out``: values, carried out in order by whoever owns it. Operations
-do not pass through it: it sets the terms on which the bucket's native log takes and commits them.
+A replica learns what happened (a record from etcd, a message, the time) through method calls. It
+appends instructions to ``out``, which its owner carries out in order. Operations do not pass
+through the replica: it sets the terms on which the bucket's native log accepts and commits them.
 
-``Replica`` has six sections: what the record in etcd makes of it, its part as a follower, its part
-as primary, whom a primary waits for, promotion, and what follows when etcd has lost data.
+``Replica`` has six sections: following the record in etcd, its part as a follower, its part as
+primary, the members that a primary waits for, promotion, and recovery after etcd has lost data.
 """
 
 from __future__ import annotations
@@ -40,26 +40,27 @@ from p2pkv.store.replication_log import Log, number_of
 from p2pkv.types import BucketId, Epoch, Member, NodeId, Revision
 
 HEAD_START_STEPS = 2
-"""A primary that may live is so much earlier to do without a silent backup than that to take over:
-enough for a tick, and a transaction of etcd."""
+"""The head start, in ``promote_step_ns``, of a primary that may be alive: it removes a silent
+backup this much earlier than the backup takes over. That covers a tick and an etcd transaction.
+"""
 _FOR_EVER = 1 << 62
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
-    """When a replica loses patience. Safety depends on none of these."""
+    """The timeouts of a replica. Safety depends on none of them."""
 
     resend_ns: int = 300 * MILLISECOND_NS
-    """What was sent and is not acknowledged for so long is sent again."""
+    """A message that is not acknowledged for this long is sent again."""
     slow_ns: int = seconds(default(NodeConfig, "slow_s"))
-    """A member that grants nothing, or acknowledges nothing, for so long leaves the ack set."""
+    """A member that grants nothing, or acknowledges nothing, for this long leaves the ack set."""
     promote_step_ns: int = 100 * MILLISECOND_NS
-    """The second of several backups waits so much longer than the first."""
+    """Each further backup waits this much longer than the one before it to promote itself."""
     copy_ns: int = 10 * SECOND_NS
-    """A copy that was complete and does not catch up for so long is given up."""
+    """A complete copy that the record has not named for this long is dropped."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """What is the same for all buckets of a node."""
+    """The settings and shared state that are the same for all buckets of a node."""
 
     me: Member
     min_in_sync: int = default(NodeConfig, "min_in_sync")
@@ -69,46 +70,52 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Role(Enum):
-    """What a replica is to its bucket."""
+    """The role of a replica in its bucket."""
 
     ABSENT = "absent"
     LEARNER = "learner"
     BACKUP = "backup"
     RECONCILING = "reconciling"
-    """Primary, not sure yet that all others know and have its log."""
+    """The primary is not yet sure that all other members know its epoch and have its log."""
     GRACE = "grace"
-    """Primary, while an older one may still be serving on what we granted."""
+    """The primary waits, because an older one may still serve on a lease from this node."""
     ACTIVE = "active"
     HANDING = "handing"
-    """Primary on its way to somebody else: clients ask again in a moment."""
+    """The primary is handing the bucket over. Clients ask again in a moment."""
 
 
-# -- what a replica wants done: all that goes out of it
+# -- instructions, which are a replica's only output
 
 
 class Tell(msgspec.Struct, frozen=True, gc=False):
-    """Send a small message. It may get lost."""
+    """Asks the owner to send a control message, which may get lost."""
 
     to: Member
     message: NewEpoch | NewEpochAck | SteppedDown
 
 
 class Dropped(msgspec.Struct, frozen=True, gc=False):
-    """The bucket's objects were let go of."""
+    """Reports that the bucket's objects were dropped."""
 
     bucket: BucketId
     lost: bool
-    """Whether they were a live copy that others decided about without us."""
+    """True if they were a live copy, and other nodes reset the bucket without this one."""
 
 
 class Propose(msgspec.Struct, frozen=True, gc=False):
-    """Change the record; then ``decided``, once the outcome is definite (invariant I12)."""
+    """Asks the owner to change the record in etcd.
+
+    The owner calls ``decided`` once the outcome is definite (invariant I12).
+    """
 
     change: BucketChange
 
 
 class Copy(msgspec.Struct, frozen=True, gc=False):
-    """Send all objects to a learner; then ``copy_cut``, or ``copy_failed``."""
+    """Asks the owner to send all objects to a learner.
+
+    The owner calls ``copy_cut`` and then ``copy_done``, or ``copy_failed``.
+    """
 
     bucket: BucketId
     to: Member
@@ -116,7 +123,7 @@ class Copy(msgspec.Struct, frozen=True, gc=False):
 
 
 class Changed(msgspec.Struct, frozen=True, gc=False):
-    """Role, followers or who may be served have changed."""
+    """Reports that the replica's role, its followers or its right to serve have changed."""
 
     bucket: BucketId
 
@@ -128,19 +135,19 @@ Instruction = Tell | Dropped | Propose | Copy | Changed
 
 
 class Follower(msgspec.Struct, eq=False):
-    """Another member of the ack set. How far it has come is for the log to know."""
+    """Another member of the primary's ack set. The native log tracks its progress."""
 
     since_ns: int
     session: SyncSession | None = None
-    """Of its acknowledgements; None until it has confirmed our epoch."""
+    """The session that its acknowledgements name, or None until it has confirmed the epoch."""
     base: int = 0
-    """What it had when that began."""
+    """The last operation that the follower had when its session began."""
     lacking: bool = False
-    """It has given up objects that are committed."""
+    """True if the follower has given up objects that are committed."""
     arrival_ns: int = 0
-    """When bytes last reached it that it has not answered yet."""
+    """When bytes that it has not answered yet last reached the follower."""
     staged: tuple[int, int] = (0, 0)
-    """Of the last value that went in pieces: its operation, and the bytes that got there."""
+    """The sequence number of the last staged value, and how many of its bytes have arrived."""
 
     @property
     def confirmed(self) -> bool:
@@ -157,11 +164,14 @@ class Copying:
         self.session = session
         self.taken_back = taken_back
         self.cut = taken_back
-        """All objects are on their way, and it is a follower."""
+        """True once the member is a follower, because its last objects are on their way."""
 
 
 class Replica:
-    """See the module. ``member_of`` tells the registered life of a node, if it seems to live."""
+    """The state of one bucket on this node, which the module's docstring describes.
+
+    ``member_of`` returns the registered member of a node, or None if it seems to be dead.
+    """
 
     def __init__(
         self,
@@ -184,50 +194,55 @@ class Replica:
         self.record: BucketRecord | None = None
         self.revision = Revision(0)
         self.epoch_seen = 0
-        """The highest epoch that etcd told us of; what is below is refused (invariant I2)."""
+        """The highest epoch seen in etcd's records. Lower ones are refused (invariant I2)."""
         self.generation = 0
-        """Of the data here; 0: there is none."""
+        """The generation of the data here, or 0 if there is none."""
         self.synced = 0
-        """The epoch of which our log is a prefix of the primary's; 0: it is nobody's."""
+        """The epoch whose primary's log this log is a prefix of, or 0 if there is none."""
         self.session = SyncSession(0)
         self.log = log
         self.tenure = 0
-        """The epoch in which we are primary; 0: we are not."""
+        """The epoch in which this node is primary, or 0 if it is not."""
         self._copy_floor = SyncSession(0)
-        """Copies up to this one are over (invariant I11)."""
+        """No copy may begin with this session or an older one (invariant I11)."""
         self._adopted_ns = 0
         self._spared: tuple[int, SyncSession] | None = None
-        """Since when we keep a copy that the record does not name, and which one that is."""
+        """Since when this node keeps a copy that the record does not name, and its session."""
 
-        # As primary:
+        # The remaining fields are mostly those of a primary.
         self.active = False
         self.followers: dict[Member, Follower] = {}
         self.grantors: list[Member] = []
-        """``rivals`` as of the last change: all gates are renewed several times a second."""
+        """``rivals`` as of the last change, cached as serving deadlines are renewed often."""
         self.handing: Member | None = None
-        """Who is to be primary next, once all is committed."""
+        """The member that becomes primary next, once everything is committed."""
         self.stays_until_ns = 0
-        """No hand-over before: it would end the writes by which a learner gets the pins."""
+        """No hand-over starts before this time, as it would cut off the pins sent to a learner."""
         self.copying: Copying | None = None
         self.proposing: BucketChange | None = None
-        """What etcd has not answered yet."""
+        """The proposal that etcd has not answered yet."""
         self._unreleased: tuple[Member, ...] = ()
-        """Eligible but for a proposal whose fate was lost with etcd's data: they may write back
-        the record that names them, so they count until a newer one stands (invariants I7, I15)."""
+        """Members that were eligible before a proposal whose outcome was lost with etcd's data.
+        They may write back the record that names them, so they count as eligible until a newer one
+        stands (invariants I7, I15).
+        """
         self._taught: dict[NodeId, SyncSession] = {}
-        """The last complete copy that each got from us."""
+        """The session of the last complete copy that each node got from this primary."""
         self._reconcile_to = 0
         self._released = 0
-        """The epoch whose primary told us that it serves no more."""
+        """The epoch whose primary has said that it stepped down."""
         self._predecessor: Member | None = None
-        """The primary of the epoch before that of the record, if we know."""
+        """The primary of the epoch before the record's, if it is known."""
         self._offered_ns = 0
         self._nonce = 0
         self.patient_ns = 0
-        """Until then nobody is left behind, as the record may have been written back to an etcd
-        that lost it, and others may know a newer one."""
+        """No member is removed or replaced before this time. The record may have been written back
+        to an etcd that lost it, and others may know a newer one.
+        """
         self.quorum_leased = False
-        """To propose nothing, and not to begin to serve (``replicas.quorum_leases``)."""
+        """True while a quorum read lease binds this replica to propose nothing, and not to begin to
+        serve (``replicas.quorum_leases``).
+        """
 
     @property
     def role(self) -> Role:
@@ -246,7 +261,7 @@ class Replica:
         self.out.append(Changed(self.bucket))
 
     def _configure(self, now: int) -> None:
-        """Tell the log, before anything is said or proposed that rests on a change."""
+        """Passes role and followers to the log. Call it before a change is sent or proposed."""
         record, followers = self.record, []
         assert record is not None
         for member, follower in self.followers.items():
@@ -261,11 +276,13 @@ class Replica:
     # == The record
 
     def adopt(self, new: Versioned | None, now: int) -> None:
-        """What stands in etcd; older news are passed over."""
+        """Follows a record from etcd. A record older than the current one is ignored."""
         if new is None or new.mod_revision < self.revision:
             return
         if new.mod_revision == self.revision and new.record == self.record:
-            return  # else etcd has lost it, and we remember what we had proposed, too
+            # Another record with the same revision goes on: etcd has lost its data, and this node
+            # also remembers what it had proposed.
+            return
         before, record = self.record, new.record
         unconfirmed = before is not None and new.mod_revision == self.revision
         if unconfirmed:
@@ -296,7 +313,8 @@ class Replica:
             return
         if not self.synced:
             if record.in_sync != (self.me,) or self.generation:
-                return  # an in-sync member without data cannot be: it is out by its progress
+                # A member without data cannot be in sync, and its lack of progress removes it.
+                return
             self.log.open_bucket(record.epoch)
             self.generation = record.generation
         self._begin_primary_epoch(record, now)
@@ -311,17 +329,18 @@ class Replica:
             return
         left = before is not None and self._named(before)
         over = record.epoch != (self.synced or self._copy_floor.epoch)
-        # A copy that is complete may count already for the primary, whoever else is wanted now.
+        # The primary may already count a complete copy, whichever nodes are assigned now.
         unwanted = not self.synced and self.me.node not in record.assigned
         leapt = before is not None and record.epoch > before.epoch + 1
         if self.synced and (leapt or spared):
-            # Maybe written back to an etcd that lost it, by one who had not heard that we count.
+            # The record may have been written back to an etcd that lost it, by a node that had not
+            # heard that this copy counts.
             self._spared = spared or (now, self.session)
         elif left or over or unwanted:
             self._invalidate(now, lost=False)
 
     def drop_spared(self, now: int) -> None:
-        """Let go of a copy that no record has named for some time."""
+        """Drops a copy that was kept although no record names it, once ``copy_ns`` have passed."""
         if self._spared is None or now - self._spared[0] <= self.timing.copy_ns:
             return
         spared, self._spared = self._spared[1], None
@@ -329,7 +348,7 @@ class Replica:
             self._invalidate(now, lost=False)
 
     def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
-        """What became of a proposal is known: ``current`` is what stands in etcd after it."""
+        """Takes the outcome of a proposal. ``current`` is the record in etcd after it."""
         if self.proposing is change:
             self.proposing = None
             if current is not None and current.record != change.record:
@@ -352,10 +371,10 @@ class Replica:
         return self.me in record.in_sync or self.me in record.eligible
 
     def is_led_by(self, sender: Member, epoch: int) -> bool:
-        """Whether ``sender`` is the primary of ``epoch``, and no later one has begun.
+        """Returns True if ``sender`` is the primary of ``epoch``, and no later epoch has begun.
 
-        Only etcd's word counts. A message may overtake the record that allows it: then it is of no
-        use yet, and its sender says it again. A stale node follows no provisional record.
+        Only etcd's records count. A message that overtakes the record that allows it is ignored,
+        and its sender repeats it. A stale node follows no provisional record.
         """
         record = self.record
         if self._provisional.stale and self.provisional:
@@ -365,11 +384,13 @@ class Replica:
         )
 
     def in_step(self, sender: Member, epoch: int) -> bool:
-        """Whether our log is a prefix of the sender's, who is the primary."""
+        """Returns True if ``sender`` is the primary of ``epoch`` and this log is a prefix of
+        its.
+        """
         return self.synced == epoch and not self.tenure and self.is_led_by(sender, epoch)
 
     def _invalidate(self, now: int, lost: bool) -> None:
-        """The data here is nobody's any more."""
+        """Drops the bucket's data, which no longer belongs to any primary's log."""
         self._end_primary_epoch(now)
         self.synced = self.generation = 0
         self._copy_floor = max(self._copy_floor, self.session)
@@ -380,7 +401,7 @@ class Replica:
     # -- operations
 
     def may_stage(self, sender: Member, epoch: int, seq: int) -> bool:
-        """Whether the operation may still be prepared here, in that epoch."""
+        """Returns True if operation ``seq`` of that epoch may still be prepared here."""
         return self.in_step(sender, epoch) and 0 < seq - self.log.last <= LOG_ENTRIES_MAX
 
     def take_commit(self, sender: Member, epoch: int, commit: int, now: int) -> None:
@@ -390,7 +411,10 @@ class Replica:
     # -- a new primary
 
     def take_new_epoch(self, sender: Member, message: NewEpoch, now: int) -> None:
-        """Keep what the new primary has too; the rest of its log comes with PREPAREs."""
+        """Keeps the entries that the new primary has too, and acknowledges its epoch.
+
+        The rest of the primary's log comes in PREPAREs.
+        """
         if not (self.synced and self.is_led_by(sender, message.epoch) and self._counted(self.me)):
             return
         if self.synced != message.epoch:
@@ -406,10 +430,10 @@ class Replica:
     # -- learning
 
     def may_learn(self, epoch: int, session: SyncSession, sender: Member) -> bool:
-        """Whether a copy by the primary of ``epoch`` may begin here (invariant I11).
+        """Returns True if a copy from the primary of ``epoch`` may begin here (invariant I11).
 
-        Not before we know the record that the primary goes by: it may be that we are out, which
-        would void the copy when we hear of it.
+        This node must first know the record that the primary goes by. That record may remove this
+        node, which would invalidate the copy if it arrived later.
         """
         return (
             epoch == session.epoch
@@ -421,7 +445,7 @@ class Replica:
         )
 
     def begin_learning(self, session: SyncSession, now: int) -> None:
-        """Whatever was here goes; the objects come now."""
+        """Drops any data of the bucket, and opens it empty for the copy with this session."""
         if self.generation:
             self._invalidate(now, lost=False)
         assert self.record is not None
@@ -430,9 +454,10 @@ class Replica:
         self._copy_floor = session
 
     def learned(self, session: SyncSession, base: int, now: int) -> bool:
-        """All objects as of ``base`` are here: from now on PREPAREs are taken.
+        """Completes a copy that holds all objects as of ``base``. PREPAREs are accepted after it.
 
-        Asked again for the same copy, it answers the same and changes nothing.
+        Returns False if the copy is no longer valid. A second call for the same copy returns the
+        same and changes nothing.
         """
         if self.synced == session.epoch and self.session == session:
             return True
@@ -454,23 +479,23 @@ class Replica:
 
     @property
     def learning(self) -> SyncSession | None:
-        """The copy that is on its way here, or has come; None if the data is void."""
+        """The session of the last copy that began here, or None without data or as primary."""
         return self._copy_floor if self.generation and not self.tenure else None
 
     def stop_learning(self, session: SyncSession, now: int) -> None:
-        """The copy will not be completed."""
+        """Drops the data of a copy that will not be completed."""
         if self.learning == session and not self.synced:
             self._invalidate(now, lost=False)
 
     # == As primary
-    # It brings the followers into step with its epoch, and knows what may be served: with which
-    # grants, and when what an older primary was granted has lapsed.
+    # A primary brings its followers into step with its epoch. It knows which grants it needs to
+    # serve, and when the leases that this node granted to an older primary have lapsed.
 
     # -- what may be served
 
     @property
     def serving(self) -> bool:
-        """Primary, active, and not on the way out. Reads need grants as well: ``serve_until``."""
+        """True for an active primary that is not handing over. Reads also need ``serve_until``."""
         return (
             self.active
             and self.handing is None
@@ -480,13 +505,13 @@ class Replica:
 
     @property
     def inferior(self) -> bool:
-        """Whether etcd names another epoch than the one that we serve in."""
+        """True if the record's epoch is not the one in which this node is primary."""
         return self.record is None or self.record.epoch != self.tenure
 
     def serve_until(self) -> int:
-        """Until when this node may answer reads as primary (invariant I7); monotonic ns.
+        """Returns until when this node may answer reads as primary (invariant I7), or 0.
 
-        Without followers there is nobody whose grant would be needed.
+        The time is in monotonic nanoseconds. It is unlimited if no member's grant is needed.
         """
         if not self.serving:
             return 0
@@ -496,9 +521,9 @@ class Replica:
         return until
 
     def rivals(self) -> list[Member]:
-        """Who might be promoted: those in sync or eligible, or proposed to be.
+        """Returns the members that might be promoted: in sync, eligible, or proposed to be.
 
-        A learner is none yet, so that its joining interrupts no reads.
+        A learner is no rival yet, so that its joining interrupts no reads.
         """
         rivals = [m for m in self.followers if not self._is_learner(m)]
         return rivals + [m for m in self.eligible if m not in rivals]
@@ -517,7 +542,7 @@ class Replica:
 
     @property
     def copies(self) -> int:
-        """How many members in sync have each committed operation, this one included."""
+        """The number of in-sync members that have each committed operation, including this one."""
         assert self.record is not None
         in_sync, copies = self.record.in_sync, 1
         for member in self.followers:
@@ -528,7 +553,11 @@ class Replica:
     # -- what the log cannot know
 
     def note_staged(self, to: Member, seq: int, filled: int, now: int) -> bool:
-        """``to`` has so many bytes of a value that goes in pieces. Whether it is to go on."""
+        """Notes that ``to`` has ``filled`` bytes of the staged value of operation ``seq``.
+
+        Returns False if the rest is not needed, because ``to`` has left or the operation is
+        committed.
+        """
         follower = self.followers.get(to)
         if follower is None or seq <= self.log.applied:
             return False
@@ -538,20 +567,20 @@ class Replica:
         return True
 
     def note_arrival(self, to: Member, now: int) -> None:
-        """More of what ``to`` was sent has reached it (invariant I14)."""
+        """Notes that more bytes have reached ``to``, which counts as progress (invariant I14)."""
         follower = self.followers.get(to)
         if follower is not None:
             follower.arrival_ns = now
 
     def note_lacking(self, members: Collection[Member], now: int) -> None:
-        """These, and no others, have given up objects that are committed."""
+        """Notes that exactly these followers have given up objects that are committed."""
         for member, follower in self.followers.items():
             if follower.lacking != (member in members):
                 follower.lacking = member in members
                 self._configure(now)
 
     def activate(self, now: int) -> None:
-        """Serve, once everything of before is committed and nobody else can be serving."""
+        """Begins to serve, if all earlier operations are committed and no other node can serve."""
         if self.active or not self.tenure or self.quorum_leased or self._unconfirmed():
             return
         if self.provisional:
@@ -575,7 +604,7 @@ class Replica:
 
     @property
     def _bound(self) -> bool:
-        """Nothing may be committed that an eligible member does not have (invariant I15)."""
+        """True while nothing may be committed that an eligible member lacks (invariant I15)."""
         record = self.record
         few = record is not None and record.eligible and len(record.in_sync) < self.min_in_sync
         return bool(few or self._unreleased)
@@ -592,8 +621,11 @@ class Replica:
         self._offer_epoch(now)
 
     def _end_primary_epoch(self, now: int, resumed: bool = False) -> None:
-        """``resumed``: another one follows at once, in which the log is committed, so that who
-        waits for it need not be told that its outcome is unknown."""
+        """Ends this node's epoch as primary, if it has one.
+
+        Callers that wait for operations are told that the outcome is unknown, unless ``resumed`` is
+        set: then another epoch follows at once and commits the log.
+        """
         if not self.tenure:
             return
         self.tenure = 0
@@ -618,7 +650,7 @@ class Replica:
         )
 
     def _copied(self, member: Member) -> bool:
-        """Whether it comes into step by a copy instead."""
+        """Returns True if ``member`` is brought into step by a copy, not by an epoch offer."""
         copying = self.copying
         return copying is not None and copying.member == member and copying.session.nonce > 0
 
@@ -627,18 +659,20 @@ class Replica:
         if follower is None or ack.epoch != self.tenure or follower.confirmed:
             return
         if self._copied(sender) or ack.session.epoch != ack.epoch:
-            return  # of before it had to be copied anew
+            return  # The acknowledgement was sent before the member had to be copied anew.
         if ack.last < self.log.applied or ack.session < self._taught.get(sender.node, ack.session):
-            return  # of an earlier time that it was taken back: it would never seem to catch up
+            # The acknowledgement is from an earlier time that the member was taken back. With it,
+            # the member would never seem to catch up.
+            return
         follower.session = ack.session
         follower.base = ack.last
         self._changed(now)
         self.activate(now)
 
     def take_stepped_down(self, sender: Member, message: SteppedDown, now: int) -> None:
-        """The primary before us serves no more: what we granted it need not lapse first.
+        """Notes that the previous primary has stepped down, so its lease need not lapse first.
 
-        It says so once, maybe before the record comes that makes us primary.
+        It says so only once, possibly before the record arrives that makes this node primary.
         """
         epoch, record = message.epoch, self.record
         follows = record is not None and record.epoch == epoch + 1 and sender == self._predecessor
@@ -646,13 +680,13 @@ class Replica:
             self._released = epoch
             self.activate(now)
 
-    # == Whom a primary waits for
-    # What it decides on, it proposes to etcd; it counts from when etcd has confirmed it. Members
-    # that are not in sync yet are copied to first, or taken back.
+    # == The members that a primary waits for
+    # A primary proposes each decision to etcd, and it counts once etcd has confirmed it. Members
+    # that are not in sync yet are first sent a copy, or taken back.
 
     @property
     def restless(self) -> bool:
-        """Whether ``tick`` has something to wait for, apart from the log."""
+        """True if this primary needs ticks for something other than its log."""
         if not self.tenure:
             return False
         if not self.active or self.copying or self.handing or self.proposing:
@@ -669,8 +703,11 @@ class Replica:
         etcd_answers: bool = True,
         verdicts: Verdicts = ALL_WELL,
     ) -> None:
-        """Time has passed. ``dead`` are those that are thought to be gone; without etcd nothing
-        is handed over."""
+        """Repeats epoch offers, activates the primary, and proposes changes of the members.
+
+        ``dead`` holds the members that are thought to be gone. Nothing is handed over unless
+        ``etcd_answers``.
+        """
         if not self.tenure or self.inferior:
             return
         unconfirmed = any(not f.confirmed for f in self.followers.values())
@@ -684,16 +721,16 @@ class Replica:
         elif now >= self.patient_ns:
             self._reconfigure(now, dead, etcd_answers, verdicts)
 
-    # -- bringing in
+    # -- adding members
 
     def wanted(self) -> list[Member]:
-        """The members that ought to have a copy and are registered; the wanted primary first."""
+        """Returns the registered members that should have a copy, with the wanted primary first."""
         assert self.record is not None
         members = map(self._member_of, self.record.assigned)
         return [m for m in members if m is not None]
 
     def missing(self, verdicts: Verdicts = ALL_WELL) -> Member | None:
-        """Who should get a copy next, of those that are not known to be out of reach."""
+        """Returns the next member that should get a copy and is not out of reach, or None."""
         if self.record is None:
             return None
         present = {self.me, *self.followers}
@@ -701,7 +738,10 @@ class Replica:
         return next((m for m in absent if verdicts.get(m) in (None, LinkVerdict.OPEN)), None)
 
     def start_copy(self, now: int, verdicts: Verdicts = ALL_WELL) -> bool:
-        """Begin to bring a missing member into step, if this may be."""
+        """Begins to bring a missing member into step, if that is possible now.
+
+        Returns True if a copy was started. An eligible member is taken back without one.
+        """
         member = self.missing(verdicts)
         if member is None or self.copying is not None or not self.serving or self.proposing:
             return False
@@ -716,28 +756,29 @@ class Replica:
         return True
 
     def _take_back(self, member: Member, now: int) -> None:
-        """An eligible member has everything: it need only confirm the epoch."""
+        """Makes an eligible member a follower. It has all data, and only confirms the epoch."""
         self.copying = Copying(member, SyncSession(self.tenure), taken_back=True)
         self.followers[member] = Follower(now)
         self._changed(now)
         self._offer_epoch(now)
 
     def copy_cut(self, session: SyncSession, now: int) -> int | None:
-        """The rest of the objects leaves now: the learner's acknowledgement counts from here.
+        """Adds the learner to the ack set, just before the last objects are sent to it.
 
-        Returns the sequence number that the objects are as of. None: it is not wanted any more.
+        Returns the sequence number as of which the objects are sent, or None if the copy is not
+        wanted any more.
         """
         copying = self.copying
         if copying is None or copying.session != session or not self.active:
             return None
         copying.cut = True
         follower = self.followers[copying.member] = Follower(now)
-        self._changed(now)  # from here on nothing is committed
+        self._changed(now)  # From here on nothing is committed without the learner.
         follower.base = self.log.applied
         return follower.base
 
     def copy_done(self, session: SyncSession, now: int) -> None:
-        """The learner has got everything."""
+        """Notes that the learner has received all objects."""
         copying = self.copying
         follower = self.followers.get(copying.member) if copying else None
         if copying is None or copying.session != session or follower is None:
@@ -747,7 +788,7 @@ class Replica:
         self.activate(now)
 
     def copy_failed(self, session: SyncSession, now: int) -> None:
-        """The learner has not got everything."""
+        """Gives up a copy that failed, unless its learner is already proposed to be in sync."""
         copying = self.copying
         if copying is None or copying.session != session:
             return
@@ -766,7 +807,7 @@ class Replica:
             self.handing = None
         self._changed(now)
 
-    # -- leaving behind
+    # -- removing members
 
     def _reconfigure(
         self, now: int, dead: Collection[Member], etcd_answers: bool, verdicts: Verdicts
@@ -798,20 +839,29 @@ class Replica:
             self._improve(record, now, etcd_answers)
 
     def _silent(self, member: Member, follower: Follower, now: int) -> bool:
-        """It grants nothing: it is gone, cut off, or may not (it is fenced)."""
+        """Returns True if the follower has granted no lease for ``slow_ns``.
+
+        It is then gone, cut off or fenced.
+        """
         leases = self.leases
         granted_ns = leases.held_until(member, self.bucket, self.tenure) - leases.lease_ns
         return now - max(granted_ns, follower.since_ns) > self.timing.slow_ns
 
     def _stuck(self, member: Member, follower: Follower, now: int) -> bool:
-        """It does not get on with what it was sent. What still waits to be sent, because it is
-        busy with other buckets, says nothing about it."""
+        """Returns True if the follower makes no progress with what it was sent.
+
+        Operations that still wait to be sent, because it is busy with other buckets, do not count
+        against it.
+        """
         progress = self.log.progress(member)
         behind = not follower.confirmed or progress.acked < progress.tried
         return behind and now - max(progress.at_ns, follower.arrival_ns) > 2 * self.timing.slow_ns
 
     def _propose_shrunk(self, record: BucketRecord, gone: Collection[Member]) -> None:
-        """Etcd confirms first, then they need not acknowledge (invariants I3, I14, I15)."""
+        """Proposes a record without the members in ``gone``.
+
+        They must go on acknowledging until etcd has confirmed it (invariants I3, I14, I15).
+        """
         in_sync = tuple(m for m in record.in_sync if m not in gone)
         eligible: tuple[Member, ...] = ()
         if len(in_sync) < self.min_in_sync:
@@ -824,20 +874,22 @@ class Replica:
         self.out.append(Propose(self.proposing))
 
     def _drop_shrunk(self, record: BucketRecord, now: int) -> None:
-        """Members that etcd confirmed to be out need not acknowledge any more (invariant I3)."""
+        """Removes from the ack set the members that etcd confirmed to be out (invariant I3)."""
         copying = self.copying.member if self.copying else None
         for member in [m for m in self.followers if m not in record.in_sync and m != copying]:
             del self.followers[member]
         if copying in record.in_sync:
             self.copying = None
         elif self.copying and self.copying.taken_back and not self._counted(self.copying.member):
-            self._give_up_copy(now)  # it is named no more, and may have dropped what it had
+            # The record no longer names the member, so it may have dropped its data.
+            self._give_up_copy(now)
 
     # -- towards what the planner wants
 
     def _improve(self, record: BucketRecord, now: int, etcd_answers: bool) -> None:
-        """One step towards where the planner wants the bucket."""
-        applied = self.log.applied  # read first, as both move on
+        """Takes one step towards the assigned nodes: hands over, adds members, or removes some."""
+        # This is read first, because the commit index and the followers both advance.
+        applied = self.log.applied
         confirmed = (m for m, f in self.followers.items() if f.confirmed)
         ready = [m for m in confirmed if self.log.progress(m).acked >= applied]
         waits = self.missing() is not None
@@ -845,7 +897,7 @@ class Replica:
         target = None if stays else self._successor(record, ready, now)
         new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
         if (target or new) and self.hot_leases.recall_range(self.bucket, b"", now):
-            return  # they could write while hot copies still serve
+            return  # The new members could write while hot copies are still served.
         self._hand_to(target, now)
         if target is not None:
             self._hand_over(record, target, ready)
@@ -861,7 +913,7 @@ class Replica:
             self._propose_shrunk(record, surplus)
 
     def _grants(self, member: Member, now: int) -> bool:
-        """Whether reads would not have to wait for it if it were in sync."""
+        """Returns True if this primary holds an unexpired read lease from ``member``."""
         return self.leases.held_until(member, self.bucket, self.tenure) > now
 
     def _all_there(self, record: BucketRecord) -> bool:
@@ -869,7 +921,7 @@ class Replica:
         return nodes.issuperset(record.assigned)
 
     def _successor(self, record: BucketRecord, ready: list[Member], now: int) -> Member | None:
-        """Who is to be primary, if it has everything and was heard of just now."""
+        """Returns the assigned primary if it has caught up and is known to be alive, else None."""
         first = record.assigned[:1]
         heirs = (m for m in ready if m.node in first)
         return next((m for m in heirs if m == self.handing or self._grants(m, now)), None)
@@ -880,7 +932,7 @@ class Replica:
             self._changed(now)
 
     def _hand_over(self, record: BucketRecord, target: Member, ready: list[Member]) -> None:
-        """Once everything is committed, and everybody who stays has it, change the record."""
+        """Proposes ``target`` as primary, once everything is committed and it has all of it."""
         stay = [m for m in ready if m != target and m.node in record.assigned]
         if self.log or self.log.progress(target).acked < self.log.last:
             return
@@ -899,7 +951,7 @@ class Replica:
     def may_promote(
         self, now: int, dead: Collection[Member], verdicts: Verdicts = ALL_WELL
     ) -> bool:
-        """Whether to try to take over from the primary."""
+        """Returns True if this backup should try to take over from the primary now."""
         record = self.record
         if record is None or self.tenure or self.proposing is not None or not self.synced:
             return False
@@ -915,13 +967,18 @@ class Replica:
         return goes_on_without(verdicts.get(record.primary), primary=False, overdue=overdue)
 
     def _is_overdue(self, record: BucketRecord, now: int, dead: Collection[Member]) -> bool:
-        """The primary's silence counts; that it is thought to be gone only shortens the waiting."""
+        """Returns True if the primary has been silent for long enough to be replaced.
+
+        Only silence counts. That the primary is in ``dead`` merely shortens the wait.
+        """
         heard_ns = self.leases.granted_ns(self.bucket)
         if now - heard_ns <= self.leases.grace_ns:
-            return False  # whatever else is to be waited for
+            # The last lease has not lapsed, and that is the shortest wait in any case.
+            return False
         steps, wait = self._rank(record), self.leases.grace_ns
         if record.primary not in dead:
-            # Cut off from each other, both would go on alone; it may have what we had no room for.
+            # If the two are cut off from each other, both would go on alone. The primary gets a
+            # head start, since it may have objects that this backup had no memory for.
             steps += HEAD_START_STEPS
             wait = max(wait, self.timing.slow_ns)
             heard_ns = max(heard_ns, self._adopted_ns)
@@ -934,7 +991,7 @@ class Replica:
         return backups.index(self.me)
 
     def promote(self) -> None:
-        """Propose ourselves as the next primary (invariant I6: only one in sync, of this boot)."""
+        """Proposes this node as the next primary (invariant I6: in sync, and of this boot)."""
         record = self.record
         assert record is not None
         if self.provisional:

@@ -1,8 +1,8 @@
-"""Key to bucket, and which nodes should hold which bucket. Pure.
+"""Maps keys to buckets, and computes which nodes should hold each bucket. Pure.
 
 The placement is an explicit table, not a function of the key: it is computed once, stored in etcd
-and moved bucket by bucket. ``plan`` computes it from the nodes and the table before; a
-``Placement`` keeps it, so that the next plan costs what has changed.
+and moved bucket by bucket. ``plan`` computes it from the nodes and the previous table. A
+``Placement`` keeps the table, so that the next plan takes time only for what has changed.
 """
 
 from __future__ import annotations
@@ -32,32 +32,32 @@ from p2pkv.errors import InvalidArgument
 from p2pkv.types import BucketId, NodeId
 
 HASH_SCHEME = "xxh3_64/tag"
-"""Names how a key becomes a bucket; stored in ``meta``, compared when a node joins."""
+"""The name of the mapping from keys to buckets. A node that joins compares it with ``meta``."""
 
 OVER, UNDER = 0.02, 0.08
-"""What a node may hold beyond its share, and lack of it, before copies are moved because of it.
+"""The fractions by which a node may be over and under its share before copies are moved.
 
-Too many evict early and make a hot node; too few only leave some room unused, and each is a move
-saved. So the second is wider.
+A node with too many copies evicts early and becomes hot. One with too few only leaves some memory
+unused, and each missing copy is a move saved. So ``UNDER`` is the wider margin.
 """
 
 CHOICES_MAX = 16
-"""Nodes that are compared for one copy."""
+"""The most nodes that are compared at a time to place one copy."""
 _SHARE_MIN = 1e-9
 
 G = TypeVar("G", bound=Hashable)
 
 Table = tuple[tuple[NodeId, ...], ...]
-"""By bucket: the nodes that should hold it, primary first."""
+"""For each bucket, the nodes that should hold it, with the primary first."""
 Factors = Mapping[NodeId, tuple[float, float]]
-"""Of a node's weight, above 0: for its share of the copies, and of the primaries."""
+"""Two positive factors on each node's weight: for its share of the copies, and of primaries."""
 
 
 # -- keys ------------------------------------------------------------------------------------------
 
 
 def route(key: bytes) -> bytes:
-    """The part of a key that decides its bucket: what stands in the first ``{…}``, or all of it.
+    """Returns the part of a key that decides its bucket: the text in the first ``{…}``, or all.
 
     As with the hash tags of Redis Cluster, an empty or unclosed one does not count.
     """
@@ -65,17 +65,17 @@ def route(key: bytes) -> bytes:
 
 
 def bucket_of(key: bytes, bucket_count: int) -> BucketId:
-    """The bucket of a key. ``bucket_count`` is a power of two."""
+    """Returns the bucket of a key. ``bucket_count`` is a power of two."""
     return BucketId(xxh3_64_intdigest(_tag(key) or key) & (bucket_count - 1))
 
 
 def buckets_of(keys: Sequence[bytes], bucket_count: int) -> list[int]:
-    """``bucket_of`` for each key, in one go."""
+    """Returns the bucket of each key, as ``bucket_of`` does, in one native call."""
     return _native.buckets_of(keys if isinstance(keys, list) else list(keys), bucket_count)
 
 
 def bucket_of_prefix(prefix: bytes, bucket_count: int) -> BucketId | None:
-    """The one bucket of all keys that start with ``prefix``; None if they may be in several."""
+    """Returns the bucket of all keys that start with ``prefix``, or None if there are several."""
     tag = _tag(prefix)
     return BucketId(xxh3_64_intdigest(tag) & (bucket_count - 1)) if tag else None
 
@@ -92,12 +92,14 @@ def _tag(key: bytes) -> bytes:
 
 
 class NodeSpec(msgspec.Struct, frozen=True):
-    """What the placement knows of a node. One of weight 0 keeps nothing and gets nothing."""
+    """What the placement knows of a node. A node of weight 0 holds no buckets."""
 
     weight: float = 1.0
     host: str = ""
     zone: str = ""
-    """Nodes of one host, hosts of one zone may fail together. Without a label each is its own."""
+    """The nodes of one host, and the hosts of one zone, may fail together. Without a label, a node
+    counts as a host of its own, and a host as a zone of its own.
+    """
 
 
 def plan(
@@ -105,7 +107,7 @@ def plan(
     previous: Sequence[tuple[NodeId, ...]],
     replication_factor: int,
 ) -> Table:
-    """Say which nodes should hold each bucket of ``previous``, primary first.
+    """Returns which nodes should hold each bucket of ``previous``, with the primary first.
 
     Copies stay where they are as long as that is legal: on a node that takes buckets, and spread
     over zones and hosts as evenly as their number allows. Missing copies go, in the order of
@@ -126,10 +128,13 @@ def plan(
     return tuple(placement.table)
 
 
-def sample(items: Sequence[G], most: int, turn: int) -> Sequence[G]:
-    """At most so many, from all over ``items``. Consecutive turns go through them all."""
+def sample(items: Sequence[G], most: int, offset: int) -> Sequence[G]:
+    """Returns at most ``most`` items, spread evenly over ``items``.
+
+    Calls with consecutive values of ``offset`` go through all items.
+    """
     stride = math.ceil(len(items) / most) or 1
-    return items[turn % stride :: stride]
+    return items[offset % stride :: stride]
 
 
 class Placement:
@@ -142,11 +147,14 @@ class Placement:
         self._weights: dict[NodeId, float] = {}
         self._spread = _Spread({}, 0)
         self._touched: set[int] = set()
-        """Buckets that were put since the last plan."""
+        """The buckets that ``put`` has changed since the last plan."""
         self._leaderless: set[int] = set()
 
     def put(self, bucket: int, nodes: tuple[NodeId, ...], *, led: bool = True) -> None:
-        """Legal or not: the next plan sees to that. Unless ``led``, it chooses the primary, too."""
+        """Assigns a bucket to ``nodes``. If that is not legal, the next plan corrects it.
+
+        The first node is the primary if ``led`` is set. Otherwise the next plan chooses one.
+        """
         for node in self.table[bucket]:
             self.held[node].discard(bucket)
             self.led[node].discard(bucket)
@@ -161,13 +169,16 @@ class Placement:
         self._touched.add(bucket)
 
     def allows(self, nodes: tuple[NodeId, ...]) -> bool:
-        """Whether a bucket may lie on just these."""
+        """Returns True if exactly these nodes are a legal placement for a bucket."""
         return len(nodes) == self._spread.copies and self._spread.legal_part(nodes) == nodes
 
     def replan(
         self, nodes: Mapping[NodeId, NodeSpec], replication_factor: int, factors: Factors
     ) -> Generator[None, None, set[int]]:
-        """See ``plan``. Yields wherever it may pause; returns the buckets that may have changed."""
+        """Updates the table as ``plan`` describes, and returns the buckets that may have changed.
+
+        It yields wherever the caller may pause it.
+        """
         _check(nodes, replication_factor)
         takers = {name: nodes[name] for name in sorted(nodes) if nodes[name].weight > 0}
         self._weights, to_lead = (
@@ -188,12 +199,12 @@ class Placement:
             self.held[node], self.led[node] = set(), set()
 
     def _preference(self, bucket: int, node: NodeId) -> float:
-        """Weighted rendezvous: an exponential variate of rate ``weight``; the smallest wins."""
+        """Returns the rendezvous score, exponential with the node's weight as rate. Lowest wins."""
         uniform = ((xxh3_64_intdigest(node.encode(), bucket) >> 12) + 0.5) / (1 << 52)
         return -math.log(uniform) / self._weights[node]
 
     def _keep(self, spread: _Spread) -> Iterator[None]:
-        """Drop the copies that are not legal any more."""
+        """Adopts the new spread, and drops the copies that are not legal any more."""
         before, self._spread = self._spread, spread
         if spread.limits != before.limits:
             self._touched.update(range(len(self.table)))
@@ -221,11 +232,11 @@ class Placement:
             yield
 
     def _pick(self, bucket: int, below: list[NodeId], shares: Mapping[NodeId, float]) -> NodeId:
-        """The preferred node below its share; if there is none, the least loaded one."""
+        """Returns the preferred legal node below its share, or else the least loaded legal one."""
         held, allows = self.table[bucket], self._spread.allows
         chance = xxh3_64_intdigest(bytes(len(held)), bucket)
-        for turn in range(math.ceil(len(below) / CHOICES_MAX)):
-            choices = sample(below, CHOICES_MAX, chance + turn)
+        for attempt in range(math.ceil(len(below) / CHOICES_MAX)):
+            choices = sample(below, CHOICES_MAX, chance + attempt)
             for node in sorted(choices, key=lambda n: self._preference(bucket, n)):
                 if allows(held, node):
                     return node
@@ -265,7 +276,7 @@ class Placement:
         yield from _Level(self.led, shares, candidates, lambda *_: True, move).run()
 
     def _by_preference(self, buckets: Iterable[int], node: NodeId) -> list[int]:
-        """As ``_preference`` orders them, the best last."""
+        """Returns the buckets in the order of the node's ``_preference``, with the best last."""
         return sorted(buckets, key=partial(xxh3_64_intdigest, node.encode()))
 
 
@@ -280,7 +291,7 @@ def _check(nodes: Mapping[NodeId, NodeSpec], replication_factor: int) -> None:
 
 
 class _Spread:
-    """How many copies of one bucket a zone and a host may have: as few as can be.
+    """Limits the copies of one bucket in each zone and on each host to as few as possible.
 
     The limits are those of nested groups, so a legal set of copies can always be completed, and
     shares that respect them can always be met.
@@ -289,22 +300,22 @@ class _Spread:
     def __init__(self, specs: Mapping[NodeId, NodeSpec], copies: int) -> None:
         self.copies = copies
         self.host: dict[NodeId, tuple[str, str]] = {}
-        """With its zone in front."""
+        """The zone and host of each node."""
         for node, spec in specs.items():
             label = spec.host or f"\0{node}"
             self.host[node] = spec.zone or f"\0{label}", label
         sizes = Counter(self.host.values())
         self.host_limit = _smallest_limit(list(sizes.values()), copies)
-        self.host_room = {host: min(size, self.host_limit) for host, size in sizes.items()}
-        room: Counter[str] = Counter()
-        for (zone, _), size in self.host_room.items():
-            room[zone] += size
-        self.zone_limit = _smallest_limit(list(room.values()), copies)
-        self.zone_room = {zone: min(size, self.zone_limit) for zone, size in room.items()}
+        self.host_capacity = {host: min(size, self.host_limit) for host, size in sizes.items()}
+        capacity: Counter[str] = Counter()
+        for (zone, _), size in self.host_capacity.items():
+            capacity[zone] += size
+        self.zone_limit = _smallest_limit(list(capacity.values()), copies)
+        self.zone_capacity = {zone: min(size, self.zone_limit) for zone, size in capacity.items()}
         self.limits = copies, self.host_limit, self.zone_limit
 
     def allows(self, held: Sequence[NodeId], node: NodeId) -> bool:
-        """Whether ``node`` may be added to the holders of a bucket."""
+        """Returns True if ``node`` may be added to the nodes that hold a bucket."""
         host = self.host[node]
         in_zone = [self.host[n] for n in held if self.host[n][0] == host[0]]
         return (
@@ -314,7 +325,7 @@ class _Spread:
         )
 
     def legal_part(self, nodes: Iterable[NodeId]) -> tuple[NodeId, ...]:
-        """Those that may keep a bucket; the earlier ones come first."""
+        """Returns those of ``nodes`` that may keep a bucket together, preferring earlier ones."""
         kept: list[NodeId] = []
         for node in nodes:
             if len(kept) < self.copies and node in self.host and self.allows(kept, node):
@@ -322,7 +333,7 @@ class _Spread:
         return tuple(kept)
 
     def shares(self, weights: Mapping[NodeId, float], bucket_count: int) -> dict[NodeId, float]:
-        """How many copies each node should have: by weight, zone by zone and host by host."""
+        """Returns how many copies each node should have, dividing by zone, host and weight."""
         hosts: dict[tuple[str, str], dict[NodeId, float]] = defaultdict(dict)
         for node, host in self.host.items():
             hosts[host][node] = weights[node]
@@ -330,8 +341,8 @@ class _Spread:
         for host, nodes in hosts.items():
             zones[host[0]][host] = sum(nodes.values())
         zone_weights = {zone: sum(within.values()) for zone, within in zones.items()}
-        zone_caps = {zone: room * bucket_count for zone, room in self.zone_room.items()}
-        host_caps = {host: room * bucket_count for host, room in self.host_room.items()}
+        zone_caps = {zone: capacity * bucket_count for zone, capacity in self.zone_capacity.items()}
+        host_caps = {host: capacity * bucket_count for host, capacity in self.host_capacity.items()}
         node_caps = dict.fromkeys(weights, bucket_count)
         shares: dict[NodeId, float] = {}
         for zone, of_zone in _divide(bucket_count * self.copies, zone_weights, zone_caps).items():
@@ -341,7 +352,7 @@ class _Spread:
 
 
 def _smallest_limit(sizes: Sequence[int], copies: int) -> int:
-    """The smallest number per group that leaves room for ``copies`` in all groups together."""
+    """Returns the smallest limit per group at which all groups together can hold ``copies``."""
     limit = 1
     while sum(min(size, limit) for size in sizes) < copies:
         limit += 1
@@ -349,10 +360,10 @@ def _smallest_limit(sizes: Sequence[int], copies: int) -> int:
 
 
 def _divide(total: float, weights: Mapping[G, float], caps: Mapping[G, int]) -> dict[G, float]:
-    """``total`` in proportion to the weights, no part over its cap (water-filling) and none 0.
+    """Divides ``total`` by weight, with no part over its cap (water-filling) and none of 0.
 
-    The caps leave room for ``total``. Who would get too much gets the cap; the rest share what is
-    left.
+    The caps must add up to at least ``total``. A key that would get too much gets its cap, and the
+    others share what is left.
     """
     parts = {}
     weight_left = math.fsum(weights.values())
@@ -367,10 +378,8 @@ def _divide(total: float, weights: Mapping[G, float], caps: Mapping[G, int]) -> 
 class _Level:
     """Moves units (copies or primaries) between nodes until each is near its share.
 
-    A move takes a bucket from a node with too many, or gives one to a node with too few. Where no
-    bucket can go directly, the shortest chain of nodes is used (an augmenting path), so that a node
-    stays over only if the spread leaves no other way.
-    ``candidates(source, target)`` are tried from the last one; ``move`` changes ``units``.
+    The buckets that ``candidates(source, target)`` returns are tried from last to first. ``move``
+    must update ``units``.
     """
 
     def __init__(
@@ -392,7 +401,7 @@ class _Level:
         self.by_load = sorted(map(self._load, shares))
 
     def run(self) -> Iterator[None]:
-        """Each chain brings the node furthest out of bounds nearer to them, or it is given up."""
+        """Relieves the node furthest out of bounds, until all are within or cannot be helped."""
         worst = sorted((-out, node) for node in self.shares if (out := self._out(node)) > 0)
         while worst:
             was, node = worst.pop(0)
@@ -409,14 +418,18 @@ class _Level:
         return len(self.units[node]) / self.shares[node], node
 
     def _relieve(self, node: NodeId) -> Generator[None, None, bool]:
-        """Move one unit away from a node that is over, or to one that is under."""
+        """Moves one unit away from a node that is over, or to one that is under.
+
+        Returns False if no chain of moves achieves that.
+        """
         over = len(self.units[node]) > self.high[node]
         chain = yield from self._chain(node, away=over)
         for far, near in pairwise(chain):
             source, target = (near, far) if over else (far, near)
             bucket = self._movable(source, target)
             if bucket is None:
-                return False  # an earlier hop of this chain took the spread's last room
+                # An earlier hop of this chain took the last place that the spread allows.
+                return False
             for end in (source, target):
                 del self.by_load[bisect_left(self.by_load, self._load(end))]
             self.move(bucket, source, target)
@@ -425,7 +438,10 @@ class _Level:
         return bool(chain)
 
     def _chain(self, start: NodeId, away: bool) -> Generator[None, None, list[NodeId]]:
-        """Shortest chain to ``start`` from a node that can take (``away``) or give a unit."""
+        """Returns the shortest chain of nodes that ends at ``start``, or an empty list.
+
+        Its first node can take a unit if ``away`` is set, and otherwise can give one.
+        """
         chains = {start: [start]}
         queue = deque([start])
         while queue:
@@ -448,7 +464,7 @@ class _Level:
         return count < self.high[node] if away else count > self.low[node]
 
     def _movable(self, source: NodeId, target: NodeId) -> int | None:
-        """A bucket that may go from one node to the other."""
+        """Returns a bucket that may move from ``source`` to ``target``, or None."""
         queue = self.queues.get((source, target))
         if queue is None:
             queue = self.queues[source, target] = self.candidates(source, target)

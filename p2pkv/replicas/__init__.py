@@ -1,1 +1,1 @@
-"""All replicas of one node at work: writes, snapshots, anti-entropy."""
+"""Runs all replicas of one node: writes, snapshots and anti-entropy."""

@@ -1,17 +1,19 @@
-"""Comparing this node's buckets with their copies, all the time and slowly, and mending them.
+"""Compares this node's buckets with their copies, slowly and continuously, and repairs them.
 
-By the protocol copies do not differ, but for what a member gave up for want of room, and bytes
-that memory did not keep. Comparing finds these, and would find mistakes of ours.
+The protocol keeps copies equal, except for objects that a member gave up for lack of memory and
+bytes that were corrupted in memory. Comparing finds both, and would also find bugs in p2pkv.
 
-What a copy lacks, or has another write of, is written again through the log, if all copies have
-room for it. What the primary lacks is put back if the copy is of the same write that was corrupt
-here, or that this node gave up when it was a backup and now has room for; if no copy is of use,
-all give it up. Everything goes through the log, so it takes its place among the writes of clients,
-and needs no rules of its own.
+An object that a copy lacks, or has another write of, is written again through the log if all copies
+have free memory for it. An object that the primary lacks is restored from a copy of the same write
+if it was corrupt here, or if this node gave it up as a backup and now has memory for it. If no copy
+is usable, all members drop the object. Every repair goes through the log, so it is ordered among
+the writes of clients and needs no rules of its own.
 
-Comparing evicts nothing for a copy. For values in use ``server/used_values.py`` does.
+Comparing never evicts a value to make space for a copy. ``server/used_values.py`` does that for
+values that are in use.
 
-Notes are of the memory. A node that has the same write on its disk does not lack it.
+A *note* is the digest that a member takes of its copy at one position of the log. It covers memory
+only, but a node that has the same write on its disk does not count as lacking it.
 """
 
 from __future__ import annotations
@@ -52,28 +54,28 @@ log = logging.getLogger("p2pkv.comparing")
 
 ANSWER_TIMEOUT_NS = 2 * clock.SECOND_NS
 ASKED_MAX = 16
-"""How often a copy is asked for a note before it is left for another time."""
+"""How often a member is asked for its note before the comparison goes on without it."""
 RESEND_KEYS = 256
 RESEND_BYTES = 16 << 20
-"""Written again at once, unless one value is more."""
+"""The most bytes that are written again at once. The last value may exceed the limit."""
 FETCH_KEYS = 64
 SPARE_SHARE = 32
-"""One part in so many of the arena is no room: it is left for writes of clients."""
+"""One part in this many of the arena is kept for clients' writes, and is not used for repairs."""
 
 
 class ComparedCopies(NamedTuple):
-    """What one note says, here and at the members that have answered."""
+    """The notes of one comparison: this node's, and those of the members that have answered."""
 
     note: DigestNote
     answers: dict[Member, wire.Compared]
     stamps: dict[Member, dict[int, int]]
-    """Of a slice."""
+    """For each member, the write stamps by key hash. Filled only when a slice is compared."""
     tenure: int
-    """In which this node asked for the note."""
+    """The epoch in which this node, as primary, asked for the notes."""
 
 
 class RequestCarrier(Protocol):
-    """Who carries requests to other nodes, as ``AsyncDriver`` does."""
+    """Sends requests to other nodes and returns their answers, as ``AsyncDriver`` does."""
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> Sequence[Any]: ...
 
@@ -81,7 +83,7 @@ class RequestCarrier(Protocol):
 
 
 class AntiEntropy:
-    """See the module. Both sides of it: what a primary does, and what its backups answer."""
+    """Both sides of anti-entropy: a primary compares and repairs, and its backups answer."""
 
     def __init__(
         self,
@@ -112,23 +114,27 @@ class AntiEntropy:
 
     @property
     def missing(self) -> int:
-        """Copies that members in sync of this node's buckets are known to lack."""
+        """The number of copies that in-sync members of this node's buckets are known to lack."""
         self._missing.retain(self.in_step())
         return self._missing.total
 
     @property
     def found_missing(self) -> int:
-        """Copies that those members lacked when each bucket was last compared."""
+        """The number of copies that in-sync members lacked when each bucket was last compared."""
         self._missing.retain(self.in_step())
         return self._missing.found
 
-    def _tell_lacking(self, bucket: int) -> None:
+    def _note_lacking(self, bucket: int) -> None:
         self._replicas.by_bucket[bucket].note_lacking(self._missing.members(bucket), self._now())
 
-    # -- as primary: when
+    # -- as primary: the schedule
 
     async def run(self, dawdle: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
-        """Compare one bucket after the other until cancelled. ``dawdle`` may sleep longer."""
+        """Compares one bucket after another until cancelled.
+
+        ``dawdle`` sleeps between two buckets while nothing is urgent, and may sleep longer than it
+        is asked to.
+        """
         every = self._config.compare_every_s / (DOUBTS + 1)
         while every:
             urgent = self._missing.total or (self._turns.in_doubt and self._store.stats().objects)
@@ -142,7 +148,10 @@ class AntiEntropy:
                 await self.compare(BucketId(bucket), in_step[bucket])
 
     def in_step(self) -> dict[int, tuple[Member, ...]]:
-        """Our buckets, with the other members in sync."""
+        """Returns the other in-sync members of each replicated bucket that this node serves.
+
+        Buckets with fewer than ``min_in_sync`` copies are left out.
+        """
         replicas = self._replicas
         found: dict[int, tuple[Member, ...]] = {}
         for bucket in replicas.shared & replicas.served:
@@ -166,11 +175,12 @@ class AntiEntropy:
             self.differing_total += not (self._store.tier or all(map(self._has_disk, differing)))
             resent = self.resent_total
             await self._look_closer(bucket, note.objects, members)
-            if self.resent_total > resent:  # pins do not pass to the objects that copies got anew
+            # Pins do not pass to the objects that copies received anew, so they are sent again.
+            if self.resent_total > resent:
                 self._journal.copied(bucket)
         elif len(copies.answers) == len(members):
             self._missing.set(bucket, {})
-            self._tell_lacking(bucket)
+            self._note_lacking(bucket)
         for member, answer in copies.answers.items():
             if answer.room:
                 for other in self._missing.buckets(member)[:DOUBTS]:
@@ -179,12 +189,15 @@ class AntiEntropy:
     async def _noted(
         self, bucket: BucketId, part: Slice | None, members: Sequence[Member]
     ) -> ComparedCopies | None:
-        """The notes of all copies as of one operation; None if this node made none."""
+        """Has all copies take a note at one position of the log, and collects the notes.
+
+        Returns None if this node could not take its own.
+        """
         tenure = self._replicas.by_bucket[bucket].tenure
         outcome = RequestOutcome(1, lambda done: done.statuses[0])
         self._journal.compare(bucket, part, outcome)
         outcome.close()
-        status = await _told(outcome)
+        status = await _wait_for_status(outcome)
         note = self._journal.notes.last(bucket)
         if status is not Status.OK or note is None:
             return None
@@ -200,7 +213,7 @@ class AntiEntropy:
     async def _ask(
         self, bucket: int, copies: ComparedCopies, members: Sequence[Member]
     ) -> list[Member]:
-        """Take the answers of those who have come so far; who has not."""
+        """Adds the members' notes to ``copies``. Returns the members that have none yet."""
         body = wire.Compare(bucket, copies.note.position)
         requests = [Request(m, Kind.COMPARE, body) for m in members]
         replies = await self._driver.exchange(requests, self._now() + ANSWER_TIMEOUT_NS)
@@ -214,14 +227,14 @@ class AntiEntropy:
             try:
                 stamps = unpack(b"".join(bytes(frame) for frame in reply.frames))
             except ValueError as e:
-                log.warning("bucket %d: %s answers nonsense: %s", bucket, member, e)
+                log.warning("bucket %d: %s sent a malformed answer: %s", bucket, member, e)
                 continue
             copies.answers[member] = reply.body
             copies.stamps[member] = stamps
         return later
 
     async def _look_closer(self, bucket: BucketId, objects: int, members: Sequence[Member]) -> None:
-        """Find which objects differ, slice by slice, and mend them."""
+        """Finds out which objects differ, slice by slice, and repairs them."""
         missing = dict.fromkeys(members, 0)
         for part in slices(objects):
             copies = await self._noted(bucket, part, members)
@@ -234,21 +247,22 @@ class AntiEntropy:
                 missing[member] += len(found.missing)
                 wanted.update(found.missing, found.stale)
                 self._report(bucket, member, found, copies.stamps[member])
-            await self._mend_extra(bucket, copies)
+            await self._repair_extra(bucket, copies)
             if wanted:
                 self._resend(bucket, wanted, copies)
         self._missing.set(bucket, missing)
-        self._tell_lacking(bucket)
+        self._note_lacking(bucket)
 
     async def _add_stored(
         self, bucket: int, member: Member, note: DigestNote, stamps: dict[int, int]
     ) -> None:
-        """Add to a member's stamps those of our objects that it has on disk alone."""
+        """Adds to a member's ``stamps`` those of this node's objects that it has only on disk."""
         found = difference(note, stamps)
         if not (found.missing and note.stamps and self._has_disk(member)):
             return
         missing = {hash_: note.stamps[hash_] for hash_ in found.missing}
-        stamps.update(missing)  # also what has left our memory since, and cannot be asked for
+        # This includes objects that have since left this node's memory, which cannot be offered.
+        stamps.update(missing)
         items = [
             o for o in self._store.objects(bucket, 0) if missing.get(key_hash(o.key)) == o.stamp
         ]
@@ -264,28 +278,30 @@ class AntiEntropy:
     ) -> None:
         extra = [h for h in found.extra if not self._has_lost(bucket, h, stamps[h])]
         if self._store.tier or self._has_disk(member):
-            extra = []  # they are on a disk, or were: nobody is told what goes there or comes back
+            # Such objects are or were on a disk, and moves between memory and disk are not
+            # replicated.
+            extra = []
         self.stale_total += len(found.stale)
         self.extra_total += len(extra)
         if found.stale or extra:
             log.error(
                 "bucket %d: the copy of %s has another write of %d objects, and %d that are not "
-                "here; they are mended",
+                "here; they are being repaired",
                 bucket, member, len(found.stale), len(extra),
             )  # fmt: skip
 
-    # -- mending
+    # -- repairing
 
     def _resend(self, bucket: int, hashes: set[int], copies: ComparedCopies) -> None:
-        """Write these objects again, as far as all copies have free memory."""
+        """Writes the objects with these key hashes again, as far as all copies have free memory."""
         answers = copies.answers.values()
-        room = min(answer.room for answer in answers)
+        free_bytes = min(answer.room for answer in answers)
         largest = min(answer.largest for answer in answers)
         fitting: list[Object] = []
         for item in self._store.objects(bucket, self._now()):
-            if key_hash(item.key) in hashes and item.extent_bytes <= min(room, largest):
+            if key_hash(item.key) in hashes and item.extent_bytes <= min(free_bytes, largest):
                 fitting.append(item)
-                room -= item.extent_bytes
+                free_bytes -= item.extent_bytes
         self.write_again(fitting)
 
     def write_again(self, items: Iterable[Object]) -> set[int]:
@@ -304,15 +320,21 @@ class AntiEntropy:
         return buckets
 
     def _is_whole(self, item: Object) -> bool:
-        """What is written again replaces every copy, also the good ones of a corrupt value."""
+        """Returns True if the value matches its checksum, and otherwise removes it.
+
+        A value that is written again replaces every copy, so a corrupt one would destroy the good
+        ones.
+        """
         with holding(self._store, item.bucket, [item.key], 0) as held:
             corrupt = self._store.corrupt_among(filter(None, held))
             self._store.remove_batch(corrupt, RemovalReason.CORRUPT)
         return not corrupt
 
-    async def _mend_extra(self, bucket: int, copies: ComparedCopies) -> None:
-        """Objects that only other copies have. Giving one up takes it from all of them, so each
-        is tried first."""
+    async def _repair_extra(self, bucket: int, copies: ComparedCopies) -> None:
+        """Restores or drops the objects that other copies have and this node lacks.
+
+        Dropping an object removes it from all copies, so each copy is first tried as a source.
+        """
         extra = {m: difference(copies.note, stamps).extra for m, stamps in copies.stamps.items()}
         kept: set[int] = set()
         for member, hashes in extra.items():
@@ -328,29 +350,32 @@ class AntiEntropy:
                     self._journal.repair(bucket, entry.key, None)
 
     def _has_lost(self, bucket: int, hash_: int, stamp: int) -> bool:
-        """Whether that write was corrupt here, or this node gave it up as a backup."""
+        """Returns True if that write was corrupt here, or this node gave it up as a backup."""
         given_up = self._journal.given_up.get((bucket, hash_)) == stamp
         return given_up or self._corrupt_sum(bucket, hash_, stamp) is not None
 
     def _corrupt_sum(self, bucket: int, hash_: int, stamp: int) -> int | None:
-        """The checksum of that write (0: not known), if it was corrupt here."""
+        """Returns the checksum of that write (0 if unknown) if it was corrupt here, else None."""
         was = self._journal.corrupt.get((bucket, hash_))
         return was[1] if was and was[0] == stamp else None
 
     async def _restore(
         self, bucket: int, member: Member, hash_: int, stamp: int, tenure: int
     ) -> bool:
-        """Take back from a copy what this node has lost. False: that copy is of no use. True: it
-        is back, or may come at a later turn.
+        """Fetches an object that this node has lost from ``member``, and writes it to the log.
 
-        What was corrupt is not taken without a checksum; what was given up, only if there is room.
+        Returns False if that member's copy is unusable. Returns True if the object is restored, or
+        may be restored by a later comparison.
+
+        An object that was corrupt is restored only if a checksum is known. One that was given up is
+        restored only if there is free memory for it.
         """
         entries, value = await self._fetch(bucket, member, [hash_], values=True)
         if len(entries) != 1 or entries[0].stamp != stamp:
             return True
         entry, checksum = entries[0], self._corrupt_sum(bucket, hash_, stamp)
         expected = checksum or entry.checksum
-        if checksum is None and extent_bytes(entry.size) > min(self._room()):
+        if checksum is None and extent_bytes(entry.size) > min(self._free_space()):
             return False
         if checksum is not None and not expected:
             return False
@@ -378,7 +403,7 @@ class AntiEntropy:
     async def _take_rest(
         self, item: Object, member: Member, hash_: int, stamp: int, value: bytes
     ) -> bool:
-        """Fill the object with ``value`` and what follows it. Whether all of it is there."""
+        """Fills the object with ``value`` and fetches the rest. Returns True if it is complete."""
         at = 0
         while self._store.state_of(item) is ObjectState.ALLOCATED and len(value) <= item.size - at:
             self._store.write(item.offset + at, memoryview(value))
@@ -403,38 +428,41 @@ class AntiEntropy:
     # -- as backup
 
     async def tell_dropped(self) -> None:
-        """Tell each primary what this node gave up. Comparing finds what gets lost of this."""
+        """Reports to each primary how many copies this node has given up.
+
+        A report is not repeated: if it is lost, comparing finds the missing copies.
+        """
         dropped, self._journal.dropped = self._journal.dropped, {}
-        told: dict[Member, dict[int, int]] = {}
+        by_primary: dict[Member, dict[int, int]] = {}
         for bucket, count in dropped.items():
             replica = self._replicas.get(bucket)
             if replica is not None and replica.record is not None and not replica.tenure:
-                told.setdefault(replica.record.primary, {})[bucket] = count
-        requests = [Request(m, Kind.DROPPED, wire.DroppedCopies(d)) for m, d in told.items()]
+                by_primary.setdefault(replica.record.primary, {})[bucket] = count
+        requests = [Request(m, Kind.DROPPED, wire.DroppedCopies(d)) for m, d in by_primary.items()]
         if requests:
             await self._driver.exchange(requests, self._now() + ANSWER_TIMEOUT_NS)
 
     def on_dropped(self, member: Member, body: wire.DroppedCopies) -> Response:
-        """A backup tells how many copies it has given up."""
+        """Handles a backup's report of how many copies it has given up."""
         in_step = self.in_step()
         for bucket, count in body.copies.items():
             if member in in_step.get(bucket, ()):
                 self._missing.add(bucket, member, count)
-                self._tell_lacking(bucket)
+                self._note_lacking(bucket)
                 self._turns.doubt(bucket)
         return Kind.PONG, wire.Empty(), ()
 
     def on_compare(self, body: wire.Compare) -> Response:
-        """A primary asks what this copy held at a point of the log."""
+        """Answers a primary that asks for this copy's note at a position of the log."""
         note = self._journal.notes.at(body.bucket, body.position)
         if note is None:
             return Kind.COMPARED, wire.Compared(Status.MOVING), ()
-        room, largest = self._room()
-        answer = wire.Compared(Status.OK, note.objects, note.digest, room, largest)
+        free_bytes, largest = self._free_space()
+        answer = wire.Compared(Status.OK, note.objects, note.digest, free_bytes, largest)
         return Kind.COMPARED, answer, (pack(note.stamps),) if note.stamps else ()
 
-    def _room(self) -> tuple[int, int]:
-        """Bytes that can be stored without evicting anything, and of the largest free extent."""
+    def _free_space(self) -> tuple[int, int]:
+        """Returns how many bytes fit without an eviction, and the largest free extent's size."""
         store, space = self._store, self._store.stats()
         spare = store.metadata_limit_bytes // SPARE_SHARE + RESEND_KEYS * METADATA_BYTES
         if space.metadata_bytes + spare > store.metadata_limit_bytes:
@@ -442,10 +470,13 @@ class AntiEntropy:
         return max(0, space.free_bytes - space.size_bytes // SPARE_SHARE), space.largest_free_bytes
 
     def on_fetch(self, body: wire.Fetch, now: int) -> Response:
-        """A primary asks for objects that it lacks. Raises ProtocolError."""
+        """Answers a primary that asks for objects that it lacks.
+
+        Raises ProtocolError if it asks for a part of a value together with other values.
+        """
         wanted, bound = set(body.hashes), self._config.limits.message_bytes_max
         if body.start and len(wanted) != 1:
-            raise ProtocolError(f"a part of {len(wanted)} values")
+            raise ProtocolError(f"a partial fetch must name one value, not {len(wanted)}")
         keys = [o.key for o in self._store.objects(body.bucket, now) if key_hash(o.key) in wanted]
         entries: list[wire.Entry] = []
         values: list[bytes] = []
@@ -460,17 +491,17 @@ class AntiEntropy:
         return Kind.FETCHED, wire.Fetched(entries), [v for v in values if v]
 
 
-async def _told(outcome: RequestOutcome) -> Status:
-    """What became of an operation; STALLED if that is not known in time."""
-    told: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+async def _wait_for_status(outcome: RequestOutcome) -> Status:
+    """Waits for an operation's status. Returns STALLED if it is not known in time."""
+    future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
-    def tell(status: Any) -> None:
-        if not told.done():
-            told.set_result(status)
+    def resolve(status: Any) -> None:
+        if not future.done():
+            future.set_result(status)
 
-    outcome.then(tell)
+    outcome.then(resolve)
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_NS / 1e9):
-            return Status(await told)
+            return Status(await future)
     except TimeoutError:
         return Status.STALLED

@@ -1,4 +1,8 @@
-"""Which buckets tie this node to which peer, so that leases cost by the peer. Pure."""
+"""Groups this node's buckets by the peer that shares them. Pure.
+
+One beacon renews the read leases of all buckets shared with a peer, so renewal takes time in
+proportion to the number of peers, not of buckets.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from p2pkv.types import Member
 
 
 class _SharedBuckets(Struct, frozen=True, gc=False):
-    """Under which keys a bucket stands in ``BucketsByPeer``."""
+    """The keys under which one bucket is listed in the tables of ``BucketsByPeer``."""
 
     tenure: int = 0
     claimed: frozenset[Member] = frozenset()
@@ -31,20 +35,20 @@ class _SharedBuckets(Struct, frozen=True, gc=False):
 
 
 class BucketsByPeer:
-    """``follow`` is to be called for each replica that has changed."""
+    """Tables of buckets by peer. The owner calls ``follow`` for each replica that has changed."""
 
     def __init__(self) -> None:
         self.claimed: dict[Member, dict[int, int]] = {}
-        """Our buckets, with their epochs, that need the peer's grant."""
+        """For each peer, the buckets that this node leads and needs its grant for, with epochs."""
         self.backed: dict[Member, set[int]] = {}
-        """The peer's buckets that we have a copy of."""
+        """For each primary, those of its buckets that this node has a copy of."""
         self.served: dict[frozenset[Member], set[int]] = {}
-        """By the peers whose grants it takes to read them."""
+        """The buckets that this node serves, by the set of peers whose grants a read needs."""
         self._buckets_by_peer: dict[int, _SharedBuckets] = {}
         self._claims: dict[Member, Mapping[int, int]] = {}
 
     def claims(self, peer: Member) -> Mapping[int, int]:
-        """A copy of ``claimed[peer]``: the same object for as long as that stays the same."""
+        """Returns a copy of ``claimed[peer]``, which is the same object until that changes."""
         if peer not in self._claims:
             self._claims[peer] = dict(self.claimed[peer])
         return self._claims[peer]

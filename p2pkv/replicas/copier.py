@@ -1,4 +1,4 @@
-"""Copies buckets to those who are to hold them: carries out what ``snapshots`` says."""
+"""Copies buckets to their learners, by carrying out the steps that ``snapshots`` yields."""
 
 from __future__ import annotations
 
@@ -32,14 +32,15 @@ EARLY_S = 0.02
 EARLY_MAX = 100
 DISK_CHECK_S = 1.0
 ENTRY_BYTES_MAX = 80
-"""What an entry of a snapshot takes beside its key."""
+"""The most bytes that an entry of a snapshot takes in addition to its key."""
 
 
 class Copier:
     """Makes the copies that this node's replicas ask for, each in a task of its own.
 
-    ``copied`` is called with each bucket whose learner has got all objects, and ``left_behind``
-    before it, with the bucket and the number of values that the learner could not take.
+    ``copied`` is called with each bucket whose learner has received all objects. Before that,
+    ``left_behind`` is called with the bucket and the number of values that the learner could not
+    store.
     """
 
     def __init__(
@@ -66,14 +67,14 @@ class Copier:
         self.copied_bytes_total = 0
         self.failed_total = 0
         self.left_behind_total = 0
-        """Values of complete copies that their learners could not take."""
+        """The number of values that learners could not store, over all completed copies."""
 
     @property
     def under_way(self) -> int:
         return len(self._running)
 
     def start(self, copies: list[Copy], group: asyncio.TaskGroup) -> None:
-        """Begin with these."""
+        """Starts a task in ``group`` for each of the copies."""
         for copy in copies:
             task = group.create_task(self._copy(copy))
             self._running.add(task)
@@ -88,7 +89,8 @@ class Copier:
                     await self._drive(copy)
                     done = True
                     break
-                except NotYet:  # its watch is behind ours, by milliseconds usually
+                except NotYet:
+                    # The learner's watch of etcd is behind this node's, usually by milliseconds.
                     await asyncio.sleep(self._random.uniform(EARLY_S / 2, EARLY_S))
         except Failed as e:
             log.info("bucket %d is not copied to %s for now: %s", bucket, copy.to, e)
@@ -115,7 +117,11 @@ class Copier:
         )
 
     async def _wait(self, call: Callable[[], object]) -> object:
-        """On a drive that hangs the call never returns, but the tier turns off."""
+        """Runs a blocking disk call on the disk's threads, and returns its result.
+
+        On a drive that hangs the call never returns, but the tier turns itself off. This then
+        raises Failed.
+        """
         assert self._store.tier
         done = asyncio.wrap_future(self._store.tier.threads.submit(call))
         while not (await asyncio.wait([done], timeout=DISK_CHECK_S))[0]:

@@ -1,4 +1,7 @@
-"""The two ends of loans, each on its store. ``membership/hot_leases.py`` has the argument. Pure."""
+"""The primary's and the holder's end of hot-copy leases, each working on its own store. Pure.
+
+``membership/hot_leases.py`` explains why the leases are safe.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,17 @@ from p2pkv.store.store import Store
 
 
 class HotLeaseGranter:
-    """A primary's end."""
+    """Grants hot-copy leases for the keys that this node serves as primary."""
 
     def __init__(self, replicas: Replicas) -> None:
         self.marked: set[bytes] = set()
-        """Keys whose writes the threads leave to Python, which knows the loans."""
+        """The keys whose writes the native threads pass to Python, which knows the leases."""
         self.hot_leases = replicas.hot_leases
         self._replicas = replicas
         self._store = replicas.logs.store
 
     def mark(self, keys: Iterable[bytes], now: int) -> None:
-        """From now on these, and no others, may be lent."""
+        """Makes ``keys`` the ones that may be leased. Keys with a running lease stay marked."""
         marked = self.hot_leases.prune(now).union(keys)
         if marked != self.marked:
             self._store.set_hot_leased(marked)
@@ -49,7 +52,7 @@ class HotLeaseGranter:
 
 
 class Asked(NamedTuple):
-    """A request for loans, and the copies that were complete before it."""
+    """A request for hot-copy leases, with the copies that were complete before it was sent."""
 
     body: RenewHot
     at_ns: int
@@ -57,7 +60,7 @@ class Asked(NamedTuple):
 
 
 class Holder:
-    """The hot copies that a node has of one primary."""
+    """Keeps the hot copies that this node has of one primary's values."""
 
     def __init__(self, store: Store) -> None:
         self.copies: dict[bytes, Object] = {}
@@ -70,7 +73,10 @@ class Holder:
         return Asked(body, now, list(self.copies.values()))
 
     def take(self, asked: Asked, hot_leases: Sequence[HotLease]) -> list[HotLease]:
-        """Renew what is lent, and drop the rest. Returns what is to be fetched."""
+        """Renews the copies that are leased, and drops the others.
+
+        Returns the leases whose values still have to be fetched.
+        """
         ends = {
             (hot_lease.key, hot_lease.stamp): asked.at_ns + hot_lease.lease_ns
             for hot_lease in hot_leases
@@ -88,7 +94,10 @@ class Holder:
         ]
 
     def allocate(self, hot_leases: Sequence[HotLease], now: int) -> list[Object]:
-        """Memory for those that there is room for: to be filled and kept, or aborted."""
+        """Allocates an object for each lease that fits, and returns these objects.
+
+        The caller fills each one and passes it to ``keep``, or aborts it.
+        """
         store, items = self._store, []
         keys, sizes = (
             [hot_lease.key for hot_lease in hot_leases],
@@ -105,7 +114,7 @@ class Holder:
         return items
 
     def keep(self, items: Sequence[Object], now: int) -> None:
-        """They serve from the answer to the next ``ask`` on."""
+        """Commits filled copies. They are served once the next ``ask`` has been answered."""
         self._store.commit_batch(items, now)
         self.copies |= {item.key: item for item in items}
 

@@ -1,4 +1,4 @@
-"""Buckets that this node is being sent by their primaries. No network, no clock."""
+"""Receives the buckets that their primaries copy to this node. Uses no network and no clock."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from p2pkv.types import BucketId, Member
 
 
 class Learning:
-    """Takes the pieces of copies, each attempt from its first piece to its last.
+    """Stores the pieces of snapshots, and follows each attempt from its first piece to its last.
 
-    ``check``: whether values are compared with their checksums as they arrive.
+    If ``check`` is set, values are compared with their checksums as they arrive.
     """
 
     def __init__(self, store: Store, replicas: Replicas, check: bool = False) -> None:
         self.under_way: dict[int, Incoming] = {}
         self.corrupt_arrivals = 0
-        """Pieces that did not arrive as they were sent."""
+        """The number of pieces that arrived with a wrong checksum."""
         self._store = store
         self._replicas = replicas
         self._check = check
@@ -30,7 +30,10 @@ class Learning:
     def take(
         self, body: wire.Snapshot, sender: Member | None, frames: Sequence[wire.Buffer], now: int
     ) -> wire.SnapshotAck:
-        """A piece of a bucket from its primary. Raises ProtocolError."""
+        """Stores one piece of a snapshot and returns its acknowledgement.
+
+        Raises ProtocolError if the piece is malformed.
+        """
         session = SyncSession(body.epoch, body.nonce)
         dropped, status = 0, Status.CONFLICT
         learned = self.under_way.get(body.bucket)
@@ -48,7 +51,11 @@ class Learning:
         return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped)
 
     def take_offer(self, body: wire.Offer, sender: Member, now: int) -> wire.Statuses:
-        """Which of these writes are here, or were and count again."""
+        """Answers OK for each offered write that this node has, and MISS for the others.
+
+        During a copy, unverified disk blocks that match the offer become valid again. One more
+        status, OUT_OF_MEMORY, says that the disk is full.
+        """
         learned, tier = self.under_way.get(body.bucket), self._store.tier
         if (
             tier
@@ -79,12 +86,16 @@ class Learning:
         return learned
 
     def _still(self, learned: Incoming) -> bool:
-        """Whether the bucket that it fills is still the one that was opened for it."""
+        """Returns True if the replica is still learning from this attempt."""
         replica = self._replicas.get(learned.bucket)
         return replica is not None and replica.learning == learned.session
 
     def _why_not(self, body: wire.Snapshot, session: SyncSession, sender: Member) -> Status:
-        """NOT_PRIMARY: we have not seen yet that ``sender`` is; CONFLICT otherwise."""
+        """Returns the status with which a first piece is refused.
+
+        It is NOT_PRIMARY if this node has not yet seen the record that makes ``sender`` the
+        primary, and otherwise CONFLICT.
+        """
         replica = self._replicas.get(body.bucket)
         record = replica.record if replica else None
         if record is None or record.epoch < session.epoch or record.primary != sender:
@@ -92,7 +103,10 @@ class Learning:
         return Status.CONFLICT
 
     def _complete(self, learned: Incoming, base: int, now: int) -> bool:
-        """Everything is here. A repeat of the last piece is answered like the first."""
+        """Tells the replica that all objects are here. Returns False if it rejects the copy.
+
+        A repeat of the last piece gets the same answer.
+        """
         replica = self._replicas.get(learned.bucket)
         if replica is not None and replica.session == learned.session:
             return True
@@ -104,7 +118,7 @@ class Learning:
             old.give_up_large()
 
     def reap(self, now: int) -> None:
-        """Let go of attempts that are complete or void."""
+        """Forgets the attempts that are complete or no longer valid."""
         for bucket, learned in list(self.under_way.items()):
             if learned.complete or not self._still(learned):
                 self._forget(bucket)

@@ -1,4 +1,4 @@
-"""Carries the PINGs of ``link_monitor`` to peers and its report to etcd, and tells the log."""
+"""Sends the PINGs of ``link_monitor``, writes its report to etcd, and logs broken links."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ PING_TIMEOUT_NS = 5 * clock.SECOND_NS
 
 
 class _Ping(msgspec.Struct):
-    """One that is under way. ``arrived``: bytes of its connection that the peer had last."""
+    """A PING that is under way.
+
+    ``arrived`` is how many bytes of its connection had reached the peer at the last check.
+    """
 
     posted: Call
     moved_ns: int
@@ -37,7 +40,7 @@ class _Ping(msgspec.Struct):
 
 
 class LinkProber:
-    """See the module."""
+    """Does the I/O of a ``LinkMonitor``: PINGs to peers, and the report to etcd."""
 
     def __init__(
         self,
@@ -54,8 +57,8 @@ class LinkProber:
         self._random = rng
         self._pings: dict[Member, _Ping] = {}
         self._due = asyncio.Event()
-        self._told: set[NodeId] = set()
-        """Those of whom the log says that we do not reach each other."""
+        self._logged_apart: set[NodeId] = set()
+        """The nodes whose broken link to this one has been logged."""
         self._cut_off = False
 
     @property
@@ -63,7 +66,7 @@ class LinkProber:
         return self._link_monitor.calm
 
     def tick(self, now: int, late: set[Member] | None) -> Verdicts:
-        """Probe who is due; what the replicas are to go by."""
+        """Pings the peers that are due, and returns the verdicts on links for the replicas."""
         link_monitor = self._link_monitor
         self._pings = {m: ping for m, ping in self._pings.items() if not ping.posted.ended}
         for member, ping in self._pings.items():
@@ -82,9 +85,12 @@ class LinkProber:
             self._link_monitor.take_pong(member)
 
     def _follow(self, member: Member, ping: _Ping, now: int) -> None:
-        """A slow way is not a broken one: bytes that get on are as good as an answer."""
+        """Counts moving bytes as an answer, because a slow link is not a broken one.
+
+        A PING whose connection has not moved for ``PING_TIMEOUT_NS`` is given up.
+        """
         moved = self._driver.heard_ns(member) > ping.moved_ns
-        with suppress(OSError):  # the connection's own events tell
+        with suppress(OSError):  # The connection reports its errors through its own events.
             queued, arrived = self._driver.sent_to(member)
             moved |= 0 < ping.arrived < arrived < queued
             ping.arrived = arrived
@@ -95,7 +101,7 @@ class LinkProber:
             self._driver.give_up(ping.posted)
 
     async def run(self) -> None:
-        """Keep our report in etcd as it should be, until cancelled."""
+        """Keeps this node's link report in etcd up to date, until cancelled."""
         while True:
             await self._due.wait()
             self._due.clear()
@@ -106,27 +112,28 @@ class LinkProber:
                 await asyncio.sleep(self._random.uniform(0.05, 0.15))
 
     def adopt(self, view: View) -> None:
-        """Nodes or their reports have changed."""
+        """Follows a change of the nodes or their reports, and logs links that broke or healed."""
         self._link_monitor.adopt(view)
         me, links = self._me.node, self._link_monitor.links
         apart = links.apart_from(me)
-        # Who reports nothing of us has died, most likely: no reason to send people to the network.
+        # A node that reports nothing about this one has most likely died, so the operator is not
+        # told to check the network.
         knowing = {n for n, r in links.reports.items() if self._me in dict(r.unheard + r.answers)}
-        news = (apart & knowing) - self._told
+        news = (apart & knowing) - self._logged_apart
         for node in sorted(news):
             log.warning(
                 "%s (this node, at %s) and %s (at %s) both run, but do not reach each other: look "
                 "at the network, the firewall, and their bind and advertise",
                 me, _ports(view, me), node, _ports(view, node),
             )  # fmt: skip
-        for node in sorted(self._told - apart):
+        for node in sorted(self._logged_apart - apart):
             if node in view.nodes and me in view.nodes:
                 log.info("%s and %s reach each other again", me, node)
-        self._told = (self._told | news) & apart
+        self._logged_apart = (self._logged_apart | news) & apart
         was_cut_off, self._cut_off = self._cut_off, links.is_cut_off(me)
         if self._cut_off and not was_cut_off:
             log.warning(
-                "this node is cut off from most others (%s): it gives way to those that run, and "
+                "this node is cut off from most others (%s): it steps down for those that run, and "
                 "gets no buckets until it is reached",
                 ", ".join(sorted(apart)),
             )

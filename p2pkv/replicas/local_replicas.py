@@ -1,8 +1,8 @@
-"""All replicas of one node: what they say to each other, in as few messages as possible. Pure.
+"""Holds all replicas of one node, and batches their messages to each peer. Pure.
 
-Records and messages go in, and everything that takes time comes out as lists that a driver empties:
-messages to peers, proposals to etcd, copies to be made. Nothing here waits: what one peer has to be
-told about all buckets leaves together. Operations go through ``logs``.
+Records and messages go in. Everything that takes time comes out in lists that a driver empties:
+messages to peers, proposals to etcd, and copies to be made. Nothing here waits. All that one peer
+has to be told about all buckets leaves together. Operations go through ``logs``.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ log = logging.getLogger("p2pkv.replicas")
 
 
 class Objects(Protocol):
-    """The objects of this node, and who hears what the logs do to them."""
+    """The node's store, and the receiver of the events that the logs report about its objects."""
 
     store: Store
 
@@ -59,19 +59,19 @@ class Objects(Protocol):
 
 
 class ReplicaPace(msgspec.Struct, frozen=True, kw_only=True):
-    """How often, and how much at once."""
+    """How often the replicas send beacons, and how much work they do at once."""
 
     beacon_ns: int = seconds(default(NodeConfig, "beacon_s"))
     log: LogOptions = LogOptions()
     copies_max: int = default(NodeConfig, "moves_max")
-    """Copies that this node makes at the same time."""
+    """The most buckets that this node copies to learners at the same time."""
 
 
 class Replicas:
-    """See the module.
+    """All replicas of one node, with their read leases and their outgoing messages.
 
-    ``may_grant(now)`` tells whether this node may let others serve: one that is fenced may not
-    (its word would keep a bucket alive that others start anew).
+    ``may_grant(now)`` returns True if this node may grant read leases. A fenced node may not,
+    because its grant would keep a bucket alive that others are resetting.
     """
 
     def __init__(
@@ -90,22 +90,22 @@ class Replicas:
         self.served: set[int] = set()
         """Buckets that this node is primary of and may serve, as far as etcd and peers agree."""
         self.shared: set[int] = set()
-        """Buckets of ours whose writes others must have too."""
+        """The buckets that this node leads and whose writes must reach other members too."""
         self.waiting: set[int] = set()
-        """Buckets of ours that will be served in a moment, here or elsewhere."""
+        """The buckets that this node leads but does not serve, as during a change of primary."""
         self.proposals: list[BucketChange] = []
         self.copies: list[Copy] = []
         self.control_messages: dict[Member, list[Any]] = {}
         self.dead: set[Member] = set()
-        """Those that are thought to be gone: a hint, which lapses after ``slow_ns``."""
+        """The members that are thought to be gone. This hint lapses after ``slow_ns``."""
         self._suspected: dict[Member, int] = {}
         self._verdicts = ALL_WELL
         self.by_bucket: dict[int, Replica] = {}
-        """Of the buckets whose records have named this node."""
+        """The replica of each bucket whose record has ever named this node."""
         self.unanswered: set[Member] = set()
-        """Those whose grant for the last beacon is awaited."""
+        """The members that have not yet answered the last beacon with a grant."""
         self.reads_until = 0
-        """Until then all served buckets may be read; after that, ask ``serve_until`` for each."""
+        """All served buckets may be read until this time. After it, ask ``serve_until``."""
         self.promotions = 0
         self.lost_buckets = 0
         self._settings = settings
@@ -115,54 +115,63 @@ class Replicas:
         self._may_grant = may_grant
         self._out: list[Instruction] = []
         self._commit_sent: dict[Member, dict[int, int]] = {}
-        """By member and bucket what it was told last to be committed."""
+        """The last commit index that was sent to each follower, by bucket."""
         self._commit_unacked: dict[Member, dict[int, int]] = {}
-        """By member and bucket since when it is being told so; until it answers a beacon."""
+        """When that index was first sent. It is sent again in every round of beacons, until the
+        follower answers a beacon that left at or after this time.
+        """
         self._heard: dict[Member, int] = {}
         self._buckets_by_peer = BucketsByPeer()
         self._committed: Sequence[int] = ()
         self._informed: set[Member] = set()
-        """Followers that know all that is committed, and grant all that we claim."""
+        """The followers that know all commits, and have granted all that this node claims."""
         self._checked: set[Member] = set()
         """Primaries whose claims were compared with the records as they are now."""
         self._covering: dict[Member, Mapping[int, int]] = {}
-        """By primary, a lease that is known to cover all that we have of it."""
+        """For each primary, a lease that is known to cover all of its buckets that are here."""
         self._renewing = False
         self._writing_ticks = 0
-        """Ticks in a row that found operations under way."""
+        """The number of consecutive ticks that found operations under way."""
         self._beacon_ns = self._swept_ns = 0
         self._fenced_ns = -(1 << 62)
         """When this node was last seen to be fenced."""
         self._restless: set[int] = set()
-        """Buckets whose replicas wait for something, apart from their logs."""
+        """The buckets whose replicas wait for something other than their logs."""
         self._ticking: set[int] = set()
-        """Those of them that wait for more than their turn to be copied."""
+        """The restless buckets that need ticks, as opposed to only waiting to be copied."""
         self._copying: set[int] = set()
         """Buckets that are being copied from here."""
         self._unheard: set[int] = set()
-        """Buckets with a follower that grants nothing: they may have to do without it."""
+        """The buckets with a follower that grants no leases, and may have to be removed."""
 
-    # -- asking
+    # -- queries
 
     def get(self, bucket: int) -> Replica | None:
         return self.by_bucket.get(bucket)
 
     def status(self, bucket: int, now: int) -> Status:
-        """Whether a bucket may be read here now, and what to say if not."""
+        """Returns OK if the bucket may be read here now, else the status for the client.
+
+        That is MOVING while its primary changes, STALLED if a read lease has lapsed, and
+        NOT_PRIMARY if this node does not lead it.
+        """
         if bucket not in self.served:
             return Status.MOVING if bucket in self.waiting else Status.NOT_PRIMARY
         until = self.by_bucket[bucket].serve_until()
         return Status.OK if now < until else Status.STALLED
 
     def serve_until(self, bucket: int) -> int:
-        """Until when this node may answer reads of the bucket, unless it is fenced; 0: not."""
+        """Returns until when this node may answer reads of the bucket, or 0 if it may not.
+
+        The caller checks the fence.
+        """
         return self.by_bucket[bucket].serve_until() if bucket in self.served else 0
 
     def served_until(self, fence_ns: int, bucket_count: int) -> array[int]:
-        """For each bucket the time before which nobody else may serve it; 0: we do not.
+        """Returns the serving deadline of each bucket, or 0 where this node does not serve it.
 
-        ``fence_ns``: until when the self-fence rule lets this node serve what has no other copies.
-        What the gates of the published index are set to.
+        No other node may serve a bucket before its deadline. ``fence_ns`` is the deadline of the
+        buckets that have no other copies, as the self-fence rule sets it.
         """
         untils = array("Q", bytes(8 * bucket_count))
         for buckets, until in self._leased(fence_ns):
@@ -172,7 +181,10 @@ class Replicas:
         return untils
 
     def _leased(self, alone_ns: int) -> Iterator[tuple[Collection[int], int]]:
-        """The served buckets with their ``serve_until``, in groups where that is the same."""
+        """Yields the served buckets in groups, each with the ``serve_until`` that it shares.
+
+        Buckets that need no grant get ``alone_ns``.
+        """
         for grantors, buckets in self._buckets_by_peer.served.items():
             until = min(map(self._grants_all_until, grantors), default=alone_ns)
             if until or not grantors:
@@ -185,22 +197,22 @@ class Replicas:
 
     @property
     def calm(self) -> bool:
-        """Whether nothing waits for the next tick but leases."""
+        """True if the next tick has nothing to do but renew leases."""
         return not (self._restless or self._unheard or self.dead) and self._writing_ticks < 2
 
     def has_rivals(self, bucket: int) -> bool:
-        """Whether other members hold copies that could be promoted."""
+        """Returns True if other members hold copies of the bucket that could be promoted."""
         replica = self.by_bucket.get(bucket)
         return replica is not None and bool(replica.grantors)
 
     def lacking(self, wanted: int) -> int:
-        """Buckets that are served here and have fewer copies than that, as far as we know."""
+        """Returns how many of the served buckets have fewer than ``wanted`` in-sync copies."""
         return sum(self.by_bucket[bucket].copies < wanted for bucket in self.served)
 
     # -- records
 
     def follow_history(self, view: View, now: int, may_be_lost: bool) -> None:
-        """Take note of each change of the view, before ``adopt`` is told of its records.
+        """Takes note of each change of the view, before ``adopt`` is told of its records.
 
         ``may_be_lost`` is True if others may have given this node up (``Fencing.may_be_lost``).
         A node is also stale if etcd loses its data again before the last loss is made good, since
@@ -214,7 +226,7 @@ class Replicas:
         provisional.follow(view, now, may_be_lost or outranked)
 
     def adopt(self, news: Mapping[BucketId, Versioned | None], now: int) -> None:
-        """What stands in etcd of these buckets."""
+        """Passes new records from etcd to the replicas, creating those that a record names."""
         for bucket, versioned in news.items():
             if bucket in self.by_bucket or (versioned and self._is_named(versioned.record)):
                 replica = self._replica(bucket)
@@ -223,7 +235,7 @@ class Replicas:
         self.settle(now)
 
     def bequeath(self, last: Mapping[BucketId, Versioned | None], now: int) -> None:
-        """Ends this life in order, given the last records of etcd. No other call may follow."""
+        """Prepares an orderly stop, given the last records of etcd. No other call may follow."""
         for bucket, versioned in last.items():
             if versioned and versioned.record.primary == self.me:
                 self._replica(bucket).adopt(versioned, now)
@@ -234,13 +246,13 @@ class Replicas:
         return self.me.node in record.assigned or self.me in copies(record)
 
     def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
-        """The outcome of a proposal: what stands in etcd after it."""
+        """Takes the outcome of a proposal. ``current`` is the record in etcd after it."""
         replica = self._replica(change.bucket)
         replica.decided(change, current, now)
         self.settle(now)
 
     def proposed(self, bucket: BucketId) -> BucketRecord | None:
-        """The record that we have proposed, as long as etcd has not answered."""
+        """Returns the record that this node has proposed, or None if no proposal is pending."""
         replica = self.by_bucket.get(bucket)
         change = replica.proposing if replica is not None else None
         return change.record if change is not None else None
@@ -267,21 +279,23 @@ class Replicas:
 
     @property
     def due(self) -> list[Member]:
-        """Who may have operations to be sent."""
+        """The members for which operations may be waiting to be sent."""
         return self.logs.due(self._buckets_by_peer.claimed)
 
     def follows(self, sender: Member, bucket: int, epoch: int) -> bool:
-        """Whether operations of ``sender`` are taken here."""
+        """Returns True if this node accepts the bucket's operations from ``sender`` in
+        ``epoch``.
+        """
         replica = self.by_bucket.get(bucket)
         return replica is not None and replica.in_step(sender, epoch)
 
     def note_staged(self, to: Member, bucket: int, seq: int, filled: int, now: int) -> bool:
-        """See Replica."""
+        """Notes the progress of a staged value. Returns False if it need not be sent further."""
         self._hear(to, now)
         return self.by_bucket[bucket].note_staged(to, seq, filled, now)
 
     def note_arrival(self, to: Member, now: int) -> None:
-        """More of a batch that is long on its way has reached ``to``."""
+        """Notes that more bytes of a slow batch have reached ``to``, which counts as progress."""
         for bucket in self._buckets_by_peer.claimed.get(to, ()):
             self.by_bucket[bucket].note_arrival(to, now)
 
@@ -290,11 +304,13 @@ class Replicas:
         self.logs.take_acks(sender, acks, now)
         self.settle(now)
 
-    # -- small messages
+    # -- control messages
 
     def take_control_message(self, control_message: ControlMessage, now: int) -> None:
-        """Everything small that a member had to say. Of buckets that etcd has not told us of there
-        is nothing to say."""
+        """Handles all items of a member's control message.
+
+        Items about buckets that have no replica here are ignored.
+        """
         sender, by_bucket = control_message.sender, self.by_bucket
         if control_message.to != self.me:
             return
@@ -308,9 +324,9 @@ class Replicas:
         for ack in control_message.new_epoch_acks:
             if (replica := by_bucket.get(ack.bucket)) is not None:
                 self._confirmed(replica, sender, ack, now)
-        for lease_message in control_message.stepped_down:
-            if (replica := by_bucket.get(lease_message.bucket)) is not None:
-                replica.take_stepped_down(sender, lease_message, now)
+        for notice in control_message.stepped_down:
+            if (replica := by_bucket.get(notice.bucket)) is not None:
+                replica.take_stepped_down(sender, notice, now)
         if control_message.beacon is not None:
             self._take_beacon(sender, control_message.beacon, now)
         if control_message.grant is not None:
@@ -330,10 +346,10 @@ class Replicas:
         self.unanswered.discard(sender)
         if grant.refused:
             self._informed.discard(sender)
-        doubtful = self._commit_unacked.get(sender)
-        if doubtful:
-            for bucket in [b for b, since in doubtful.items() if since <= grant.sent_ns]:
-                del doubtful[bucket]
+        unacked = self._commit_unacked.get(sender)
+        if unacked:
+            for bucket in [b for b, since in unacked.items() if since <= grant.sent_ns]:
+                del unacked[bucket]
 
     def _take_beacon(self, sender: Member, beacon: Beacon, now: int) -> None:
         if not self._may_grant(now):
@@ -349,11 +365,11 @@ class Replicas:
         self.control_messages.setdefault(sender, []).append(grant)
 
     def drain_control_messages(self) -> list[ControlMessage]:
-        """The small messages that have come together, one for each peer where they fit."""
-        told, self.control_messages = self.control_messages, {}
+        """Removes the queued items and returns them as one message per peer, where they fit."""
+        queued, self.control_messages = self.control_messages, {}
         return [
             _control_message(self.me, to, items[start : start + CONTROL_ITEMS_MAX])
-            for to, items in told.items()
+            for to, items in queued.items()
             for start in range(0, len(items), CONTROL_ITEMS_MAX)
         ]
 
@@ -362,7 +378,9 @@ class Replicas:
     def tick(
         self, now: int, etcd_answers: bool = True, verdicts: Verdicts = ALL_WELL, idle: bool = False
     ) -> None:
-        """To be called a few times in a beacon interval, unless all is ``calm``.
+        """Sends beacons, checks timeouts, and starts promotions and copies.
+
+        The owner calls it a few times per beacon interval, unless the replicas are ``calm``.
 
         While the node is ``idle``, beacons that have no news wait for ``renew_leases``.
         """
@@ -386,12 +404,15 @@ class Replicas:
         self.settle(now)
 
     def renew_leases(self) -> None:
-        """With the next tick."""
+        """Makes the next tick send a beacon to every follower."""
         self._renewing = True
 
     def _note_unheard(self, now: int) -> None:
-        """A bucket without writes has to get rid of a follower that is gone, too: without its
-        grants nothing can be read, and no write would begin that finds it silent."""
+        """Collects the buckets that have a silent follower, so that they get a tick.
+
+        A bucket without writes must also remove a follower that is gone. Without its grants nothing
+        can be read, and no write would begin that finds it silent.
+        """
         slow_ns = self._settings.timing.slow_ns
         self._unheard.clear()
         for member, claims in self._buckets_by_peer.claimed.items():
@@ -406,7 +427,10 @@ class Replicas:
             self._suspected.pop(member, None)
 
     def _forget_hints(self, now: int) -> None:
-        """A hint that nothing came of was wrong, maybe: we may never talk to who it is about."""
+        """Clears suspicions that are older than ``slow_ns``.
+
+        A suspicion may be wrong, and this node may never hear from the member that would refute it.
+        """
         for member in list(self.dead):
             since = self._suspected.setdefault(member, now)
             if now - since > self._settings.timing.slow_ns:
@@ -433,15 +457,15 @@ class Replicas:
     def _tell_commits(
         self, member: Member, claims: Mapping[int, int], committed: Sequence[int], now: int
     ) -> None:
-        """What has been committed since ``member`` was last told, and may not have heard."""
-        told = self._commit_sent.setdefault(member, {})
-        doubtful = self._commit_unacked.setdefault(member, {})
+        """Queues a commit notice for each bucket whose commit index ``member`` may not know."""
+        sent = self._commit_sent.setdefault(member, {})
+        unacked = self._commit_unacked.setdefault(member, {})
         for bucket, epoch in claims.items():
             applied = committed[bucket]
-            if told.get(bucket) != applied:
-                doubtful[bucket] = now
-            if bucket in doubtful:
-                told[bucket] = applied
+            if sent.get(bucket) != applied:
+                unacked[bucket] = now
+            if bucket in unacked:
+                sent[bucket] = applied
                 self.control_messages.setdefault(member, []).append(
                     CommitNotice(bucket, epoch, applied)
                 )
@@ -450,7 +474,7 @@ class Replicas:
         if not self._may_grant(now):
             self._fenced_ns = now
         if now - self._fenced_ns <= self._settings.timing.slow_ns:
-            return  # while it granted nothing itself, it could not tell who was silent
+            return  # While this node granted nothing, it could not tell which primary was silent.
         if now - self._swept_ns > self._settings.timing.copy_ns // 2:
             self._swept_ns = now
             for replica in self.by_bucket.values():
@@ -463,7 +487,7 @@ class Replicas:
                 replica.promote()
 
     def _orphans(self, now: int) -> Iterator[Replica]:
-        """Those whose primary has no lease from us, or a link to us that is in question."""
+        """Yields the replicas whose primary has no lease from here, or has a questionable link."""
         for primary, buckets in self._buckets_by_peer.backed.items():
             leased = {} if primary in self._verdicts else self.leases.granted_to(primary, now)
             if self._covering.get(primary) is leased:
@@ -522,40 +546,40 @@ class Replicas:
     # -- members
 
     def silent(self, now: int, limit_ns: int) -> list[Member]:
-        """Members that matter to us and were not heard of for so long."""
+        """Returns the partners, not yet suspected, that were silent for more than ``limit_ns``."""
         heard = self._heard
         return [m for m in self.partners if now - heard.get(m, 0) > limit_ns and m not in self.dead]
 
     @property
     def partners(self) -> set[Member]:
-        """Those who follow us, and the primaries that we follow."""
+        """The members that follow this node, and the primaries that it follows."""
         return {*self._buckets_by_peer.claimed, *self._buckets_by_peer.backed} - {self.me}
 
     def late(self, now: int, limit_ns: int) -> set[Member]:
-        """Partners that were silent for so long, or have granted nothing."""
-        stingy = (
+        """Returns the partners that were silent, or granted nothing, for over ``limit_ns``."""
+        not_granting = (
             m for m in self._buckets_by_peer.claimed if now - self.leases.heard_ns(m) > limit_ns
         )
-        return {*stingy, *self.silent(now, limit_ns)}
+        return {*not_granting, *self.silent(now, limit_ns)}
 
     def probe(self, member: Member, now: int) -> None:
-        """See to it that it gets a beacon, if only one that claims nothing."""
+        """Makes sure that ``member`` gets a beacon, even if it is one that claims no bucket."""
         self._informed.discard(member)
         if member not in self._buckets_by_peer.claimed:
             self.control_messages.setdefault(member, []).append(self.leases.beacon(member, {}, now))
 
     def suspect(self, member: Member) -> None:
-        """It is thought to be gone, until it is heard of again."""
+        """Treats ``member`` as gone, until it is heard from or the suspicion lapses."""
         if member != self.me:
             self.dead.add(member)
 
     @property
     def remembered(self) -> set[Member]:
-        """Members of whom something is kept."""
+        """The members about which any state is kept here."""
         return {*self._heard, *self._commit_sent, *self.dead, *self.leases.members}
 
     def forget(self, members: Collection[Member]) -> None:
-        """They will not come back under these names."""
+        """Drops all state about these members, which will not return with the same boot."""
         for member in members:
             self._heard.pop(member, None)
             self._commit_sent.pop(member, None)
@@ -569,8 +593,9 @@ class Replicas:
     # -- carrying out
 
     def settle(self, now: int) -> None:
-        """Take what the logs have done, and carry out what the replicas want."""
-        self._carry_out_all()  # first, as who is answered below may ask again
+        """Carries out the replicas' instructions, and passes on the events of the logs."""
+        # This comes first, because a caller that is answered below may ask again.
+        self._carry_out_all()
         for event in self.logs.events():
             if isinstance(event, Drained):
                 self.by_bucket[event.bucket].activate(now)
@@ -613,35 +638,35 @@ class Replicas:
         self._follow_up(replica)
 
     def _unsettle_reads(self, bucket: BucketId) -> None:
-        """Whose grants it takes to read it has changed: what was known before counts no more."""
+        """Clears the bucket's serving deadline, as the grants that a read needs have changed."""
         self.reads_until = 0
         self._objects.store.clear_serving_deadline(bucket)
         self._buckets_by_peer.follow(self.by_bucket[bucket])
 
     def read_limit(self, now: int) -> int:
-        """Until when all served buckets may be read: worth asking when ``reads_until`` is over."""
+        """Returns until when all served buckets may be read, renewing ``reads_until`` if over."""
         if self.reads_until <= now:
             self.reads_until = min((until for _, until in self._leased(1 << 62)), default=1 << 62)
         return self.reads_until
 
     def validate(self) -> None:
-        """Raises AssertionError if replicas or figures disagree. For tests."""
+        """Raises AssertionError if the replicas and the tables about them disagree. For tests."""
         for bucket, replica in self.by_bucket.items():
             replica.validate()
             assert (bucket in self.served) == replica.serving, f"bucket {bucket}: served"
-            assert self._buckets_by_peer.is_current(replica), f"bucket {bucket}: ties"
+            assert self._buckets_by_peer.is_current(replica), f"bucket {bucket}: by peer"
         for buckets, until in self._leased(1 << 62):
             assert {self.serve_until(b) for b in buckets} == {until}, f"{buckets}: leases (I7)"
 
 
 def _control_message(me: Member, to: Member, items: Sequence[Any]) -> ControlMessage:
-    """Later beacons and grants replace earlier ones."""
+    """Packs items into one control message. Later beacons and grants replace earlier ones."""
     beacon: Beacon | None = None
     grant: Grant | None = None
     commits: list[CommitNotice] = []
     offers: list[NewEpoch] = []
     acks: list[NewEpochAck] = []
-    words: list[SteppedDown] = []
+    stepped_down: list[SteppedDown] = []
     for item in items:
         if isinstance(item, Beacon):
             beacon = item
@@ -654,5 +679,5 @@ def _control_message(me: Member, to: Member, items: Sequence[Any]) -> ControlMes
         elif isinstance(item, NewEpochAck):
             acks.append(item)
         else:
-            words.append(item)
-    return ControlMessage(me, to, beacon, grant, commits, offers, acks, words)
+            stepped_down.append(item)
+    return ControlMessage(me, to, beacon, grant, commits, offers, acks, stepped_down)

@@ -1,7 +1,8 @@
-"""Reads that go on when a node dies while etcd is away. Pure.
+"""Quorum read leases, which keep reads going when a node dies while etcd is away. Pure.
 
-A copy that misses its partner cannot tell a dead one from one that reached etcd, took it off the
-record and wrote on. So the nodes provide for that while they still meet, by a lease that a majority
+A copy that misses its partner cannot tell a dead one from one that reached etcd, removed the copy
+from the record and went on writing. So the nodes prepare while they still meet. Each promises not
+to change its records, and the promises of a bucket's copies form a read lease that a majority
 renews, as in I. Moraru et al., "Paxos quorum leases" (SoCC 2014):
 
 Promise
@@ -10,26 +11,27 @@ Promise
     which revision of the record it has, but for the exceptions in ``_lease_holders``. Older
     versions tell nothing, so nobody is bound in a cluster that has one.
 Round
-    Every word carries the highest round that its sender has heard of. A promise is of one round. A
-    bound node that has a contact with etcd begins the next.
-Right (``covers``)
+    Every lease message carries the highest round that its sender has heard of. A promise holds for
+    one round. A bound node that has a contact with etcd begins the next.
+Lease (``covers``)
     A bound node that is in sync and not fenced may read its copy if the bucket's *parties*, which
     have a copy or are to get one, have all promised, in its round, with its witnesses and its
     revision; and while a majority of the witnesses is still in that round. Their answer counts for
-    a term, from the sending of the word that they answer.
+    a term, from the sending of the message that they answer.
 Release
     A node is free a term after half of its witnesses are known to be in a later round, or replaced
-    by a later life; at once if all are.
+    by a later boot; at once if all are.
 
-*No promiser is free while a right lasts.* Half and majority share a witness. Its answer of the old
-round came before it left that round, and the holder counts from earlier still: so the term is over.
+*No node is free while a lease on its promise lasts.* Half and majority share a witness. Its answer
+of the old round came before it left that round, and the holder counts from earlier still. So the
+term is over.
 
 *No write is acknowledged, or read, without the holder.* Only a copy that a record names proposes
 to change its members. So the record is the holder's, or one unanswered proposal further (I12), and
 names only parties. None of these begins to serve, so the primary is the holder's. That one had
 waited for older leases before it promised (I8), and keeps the holder in its ack set (I3). A reset
 needs all copies fenced: one decided before the promises fails at its guard, and one decided later
-finds the holder fenced until its next contact, which ends the right (``fencing``).
+finds the holder fenced until its next contact, which ends the lease (``fencing``).
 
 So a primary that serves reads as if it had its leases. Any other holder has prepared all that was
 committed (I5): a value with no operation under way is current. What it lacks proves nothing.
@@ -56,25 +58,28 @@ log = logging.getLogger("p2pkv.replicas")
 
 LEASE_MESSAGES_PER_TERM = 4
 WITNESSES_MIN = 3
-"""Of fewer, no majority outlives a death."""
+"""With fewer witnesses than this, no majority survives the death of one."""
 
 
 class Bond(msgspec.Struct):
-    """What a node has promised."""
+    """What a bound node has promised, and to which witnesses."""
 
     round: int
     witnesses: set[Member]
     circle: int
     contact_ns: int
     records: dict[Member, dict[int, int]]
-    """By promisee and bucket, the revision."""
+    """The promised revision of each record, by lease holder and bucket."""
     free_ns: int | None = None
     warn_ns: int | None = None
 
 
 class QuorumLeases:
-    """See the module. A node lacks etcd ``after_ns`` after ``contact_ns()``; that and ``may_serve``
-    are as in ``fencing``."""
+    """Grants and holds one node's quorum read leases, by the rules in the module's docstring.
+
+    The node lacks etcd once ``after_ns`` have passed since ``contact_ns()``. ``contact_ns`` and
+    ``may_serve`` mean the same as in ``fencing``.
+    """
 
     def __init__(
         self,
@@ -93,24 +98,24 @@ class QuorumLeases:
         self._round = 0
         self._bond: Bond | None = None
         self._heard: dict[Member, tuple[LeaseMessage, int]] = {}
-        """The last word of each, and when it came."""
-        self._said: object = None
-        self._said_ns = 0
+        """The last lease message of each member, and when it arrived."""
+        self._sent_state: object = None
+        self._last_sent_ns = 0
 
     @property
     def bound(self) -> bool:
         return self._bond is not None
 
-    # -- talking
+    # -- lease messages
 
     def tick(self, view: View, now: int) -> list[LeaseMessage]:
-        """What is to be sent. To be called several times between two words."""
+        """Returns the lease messages that are due. Call it several times per message interval."""
         if self._bond is not None:
             self._work_off(self._bond, view, now)
         if self._bond is None:
             self._heard = {m: h for m, h in self._heard.items() if now - h[1] < self._term_ns}
             if not self._lacks_etcd(view, now):
-                self._said = None
+                self._sent_state = None
                 return []
             witnesses = registered(view)
             circle = xxh3_64_intdigest(msgspec.msgpack.encode((self._term_ns, sorted(witnesses))))
@@ -120,9 +125,12 @@ class QuorumLeases:
             witnesses = self._bond.witnesses
             circle = self._bond.circle if self._bond.round == self._round else 0
         state = self._round, circle, self._bond is None
-        if state == self._said and now - self._said_ns < self._term_ns // LEASE_MESSAGES_PER_TERM:
+        if (
+            state == self._sent_state
+            and now - self._last_sent_ns < self._term_ns // LEASE_MESSAGES_PER_TERM
+        ):
             return []
-        self._said, self._said_ns = state, now
+        self._sent_state, self._last_sent_ns = state, now
         records = self._bond.records if self._bond and circle else {}
         return [
             self._lease_message(to, now, asks=True, circle=circle, records=records.get(to, {}))
@@ -130,18 +138,18 @@ class QuorumLeases:
         ]
 
     def take(self, lease_message: LeaseMessage, view: View, now: int) -> list[LeaseMessage]:
-        """Another node's word, and what is to be sent upon it."""
+        """Handles another node's lease message, and returns the messages to send in response."""
         last = self._heard.get(lease_message.sender)
         if lease_message.to != self._me or (last and lease_message.sent_ns < last[0].sent_ns):
             return []
         self._heard[lease_message.sender] = lease_message, now
         self._round = max(self._round, lease_message.round)
-        words = self.tick(view, now)
-        if lease_message.asks and self._said is None:
+        due = self.tick(view, now)
+        if lease_message.asks and self._sent_state is None:
             return [
                 self._lease_message(lease_message.sender, now, asks=False, circle=0, records={})
             ]
-        return words
+        return due
 
     def _lease_message(
         self, to: Member, now: int, asks: bool, circle: int, records: dict[int, int]
@@ -150,7 +158,11 @@ class QuorumLeases:
         return LeaseMessage(self._me, to, now, echo_ns, self._round, asks, circle, records)
 
     def _lease_message_of(self, member: Member, circle: int) -> LeaseMessage | None:
-        """Its last, if it lacks etcd in our round and among our witnesses."""
+        """Returns the member's last message if that is of this round and ``circle``, else None.
+
+        ``circle`` is a hash of the witnesses and the term. A member sends it only while it lacks
+        etcd.
+        """
         lease_message = self._heard[member][0] if member in self._heard else None
         return (
             lease_message
@@ -162,7 +174,7 @@ class QuorumLeases:
     # -- being bound
 
     def _lacks_etcd(self, view: View, now: int) -> bool:
-        """And a promise could be of use."""
+        """Returns True if this node lacks etcd, and a quorum read lease could be of use."""
         return (
             now - self._contact_ns() > self._after_ns
             and self._may_serve(now)
@@ -205,7 +217,7 @@ class QuorumLeases:
             )
 
     def _has_left(self, member: Member, bond: Bond, view: View) -> bool:
-        """Whether a witness answers no more in the bond's round."""
+        """Returns True if the witness no longer answers in the bond's round."""
         if member == self._me or view.boots.get(member.node, 0) > member.boot:
             return True
         return member in self._heard and self._heard[member][0].round > bond.round
@@ -213,7 +225,7 @@ class QuorumLeases:
     # -- reading
 
     def covers(self, bucket: int, now: int) -> bool:
-        """Whether this node is in sync, and the bucket takes no write without it."""
+        """Returns True if this node is in sync, and the bucket can take no write without it."""
         bond, replica = self._bond, self._replicas.get(bucket)
         if bond is None or replica is None or (record := replica.record) is None:
             return False
@@ -225,7 +237,7 @@ class QuorumLeases:
         )
 
     def _quorum_leased(self, member: Member, bucket: int, bond: Bond) -> int | None:
-        """The revision of the record that it leaves as it is."""
+        """Returns the revision of the record that ``member`` promised not to change, or None."""
         if member == self._me:
             return bond.records.get(member, {}).get(bucket)
         lease_message = self._lease_message_of(member, bond.circle)
@@ -234,8 +246,8 @@ class QuorumLeases:
     def _is_upheld(self, bond: Bond, now: int) -> bool:
         if (self._round, self._contact_ns()) != (bond.round, bond.contact_ns):
             return False
-        words = (self._lease_message_of(member, bond.circle) for member in bond.witnesses)
-        others = sum(1 for w in words if w and w.echo_ns and now - w.echo_ns < self._term_ns)
+        messages = (self._lease_message_of(member, bond.circle) for member in bond.witnesses)
+        others = sum(1 for m in messages if m and m.echo_ns and now - m.echo_ns < self._term_ns)
         return _is_majority(others + 1, bond) and self._may_serve(now)
 
 
@@ -244,8 +256,12 @@ def _parties(record: BucketRecord, witnesses: set[Member]) -> set[Member]:
 
 
 def _lease_holders(replica: Replica, witnesses: set[Member]) -> Collection[Member]:
-    """Those in sync; but nobody where an older primary may still serve, or an unanswered proposal
-    names a stranger, and not whom that would let this primary do without."""
+    """Returns the members to which this node grants a quorum read lease for the bucket.
+
+    They are the in-sync members, except one that an unanswered proposal would let this primary do
+    without. There are none if an older primary may still serve, if this node is no party, or if an
+    unanswered proposal names a member that is no party.
+    """
     record, change = replica.record, replica.proposing
     if record is None or (record.primary == replica.me and not replica.active):
         return ()

@@ -1,7 +1,8 @@
-"""Gets the batches of the logs to one other member.
+"""Sends the batches of the logs to one other member.
 
-As a rule native threads send them over a *feed*, a data connection of their own, which this module
-only opens and watches. The event loop carries them while there is none, and values in pieces.
+Native threads normally send them over a *replication stream*, a data connection of their own, which
+this module only opens and watches. The event loop sends the batches while there is no stream, and
+always sends the values that are staged in pieces.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ from p2pkv.transport.stream import open_data
 from p2pkv.types import Member
 
 BATCHES_MAX = 4
-"""Under way at the same time; and as many values in pieces."""
+"""The most batches that the event loop has under way. As many staged values may be under way."""
 BATCH_TIMEOUT_NS = 5 * clock.SECOND_NS
-"""For an answer, from when a batch has arrived, or has last got on."""
+"""How long a batch waits for its answer after it has arrived, or last made progress."""
 APART_NS = 60 * clock.SECOND_NS
-"""So long values go along to a peer that refused a batch, even if it is on this host."""
+"""After a peer refuses a batch, values are sent inline for this long, even on the same host."""
 RETRY_NS = 50 * clock.MILLISECOND_NS
 REOPEN_NS = clock.SECOND_NS
-"""From the end of a feed to the next."""
+"""The pause between the end of a replication stream and the opening of the next."""
 
 
 class BatchProgress(NamedTuple):
-    """Counts batches, and the bytes of their connection: those queued, and those that arrived."""
+    """Counts the batches sent and answered, and their connection's bytes queued and arrived."""
 
     sent: int = 0
     answered: int = 0
@@ -56,19 +57,22 @@ class ReplicationStream(Protocol):
 
 
 class Threads(Protocol):
-    """The node's native server."""
+    """The part of the node's native server that a sender uses."""
 
     def replication_stream(
         self, sock: socket.socket, to: Member, source: bytes
     ) -> ReplicationStream | None:
-        """Takes over a socket whose preface is sent. ``source``: ``Logs.source``, or empty."""
+        """Takes over a socket whose preface has been sent, and returns its stream.
+
+        ``source`` is ``Logs.source`` if the peer reads this node's memory, and otherwise empty.
+        """
 
     def flush(self) -> None:
-        """Send what the logs have for feeds, and answer the writes that have finished."""
+        """Sends what the logs have for replication streams, and answers the finished writes."""
 
 
 class BatchSender:
-    """See the module. ``wake`` has ``send`` called soon."""
+    """Sends batches to the member ``to``. Calling ``wake`` makes the owner call ``send`` soon."""
 
     def __init__(
         self,
@@ -92,11 +96,11 @@ class BatchSender:
         self._stream_is_local = False
         self._opening: asyncio.Task[None] | None = None
         self._drained: asyncio.Event | None = None
-        """A feed waits for what is under way, which it would overtake."""
+        """A new stream waits for this event, so that it overtakes no batch that is under way."""
         self._posted: list[Call] = []
         self._answered = 0
         self._staging: set[int] = set()
-        """Buckets of which a value goes in pieces."""
+        """The buckets of which a value is being sent in pieces."""
         self._pieces_arrived = 0
         """How many bytes of the connection that carries them had arrived at the last tick."""
         self._flow = BatchProgress()
@@ -104,28 +108,29 @@ class BatchSender:
         self._retry_ns = self._reopen_ns = self._apart_ns = 0
 
     def send(self, now: int) -> None:
-        """Begin with what no feed takes."""
+        """Starts to send the batches that no replication stream takes."""
         if self._stream and self._stream.ended:
             self._stream, self._reopen_ns = None, now + REOPEN_NS
-        while now >= self._retry_ns and (which := self._room()):
+        while now >= self._retry_ns and (which := self._sendable()):
             batch = self._logs.next_batch(self._to, now, located=self._is_near(now), which=which)
             if batch is None:
                 return
             if not batch.body.staged:
                 self._post(batch)
             elif (bucket := batch.body.prepares[0].bucket) in self._staging:
-                self._logs.release(batch)  # asked for again, while it is on its way
+                # The value was asked for again while it is still on its way.
+                self._logs.release(batch)
             else:
                 self._staging.add(bucket)
                 self._group.create_task(self._send_staged(batch))
 
-    def _room(self) -> Batching:
+    def _sendable(self) -> Batching:
         messages = not (self._stream or self._drained) and len(self._posted) < BATCHES_MAX
         staged = len(self._staging) < BATCHES_MAX
         return Batching(Batching.MESSAGES * messages | Batching.STAGED * staged)
 
     def _is_near(self, now: int) -> bool:
-        """Whether it takes values from this node's memory by itself."""
+        """Returns True if the peer copies values from this node's shared memory by itself."""
         if self._stream:
             return self._stream_is_local
         return now >= self._apart_ns and self._driver.shares_memory(self._to)
@@ -139,7 +144,7 @@ class BatchSender:
             self._posted.append(posted)
 
     async def _send_staged(self, batch: Batch) -> None:
-        """A value that no message holds, in pieces, and then its operation."""
+        """Sends a value that is too large for a message in pieces, and then its operation."""
         to, [prepare], [value] = self._to, batch.body.prepares, batch.payload
         answer: Answer | None = None
 
@@ -175,11 +180,11 @@ class BatchSender:
         self._retry_ns = now + RETRY_NS
         self._logs.not_delivered(self._to)
 
-    # -- the feed
+    # -- the replication stream
 
     async def _open(self, welcome: Welcome, session: bytes) -> None:
         try:
-            with suppress(OSError):  # the event loop goes on carrying the batches
+            with suppress(OSError):  # After a failure the event loop goes on sending the batches.
                 sock, preface, prover = open_data(welcome, session, local=False, patient=False)
                 with sock:
                     async with asyncio.timeout(BATCH_TIMEOUT_NS / clock.SECOND_NS):
@@ -198,7 +203,7 @@ class BatchSender:
             self._wake()
 
     def close(self) -> None:
-        """Wait for no answer any more."""
+        """Drops the replication stream and gives up all batches that await an answer."""
         if self._opening:
             self._opening.cancel()
             self._opening = None
@@ -210,7 +215,11 @@ class BatchSender:
     # -- time
 
     def tick(self, now: int) -> None:
-        """What gets on over a slow way is as good as an answer; standing still is not (I14)."""
+        """Opens a replication stream if one is due, and watches the progress of the batches.
+
+        Bytes that still arrive over a slow link count as an answer (I14). A connection that stands
+        still for ``BATCH_TIMEOUT_NS`` is closed.
+        """
         wanted = not (self._stream or self._opening) and now >= self._reopen_ns
         if wanted and (way := self._driver.way_in(self._to)):
             self._opening = self._group.create_task(self._open(*way))
@@ -221,15 +230,19 @@ class BatchSender:
         if flow.answered == flow.sent or flow.answered != before.answered:
             self._moved_ns = now
         elif before.arrived < flow.arrived < flow.queued:
-            # Only a backlog counts: the kernel of a node that stands still takes small batches too.
+            # Only a backlog counts, since the kernel of a paused node accepts small batches too.
             self._moved_ns = now
             self._replicas.note_arrival(self._to, now)
         elif now - self._moved_ns > BATCH_TIMEOUT_NS:
             self.close()
 
     def _watch_pieces(self, now: int) -> None:
-        """A link that has just become slow may take longer for one wave than a backup is given."""
-        with suppress(OSError):  # the connection's own events tell
+        """Counts arriving bytes of staged values as progress of the backup.
+
+        On a link that has just become slow, one wave of pieces may take longer than a backup is
+        allowed to be silent.
+        """
+        with suppress(OSError):  # The connection reports its errors through its own events.
             queued, arrived = self._driver.sent_to(self._to)
             if self._pieces_arrived < arrived < queued:
                 self._replicas.note_arrival(self._to, now)
@@ -237,6 +250,6 @@ class BatchSender:
 
     def _own_flow(self) -> BatchProgress:
         queued = arrived = 0
-        with suppress(OSError):  # the connection's own events tell
+        with suppress(OSError):  # The connection reports its errors through its own events.
             queued, arrived = self._driver.sent_to(self._to) if self._posted else (0, 0)
         return BatchProgress(self._answered + len(self._posted), self._answered, queued, arrived)

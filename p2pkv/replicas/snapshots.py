@@ -1,4 +1,4 @@
-"""Copying a bucket from its primary to a learner, while it is being used. Pure.
+"""Copies a bucket from its primary to a learner, while the bucket is in use. Pure.
 
 The primary sends all objects, then those that changed meanwhile, until little is left. Then it
 *cuts*: from now on nothing is committed without the learner, so the rest that it sends is exactly
@@ -53,12 +53,12 @@ if TYPE_CHECKING:
 PIECE_BYTES = 2 << 20
 PIECE_KEYS = 4096
 PASSES_MAX = 8
-"""Rounds over what changed meanwhile, before the cut comes whatever is left."""
+"""The most passes over changed keys. After them the cut comes, however much is left."""
 REST_BYTES = 4 << 20
-"""So little is left that sending it while commits wait is not felt."""
+"""The cut comes when this little is left, since commits hardly notice the wait for it."""
 ACK_TIMEOUT_NS = 5 * SECOND_NS
 ENTRY_BYTES = 64
-"""What sending a key counts as, beside its value."""
+"""The bytes that each key counts as, in addition to its value."""
 
 
 class Failed(Exception):
@@ -70,12 +70,15 @@ class NotYet(Failed):
 
 
 class CutOver(msgspec.Struct, frozen=True):
-    """Effect: from now on nothing is committed without the learner. Answer: the operation up to
-    which everything is committed, or None if the copy is not wanted any more."""
+    """The effect after which nothing is committed without the learner.
+
+    The driver answers with the last committed operation, or with None if the copy is not wanted any
+    more.
+    """
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Effect: a call that waits for the disk. Answer: its result."""
+    """The effect of making a call that blocks on the disk. The driver answers with its result."""
 
     call: Callable[[], object]
 
@@ -100,25 +103,26 @@ class OutgoingSnapshot:
         self._replica = replica
         self.sent_bytes = 0
         self.dropped = 0
-        """Values that the learner had no room for, and blocks that it has no disk for."""
+        """The number of values that the learner had no memory for, or no disk."""
         self._store = store
         self._base = 0
         self._rate = bytes_per_s
         self._piece_bytes = piece_bytes
         self._piece_keys = piece_keys
         self._ahead = piece_keys
-        """Keys that are looked up for a piece: not many more than the last one had."""
+        """How many keys are looked up for a piece: not many more than the last piece held."""
         self._seq = 0
         self._dirty: dict[bytes, None] = {}
         self._has_disk = has_disk
-        self._told: set[bytes] = set()
-        """With a disk: the keys that were sent or offered."""
+        self._sent_keys: set[bytes] = set()
+        """The keys that were sent or offered. They are only recorded if this node has a disk."""
 
     def run(self, clock: Clock) -> Steps:
-        """Copy it. Raises Failed when the learner has not got everything."""
+        """Yields the effects that copy the bucket. Raises Failed if the copy stays incomplete."""
         try:
             self._take_changes()
-            if self._store.tier:  # by its answer we know the learner, and it takes offers
+            # The answer to an empty piece identifies the learner, which then accepts offers.
+            if self._store.tier:
                 yield from self._piece([], b"", clock, False, False)
             yield from self._scan(clock)
             if disk := self._disk:
@@ -131,7 +135,7 @@ class OutgoingSnapshot:
             self._take_changes()
             yield from self._send(clock, list(self._dirty), throttled=False, last=True)
             if (tier := self._store.tier) and not disk and (held := tier.disk.count(self.bucket)):
-                sent = sum(bool(tier.disk.find(self.bucket, key, 0)) for key in self._told)
+                sent = sum(bool(tier.disk.find(self.bucket, key, 0)) for key in self._sent_keys)
                 self.dropped += held - sent
         finally:
             copying = self._replica.copying
@@ -139,7 +143,11 @@ class OutgoingSnapshot:
                 self._store.take_changes(self.bucket, watch=False)
 
     def _take_changes(self) -> None:
-        """The store tells each change once, so an attempt that was given up must not ask."""
+        """Adds the keys that changed since the last call to those that have to be sent.
+
+        The store reports each change only once, so an attempt that was given up must not ask, and
+        raises Failed instead.
+        """
         copying = self._replica.copying
         if copying is None or copying.session != self.session:
             raise Failed("the copy is not wanted any more")
@@ -147,13 +155,13 @@ class OutgoingSnapshot:
         if keys is None:
             raise Failed("more keys changed at once than can be kept track of")
         if b"" in keys:
-            told = list(self._told)
-            found = self._store.presence([self.bucket] * len(told), told, 0)
-            keys += [key for key, there in zip(told, found, strict=True) if not there]
+            sent = list(self._sent_keys)
+            found = self._store.presence([self.bucket] * len(sent), sent, 0)
+            keys += [key for key, there in zip(sent, found, strict=True) if not there]
         self._dirty.update(dict.fromkeys(filter(None, keys)))
 
     def _scan(self, clock: Clock) -> Steps:
-        """Send what is there, page by page; the last page goes with what has changed."""
+        """Sends the bucket's objects page by page. The last page is left to go with the changes."""
         store, after = self._store, b""
         summary = store.summary(self.bucket)
         for _ in range(summary.objects // PIECE_KEYS if summary else 0):
@@ -169,8 +177,11 @@ class OutgoingSnapshot:
             after = keys[-1]
 
     def _passes(self, clock: Clock) -> Steps:
-        """Send until little is left, and wait as long as that takes by the rate: behind the cut
-        nothing may wait, and a small bucket has nothing before it."""
+        """Sends the changed keys until little is left, then waits as long as the rest would take.
+
+        The wait keeps the rate limit. Nothing may wait after the cut, and all of a small bucket is
+        sent after it.
+        """
         for _ in range(PASSES_MAX):
             left = self._left_bytes()
             if left > REST_BYTES:
@@ -183,7 +194,7 @@ class OutgoingSnapshot:
                 return
 
     def _left_bytes(self) -> int:
-        """Exact up to REST_BYTES."""
+        """Returns how many bytes are left to send. The result is exact up to ``REST_BYTES``."""
         self._take_changes()
         left = ENTRY_BYTES * len(self._dirty)
         if left > REST_BYTES:
@@ -194,9 +205,9 @@ class OutgoingSnapshot:
     def _send(
         self, clock: Clock, keys: Sequence[bytes], throttled: bool, last: bool = False
     ) -> Steps:
-        """Send the objects of these keys as they are when their turn comes."""
+        """Sends the objects of these keys, each as it is when its piece is built."""
         if self._store.tier:
-            self._told.update(keys)
+            self._sent_keys.update(keys)
         at, disk = 0, self._disk
         while at < len(keys):
             entries, payload = self._next_piece(keys, at, clock())
@@ -216,16 +227,16 @@ class OutgoingSnapshot:
             yield from self._piece([], b"", clock, False, True)
 
     def _next_piece(self, keys: Sequence[bytes], at: int, now: int) -> tuple[list[Entry], bytes]:
-        """As many objects from ``keys[at]`` on as one message takes."""
+        """Returns the entries and bytes of as many objects from ``keys[at]`` on as fit a piece."""
         entries: list[Entry] = []
         values: list[memoryview] = []
-        room, keys = self._piece_bytes, keys[at : at + self._ahead]
+        free_bytes, keys = self._piece_bytes, keys[at : at + self._ahead]
         with holding(self._store, self.bucket, keys, now) as items:
             for key, item, warm in zip(keys, items, self._store.warm(items), strict=True):
                 if item is not None:
-                    if item.size > room:
+                    if item.size > free_bytes:
                         break
-                    room -= item.size
+                    free_bytes -= item.size
                     values.append(self._store.value(item))
                 entries.append(entry_of(key, item, now, warm))
                 self._dirty.pop(key, None)
@@ -233,7 +244,10 @@ class OutgoingSnapshot:
             return entries, b"".join(values)
 
     def _send_large(self, clock: Clock, key: bytes) -> Steps:
-        """A value larger than a piece, in several. If it leaves meanwhile, that is sent."""
+        """Sends a value that is larger than a piece in several.
+
+        If the value is removed or replaced meanwhile, the learner is told that it is gone.
+        """
         self._dirty.pop(key, None)
         with holding(self._store, self.bucket, [key], clock()) as [item]:
             start = 0
@@ -253,13 +267,13 @@ class OutgoingSnapshot:
 
     @property
     def _disk(self) -> Disk | None:
-        """Ours, if the learner has one too."""
+        """This node's disk if the learner has one too, else None."""
         return self._store.tier.disk if self._store.tier and self._has_disk(self.target) else None
 
     def _scan_disk(self, clock: Clock, disk: Disk) -> Steps:
         blocks: list[Block] = yield Wait(partial(list, disk.blocks([self.bucket], clock())))
-        blocks = [b for b in blocks if b.key not in self._told and b.key not in self._dirty]
-        self._told.update(block.key for block in blocks)
+        blocks = [b for b in blocks if b.key not in self._sent_keys and b.key not in self._dirty]
+        self._sent_keys.update(block.key for block in blocks)
         returning = False
         for at in range(0, len(blocks), self._piece_keys):
             page = blocks[at : at + self._piece_keys]
@@ -283,14 +297,18 @@ class OutgoingSnapshot:
         )
 
     def _send_stored(self, clock: Clock, disk: Disk, keys: list[bytes], throttled: bool) -> Steps:
-        """Past our memory. What changes while it is read is sent again."""
+        """Sends disk blocks without loading them into the store.
+
+        A block that changes while it is read is sent again later.
+        """
         found = filter(None, (disk.find(self.bucket, key, clock()) for key in keys))
         for blocks in _in_pieces(found, self._piece_bytes):
             values = [bytearray(block.size) for block in blocks]
             sums = yield Wait(partial(disk.read, blocks, values))
             entries, payload, now = [], bytearray(), clock()
             for block, value, checksum in zip(blocks, values, sums, strict=True):
-                if checksum is None:  # it may only have been written anew
+                # The read failed, perhaps only because the block was rewritten.
+                if checksum is None:
                     self._dirty[block.key] = None
                 elif not 0 < block.expires_at <= now:
                     facts = _ttl_ms(block.expires_at, now), block.flags | COLD, checksum
@@ -347,21 +365,21 @@ class OutgoingSnapshot:
 
 
 def _in_pieces(blocks: Iterator[Block], most: int) -> Iterator[list[Block]]:
-    """Runs of at most so many bytes, or of one block."""
+    """Yields runs of blocks of at most ``most`` bytes. A larger block is a run of its own."""
     run: list[Block] = []
-    room = most
+    free_bytes = most
     for block in blocks:
-        if run and block.size > room:
+        if run and block.size > free_bytes:
             yield run
-            run, room = [], most
+            run, free_bytes = [], most
         run.append(block)
-        room -= block.size
+        free_bytes -= block.size
     if run:
         yield run
 
 
 def kept_of(offer: wire.Offer, answer: object) -> set[bytes]:
-    """The keys whose writes the other node says it has."""
+    """Returns the offered keys whose writes the other node says it has."""
     if not isinstance(answer, Reply) or answer.kind != Kind.STATUSES:
         return set()
     rows = zip(offer.stamps, answer.body.statuses, strict=False)
@@ -383,7 +401,7 @@ def _ttl_ms(expires_at: int, now: int) -> int:
 def holding(
     store: Store, bucket: int, keys: Sequence[bytes], now: int
 ) -> Iterator[list[Object | None]]:
-    """The object of each key, whose bytes stay where they are meanwhile."""
+    """Yields the object of each key, or None, with a reference that keeps its bytes in place."""
     items = store.find_batch([bucket] * len(keys), keys, now, hold=True)
     try:
         yield items
@@ -392,7 +410,7 @@ def holding(
 
 
 def entry_of(key: bytes, item: Object | None, now: int, warm: bool = False) -> Entry:
-    """An object as it is sent; None or expired: that it is gone.
+    """Returns the snapshot entry of an object. For None or an expired one, it is a deletion.
 
     A learner may be sent more than its memory holds, and cannot tell what is in use. So a ``warm``
     object is sent as a costly one, which eviction passes once more. The learner places any other
@@ -406,7 +424,7 @@ def entry_of(key: bytes, item: Object | None, now: int, warm: bool = False) -> E
 
 
 def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> list[Object | None]:
-    """An object for each entry, as ``entry_of`` has put it down; None where there is no room."""
+    """Allocates an object for each entry of ``entry_of``, with None where memory is lacking."""
     made: list[Object | Status] = []
     for (flags, ttl_ms), group in groupby(entries, lambda entry: (entry.flags, entry.ttl_ms)):
         keys, sizes = zip(*[(entry.key, entry.size) for entry in group], strict=True)
@@ -425,7 +443,7 @@ def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> l
 
 
 class Incoming:
-    """A bucket that this node, which has opened it, is learning from its primary."""
+    """One attempt to receive a bucket from its primary. The bucket is already open in the store."""
 
     def __init__(
         self,
@@ -439,7 +457,7 @@ class Incoming:
         self.source = source
         self.session = session
         self.check = check
-        """Whether values are compared with their checksums as they arrive."""
+        """If True, values are compared with their checksums as they arrive."""
         self.complete = False
         self.dropped = 0
         self._store = store
@@ -448,7 +466,11 @@ class Incoming:
         self._filled = 0
 
     def take(self, body: Snapshot, frames: Sequence[wire.Buffer], now: int) -> Status:
-        """Store one piece. OK (also for a repeat), CONFLICT or CORRUPT. Raises ProtocolError."""
+        """Stores one piece, and returns OK, also if it is a repeat.
+
+        Returns CONFLICT if the piece is out of order, and CORRUPT if a checksum is wrong. Raises
+        ProtocolError if the piece is malformed.
+        """
         if body.seq < self._next:
             return Status.OK
         if body.seq > self._next or self.complete:
@@ -482,7 +504,10 @@ class Incoming:
         self.dropped += made.count(None)
 
     def _take_part(self, entry: Entry, value: memoryview, now: int) -> bool:
-        """False: it was the last part, and the whole is not what its checksum says."""
+        """Stores one part of a large value.
+
+        Returns False if it was the last part and the whole value does not match its checksum.
+        """
         if entry.start == 0:
             self.give_up_large()
             self._store.delete_batch([self.bucket], [entry.key], now)
@@ -500,8 +525,10 @@ class Incoming:
                 self.give_up_large()
                 return False
             self._store.commit_batch([item], now, copied=True)
-            ttl = entry.ttl_ms * MILLISECOND_NS  # as it is now, at the end of the transfer
-            if ttl or item.ttl_ms:  # a disk would write it a second time
+            # This is the time to live that is left at the end of the transfer.
+            ttl = entry.ttl_ms * MILLISECOND_NS
+            # Setting it needlessly would make a disk write the value a second time.
+            if ttl or item.ttl_ms:
                 self._store.expire_batch([self.bucket], [entry.key], ttl, now)
             self._large = None
         return True
@@ -513,6 +540,6 @@ class Incoming:
 
 
 def _is_whole(entries: Sequence[Entry], values: Sequence[memoryview]) -> bool:
-    """Whether all values that have a checksum are what it says."""
+    """Returns True if all values that have a checksum match it."""
     summed = [(e, v) for e, v in zip(entries, values, strict=True) if e.checksum and e.size >= 0]
     return checksums_of([v for _, v in summed]) == [e.checksum for e, _ in summed]

@@ -1,17 +1,17 @@
-"""Values larger than a message on their way to a backup: staged in pieces, then prepared by name.
+"""Sends values larger than a message to a backup: staged in pieces, then prepared by name.
 
     primary                                       backup
-      | STAGE(bucket, epoch, seq, start 0)  ------> |  makes room
+      | STAGE(bucket, epoch, seq, start 0)  ------> |  allocates the value
       | <--------------------------- STAGED(filled) |
-      | STAGE(start filled) + bytes ------------> |  takes what follows on what it has
+      | STAGE(start filled) + bytes ------------> |  appends to what it has
       | <--------------------------- STAGED(filled) |
       | REPLICATE(staged) ------------------------> |  prepares the operation
 
-Epoch and sequence number name the value as they name its operation. Each answer says how much is
-there, so whoever lost an answer, or its connection, goes on from it. What is staged is no part of
-the log: nothing is committed, nor acknowledged, that is not prepared. It is freed when the backup
-is no longer in step with that epoch, when another value of the bucket is staged, or when nothing
-came for ``IDLE_NS``. No network, no clock.
+Epoch and sequence number name the value as they name its operation. Each answer says how many bytes
+are there, so a primary that lost an answer, or its connection, resumes from that point. A staged
+value is no part of the log: nothing is committed or acknowledged before it is prepared. The value
+is freed when the backup is no longer in step with that epoch, when another value of the bucket is
+staged, or when nothing has come for ``IDLE_NS``. This module uses no network and no clock.
 """
 
 from __future__ import annotations
@@ -32,18 +32,19 @@ from p2pkv.store.store import Store
 from p2pkv.types import Member
 
 WAVE = 2
-"""Pieces of a value that are under way at once."""
+"""The number of pieces of a value that are under way at once."""
 PIECES_PER_MESSAGE = 4
-"""A piece is this part of what a message may hold."""
+"""The largest piece is the size limit of a message divided by this."""
 PIECE_MIN = 256 << 10
-"""Pieces begin small, and grow while the way is fast: who gets on must be seen to."""
+"""The size of the first pieces. They grow only on a fast link, so that progress stays visible."""
 WAVE_SILENCE_NS = 5 * SECOND_NS
 """A wave is given up when no byte has moved for this long."""
 WAVE_NS = SECOND_NS // 4
-"""A wave that takes less is followed by a larger one, one that takes four times as long by a
-smaller one."""
+"""Pieces grow after a wave that took less than this, and shrink after one that took four times as
+long.
+"""
 VALUES_MAX = 8
-"""Values of one primary that are staged at once; a further one takes the place of the idlest."""
+"""The most values of one primary that are staged at once. One more replaces the longest idle."""
 IDLE_NS = 30 * SECOND_NS
 
 
@@ -55,12 +56,15 @@ def send_staged(
     still: Callable[[int], bool],
     clock: Clock,
 ) -> Operation[bool]:
-    """Have the value of ``prepare``, which is one PUT, staged at ``to``.
+    """Stages the value of ``prepare``, which is one PUT, at ``to``.
 
-    True: it may be prepared; it is there, or ``to`` has no room and goes on without it. False: not
-    now. ``still(filled)`` is told of each advance, and says whether to go on.
+    Returns True if the operation may be prepared: the value is there, or ``to`` has no memory for
+    it and goes on without it. Returns False if staging has to be tried again later.
+    ``still(filled)`` is called after each advance, and returns False to stop.
     """
-    filled, pieces = 0, [(0, 0)]  # nothing is sent before there is room, and it is known how much
+    # The first piece is empty. It has the backup allocate the value, and say how much it has
+    # already.
+    filled, pieces = 0, [(0, 0)]
     size = min(PIECE_MIN, piece_bytes)
     while True:
         requests = [_request(to, prepare, value, at, n) for at, n in pieces]
@@ -96,7 +100,7 @@ def _staged(answer: Answer) -> wire.Staged | None:
 
 
 class _Value:
-    """A value that is being staged; ``item`` None: there is no room for it."""
+    """A value that is being staged. ``item`` is None if there was no memory for it."""
 
     __slots__ = ("epoch", "filled", "item", "sender", "seq", "touched_ns")
 
@@ -113,14 +117,14 @@ class _Value:
 
 
 class Oversized:
-    """What is staged here, as a backup: one value of a bucket at a time."""
+    """Holds the values that primaries are staging on this backup, at most one per bucket."""
 
     def __init__(self, store: Store, replica_of: Callable[[int], Replica | None]) -> None:
         self._store = store
         self._replica_of = replica_of
         self._values: dict[int, _Value] = {}
         self.staged_bytes = 0
-        """Of pieces that were taken."""
+        """The total size of all pieces that were accepted."""
 
     def __len__(self) -> int:
         return len(self._values)
@@ -128,7 +132,10 @@ class Oversized:
     def take(
         self, body: wire.Stage, sender: Member | None, frames: Sequence[wire.Buffer], now: int
     ) -> wire.Staged:
-        """A piece from a primary. Raises ProtocolError."""
+        """Stores one piece from a primary, and answers how many bytes of the value are here.
+
+        Raises ProtocolError if the piece does not fit its operation.
+        """
         op, length = body.op, sum(memoryview(frame).nbytes for frame in frames)
         if op.kind != OpKind.PUT or body.start + length > op.size:
             raise ProtocolError(f"bytes {body.start} to {body.start + length} of {op}")
@@ -137,7 +144,8 @@ class Oversized:
         value = self._values.get(body.bucket)
         if value is None or self._is_gone(value) or not value.is_of(sender, body.epoch, body.seq):
             if body.start:
-                return wire.Staged(Status.OK)  # begin again
+                # An answer with nothing filled makes the primary begin again.
+                return wire.Staged(Status.OK)
             value = self._begin(body, sender, now)
         value.touched_ns = now
         if value.item is None:
@@ -154,13 +162,14 @@ class Oversized:
         return wire.Staged(Status.OK, value.filled)
 
     def claim(self, sender: Member | None, prepares: Sequence[Prepare]) -> Object | None:
-        """The value of the PUT that ``prepares`` are; None: there was no room for it.
+        """Returns the staged value of the one PUT in ``prepares``, or None if it did not fit.
 
-        From here on it is the caller's. Raises ProtocolError if it is not here as a whole.
+        The caller owns the object from here on. Raises ProtocolError if the value is not here in
+        full.
         """
         kinds = [[op.kind for op in prepare.ops] for prepare in prepares]
         if sender is None or kinds != [[OpKind.PUT]]:
-            raise ProtocolError("what was staged is prepared by itself, by its primary")
+            raise ProtocolError("a staged value must be prepared alone, and by its primary")
         prepare = prepares[0]
         value = self._values.get(prepare.bucket)
         if (
@@ -178,7 +187,7 @@ class Oversized:
         return value.item
 
     def reap(self, now: int) -> None:
-        """Free what will not be prepared."""
+        """Frees the staged values that will not be prepared any more."""
         for bucket, value in list(self._values.items()):
             idle = now - value.touched_ns > IDLE_NS
             if (
@@ -189,7 +198,7 @@ class Oversized:
                 self._forget(bucket)
 
     def _is_gone(self, value: _Value) -> bool:
-        """Whether its memory was taken back, as when the bucket was dropped."""
+        """Returns True if the store took the value's memory back, as when it drops the bucket."""
         return (
             value.item is not None and self._store.state_of(value.item) is not ObjectState.ALLOCATED
         )

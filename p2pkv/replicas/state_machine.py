@@ -1,4 +1,4 @@
-"""Writes that Python takes, on their way into the logs; and what the logs report back."""
+"""Submits the writes that Python handles to the logs, and takes the events that they report."""
 
 from __future__ import annotations
 
@@ -30,24 +30,28 @@ from p2pkv.store.store import ALL, Store
 from p2pkv.types import BucketId
 
 CORRUPT_MAX = 4096
-"""Objects that were corrupt here and that another copy may still give back."""
+"""How many objects that were corrupt here are remembered, so that a copy can restore them."""
 GIVEN_UP_MAX = 16384
-"""Objects that this node gave up as a backup and may want back as primary."""
+"""How many objects given up as a backup are remembered, to be restored as primary."""
 PINS_PER_CHUNK = 1024
-"""Passed to a learner at once: the log has room for so many beside the clients' writes."""
+"""How many pins go to a learner at once. The log holds this many beside the clients' writes."""
 PINS_TIMEOUT_NS = 5 * SECOND_NS
-"""So long a bucket is not handed over while none of its pins gets through."""
+"""A hand-over waits for a learner's pins until none has got through for this long."""
 
 
 def status_of_copies(copies: int, required: int) -> Status:
-    """Of a write that so many members have; 0: nothing was done."""
+    """Returns NOT_ENOUGH_REPLICAS for a write with fewer copies than required, else OK.
+
+    No copies at all means that nothing had to be done, which is OK.
+    """
     return Status.NOT_ENOUGH_REPLICAS if 0 < copies < required else Status.OK
 
 
 class RequestOutcome(Deferred):
     """The statuses of one request, some of which are known later.
 
-    ``copies[i]`` is how many members in sync have what key i's write did; 0: nothing was done.
+    ``copies[i]`` is the number of in-sync members that have the write of key ``i``, or 0 if nothing
+    was written.
     """
 
     __slots__ = ("_build", "_left", "copies", "required", "statuses")
@@ -59,12 +63,15 @@ class RequestOutcome(Deferred):
         self.statuses = bytearray(size)
         self.copies = bytearray(size)
         self.required = required
-        """A write that fewer members have is reported, though it is done."""
+        """A write with fewer copies than this gets NOT_ENOUGH_REPLICAS, although it is applied."""
         self._left = 1
         self._build = build
 
     def expect(self, at: Sequence[int]) -> Callable[[Results], None]:
-        """Takes the results of these keys later. Of several, the first that is not OK stays."""
+        """Returns a callback that takes the results of the keys at these positions.
+
+        If a key gets several results, the first one that is not OK stays.
+        """
 
         def arrive(results: Results) -> None:
             for i, (status, copies) in zip(at, results, strict=True):
@@ -76,28 +83,31 @@ class RequestOutcome(Deferred):
         return arrive
 
     def set(self, at: int, status: int, copies: int = 0) -> None:
-        """A status that is known now."""
+        """Sets a status that is known already."""
         self.statuses[at] = status or status_of_copies(copies, self.required)
         self.copies[at] = min(copies, 255)
 
     def close(self) -> None:
-        """No more will be expected (or: one that was expected is there)."""
+        """Counts one expected result as arrived, and completes the request after the last.
+
+        The creator also calls it once, when it will expect no more.
+        """
         self._left -= 1
         if not self._left:
             self.complete(self._build(self))
 
     @property
     def result(self) -> Any:
-        """The answer if it is complete, else this, which will have it."""
+        """Closes the outcome, and returns the answer if it is complete, else the outcome itself."""
         self.close()
         return self if self.response is None else self.response
 
 
 class Journal:
-    """See the module. It is the ``Objects`` of the replicas.
+    """Submits writes to the logs and handles their events, as the ``Objects`` of the replicas.
 
-    Each needs the other, so ``make_replicas`` is given this. ``wake`` is called when there is
-    something to be sent to the other copies.
+    Journal and replicas need each other, so ``make_replicas`` is called with the journal. ``wake``
+    is called when there is something to be sent to the other copies.
     """
 
     def __init__(
@@ -117,31 +127,36 @@ class Journal:
         self._clock = clock
         self._range_chunks = RangeChunks()
         self._unpassed: dict[int, list[tuple[bytes, bytes]]] = {}
-        """By bucket, owner and key of the pins that a learner has yet to hear of."""
+        """For each bucket, the owner and key of the pins that a learner has yet to be sent."""
         self._pins_refused: set[int] = set()
         self.copies_dropped = 0
-        """Copies for which there was no room, or that were evicted or corrupt here, as a backup."""
+        """How many copies this node lost as a backup: they did not fit, were evicted or corrupt."""
         self.dropped: dict[int, int] = {}
-        """By bucket how many of them its primary has not been told of."""
+        """For each bucket, how many lost copies have not been reported to its primary."""
         self.corrupt: OrderedDict[tuple[int, int], tuple[int, int]] = OrderedDict()
-        """By bucket and key hash the stamp and checksum of what was corrupt here, as primary."""
+        """The stamp and checksum of values found corrupt as primary, by bucket and key hash."""
         self.given_up: OrderedDict[tuple[int, int], int] = OrderedDict()
-        """By bucket and key hash the stamp of what this node gave up, as a backup."""
+        """The stamps of the values that this node gave up as a backup, by bucket and key hash."""
         self.notes = Notes()
         self.turns = Turns()
-        """Which of our buckets is compared next: soon those whose copies may differ."""
+        """Chooses the bucket to compare next, and prefers those whose copies may differ."""
         self.oversized = Oversized(store, self.replicas.get)
 
     # -- writing; ``at`` is where in the outcome each key belongs
 
     def refused(self, buckets: Sequence[int], required: int) -> bytes:
-        """A status for each bucket that takes no write now; empty: all do. To be asked before room
-        is made for values."""
+        """Returns a status for each bucket if any of them refuses writes now, else empty bytes.
+
+        Callers ask before they allocate memory for values.
+        """
         statuses = self.logs.refusals(buckets, required)
         return statuses if any(statuses) else b""
 
     def copies_of(self, bucket: int) -> int:
-        """How many members in sync have what is committed; who lacks some of it may lack any."""
+        """Returns how many in-sync members have all that is committed in the bucket.
+
+        A member that lacks some object does not count, because it may lack any.
+        """
         return self.replicas.by_bucket[bucket].log.whole_copies
 
     def _submit(
@@ -157,7 +172,11 @@ class Journal:
     def _without_hot_leased(
         self, op: Op, rows: Sequence[Row], at: Sequence[int], outcome: RequestOutcome, now: int
     ) -> tuple[Sequence[Row], Sequence[int]]:
-        """A key with hot copies is not changed before their loans end: its client asks again."""
+        """Returns the rows, and their positions, that no hot-copy lease holds back.
+
+        A key with hot copies is not changed before their leases end. It gets STALLED, so its client
+        asks again.
+        """
         shortens = op.kind == OpKind.EXPIRE and op.ttl_ms
         if not (shortens or op.kind in (OpKind.PUT, OpKind.DELETE)):
             return rows, at
@@ -172,12 +191,12 @@ class Journal:
     def put(
         self, items: Sequence[Object], at: Sequence[int], outcome: RequestOutcome, now: int
     ) -> None:
-        """Make allocated objects, whose bytes are there, visible; or take them back."""
+        """Submits a PUT for each allocated and filled object. Aborts those that get STALLED."""
         rows = [(item.bucket, item.key, item.ref, item.checksum) for item in items]
         self._submit(Op(OpKind.PUT, b""), rows, at, outcome, now)
         if Status.STALLED in outcome.statuses:
-            told = zip(items, map(outcome.statuses.__getitem__, at), strict=True)
-            self.store.abort_batch(item for item, status in told if status == Status.STALLED)
+            results = zip(items, map(outcome.statuses.__getitem__, at), strict=True)
+            self.store.abort_batch(item for item, status in results if status == Status.STALLED)
 
     def delete(
         self,
@@ -205,11 +224,13 @@ class Journal:
     ) -> tuple[int, bool, Status]:
         """Deletes about ``limit`` keys that start with ``prefix``.
 
-        Answers how many, whether there are more, and whether the bucket may be written.
+        Returns how many were deleted, True if there are more, and a status that is OK if the bucket
+        could be written.
         """
         hot_leases = self.replicas.hot_leases
         if hot_leases.recall_range(bucket, prefix, now):
-            for later in hot_leases.ends:  # so that it waits once, and not at each bucket
+            # Recalling in all buckets makes the client wait once, not at each bucket.
+            for later in hot_leases.ends:
                 hot_leases.recall_range(later, prefix, now)
             return 0, False, Status.STALLED
         shared = bucket in self.replicas.shared
@@ -220,73 +241,84 @@ class Journal:
         limit = limit if left > 0 else ALL
         if shared:
             self.wake()
-            turn = self.logs.submit_range(bucket, prefix, limit, outcome.expect([0]), now)
+            result = self.logs.submit_range(bucket, prefix, limit, outcome.expect([0]), now)
         else:
-            turn = *self.store.delete_range(bucket, prefix, now, limit=limit), Status.OK
-        count, more, _ = turn
+            result = *self.store.delete_range(bucket, prefix, now, limit=limit), Status.OK
+        count, more, _ = result
         if more:
             self._range_chunks.go_on(bucket, prefix, left - count, now)
-        return turn
+        return result
 
     def pin(
         self, owner: bytes, bucket: int, key: bytes, ttl_ms: int, outcome: RequestOutcome, at: int
     ) -> None:
-        """Tell the copies of a pin that was made here; ``ttl_ms`` 0: that was undone."""
+        """Replicates a pin that was made here, or its removal if ``ttl_ms`` is 0."""
         if bucket in self.replicas.shared:
             op = Op(OpKind.PIN if ttl_ms else OpKind.UNPIN, b"", ttl_ms=ttl_ms, extra=owner)
             self._submit(op, _rows([bucket], [key]), [at], outcome, self._clock())
 
     def copied(self, bucket: int) -> None:
-        """A learner has got the bucket's objects, which do not say who pins them."""
-        idle = bucket not in self._unpassed  # else the turns that are going on take these
+        """Sends the bucket's pins to a learner that has got its objects, which carry no pins."""
+        # If chunks are under way, they go on with the new list.
+        idle = bucket not in self._unpassed
         self._unpassed[bucket] = self._pins.of_bucket(bucket)
         if idle:
             self._pass_pins(bucket, progress=True)
         self.wake()
 
     def _pass_pins(self, bucket: int, *, progress: bool) -> None:
-        """The next turn, with the pins as they are now: an UNPIN may be in the log before it."""
+        """Submits the next chunk of the pins that a learner lacks.
+
+        Each pin is sent as it is now, because an UNPIN may have entered the log since the list was
+        made.
+        """
         left, now = self._unpassed[bucket], self._clock()
         replica = self.replicas.by_bucket.get(BucketId(bucket))
-        turn: list[tuple[int, bytes, bytes]] = []
-        while replica and replica.followers and left and len(turn) < PINS_PER_CHUNK:
+        chunk: list[tuple[int, bytes, bytes]] = []
+        while replica and replica.followers and left and len(chunk) < PINS_PER_CHUNK:
             pin = left.pop()
             if (ttl_ms := (self._pins.end_of(*pin) - now) // MILLISECOND_NS) > 0:
-                turn.append((ttl_ms, *pin))
-        if replica and (progress or not turn):
-            replica.stays_until_ns = now + PINS_TIMEOUT_NS if turn else 0
-        if not turn:
+                chunk.append((ttl_ms, *pin))
+        if replica and (progress or not chunk):
+            replica.stays_until_ns = now + PINS_TIMEOUT_NS if chunk else 0
+        if not chunk:
             del self._unpassed[bucket]
             return
 
         def passed(outcome: RequestOutcome) -> None:
-            refused = [pin[1:] for pin in compress(turn, outcome.statuses)]
+            refused = [pin[1:] for pin in compress(chunk, outcome.statuses)]
             self._unpassed[bucket] += refused
-            if len(refused) < len(turn):
+            if len(refused) < len(chunk):
                 self._pass_pins(bucket, progress=True)
             else:
                 self._pins_refused.add(bucket)
 
-        outcome = RequestOutcome(len(turn), passed)
-        for (ttl_ms, owner), alike in groupby(range(len(turn)), lambda i: turn[i][:2]):
+        outcome = RequestOutcome(len(chunk), passed)
+        for (ttl_ms, owner), alike in groupby(range(len(chunk)), lambda i: chunk[i][:2]):
             at, op = list(alike), Op(OpKind.PIN, b"", ttl_ms=ttl_ms, extra=owner)
-            self._submit(op, [(bucket, turn[i][2], 0, 0) for i in at], at, outcome, now)
+            self._submit(op, [(bucket, chunk[i][2], 0, 0) for i in at], at, outcome, now)
         outcome.close()
 
     def compare(self, bucket: int, part: Slice | None, outcome: RequestOutcome) -> None:
-        """Let each copy note what it holds at this point of the log (``notes``)."""
+        """Has each copy note what it holds at this position of the log, in its ``notes``."""
         op = Op(OpKind.COMPARE, b"", extra=part.encode() if part else b"")
         self._submit(op, _rows([bucket], [b""]), [0], outcome, self._clock())
 
     def repair(self, bucket: int, key: bytes, item: Object | None) -> bool:
-        """Make all copies have the committed object; where there is none here, an allocated one or
-        nothing. False: not now."""
+        """Submits a repair that gives all copies the key's committed object.
+
+        If this node has none, they get the newly allocated ``item``, or lose the key if that is
+        None. Returns False if the repair cannot be made now.
+        """
         self.wake()
         return self.logs.repair(bucket, key, item.ref if item else 0, self._clock())
 
     def reap(self, now: int) -> None:
-        """Take away what has expired, later on a node that has copies of others' buckets; and what
-        was staged in vain. Pins that were refused are passed again."""
+        """Removes expired objects and abandoned staged values, and resends refused pins.
+
+        A node that has copies of other primaries' buckets keeps expired objects ``LAPSED_KEPT_NS``
+        longer.
+        """
         self.oversized.reap(now)
         refused, self._pins_refused = self._pins_refused, set()
         for bucket in refused:
@@ -308,7 +340,7 @@ class Journal:
                 self.notes.add(bucket, note)
 
     def _note_lost(self, lost: LostCopy) -> None:
-        """Other copies may have it still; see ``anti_entropy``."""
+        """Remembers a lost object, which ``anti_entropy`` may restore from another copy."""
         if lost.as_primary:
             self.corrupt[lost.bucket, lost.key_hash] = lost.stamp, lost.checksum
             self.turns.doubt(lost.bucket)
