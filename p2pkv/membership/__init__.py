@@ -1,1 +1,1 @@
-"""Who is alive, and who may go on serving when etcd is silent."""
+"""Tracks which nodes are alive, and which may go on serving when etcd is silent."""

@@ -1,4 +1,4 @@
-"""Rumors on their way: each is passed on a few times, then dropped. Pure."""
+"""Queues the rumors that a node spreads. Each is passed on a few times, then dropped. Pure."""
 
 from __future__ import annotations
 
@@ -7,34 +7,37 @@ from p2pkv.types import NodeId
 
 
 class Rumors:
-    """The newest rumor of each node that this node still passes on, least often told first.
+    """The newest rumor about each node that is still passed on, with how often it was sent.
 
-    At most one per node of the cluster is kept, so it needs no bound of its own.
+    At most one rumor per node of the cluster is kept, so the queue needs no bound of its own.
     """
 
-    __slots__ = ("_told",)
+    __slots__ = ("_queued",)
 
     def __init__(self) -> None:
-        self._told: dict[NodeId, tuple[Rumor, int]] = {}
+        self._queued: dict[NodeId, tuple[Rumor, int]] = {}
 
     def __len__(self) -> int:
-        return len(self._told)
+        return len(self._queued)
 
     def put(self, rumor: Rumor) -> None:
-        """Pass it on, instead of what was passed on of this node before."""
-        self._told[rumor.member.node] = (rumor, 0)
+        """Queues a rumor, in place of any earlier one about the same node."""
+        self._queued[rumor.member.node] = (rumor, 0)
 
     def drop(self, node: NodeId) -> None:
-        self._told.pop(node, None)
+        self._queued.pop(node, None)
 
     def take(self, count: int, times_max: int) -> list[Rumor]:
-        """At most ``count``, which counts as telling each once; after ``times_max`` it is gone."""
-        if not self._told:
+        """Returns at most ``count`` rumors, least often sent first, and counts each as sent.
+
+        A rumor is dropped once it was sent ``times_max`` times.
+        """
+        if not self._queued:
             return []
-        chosen = sorted(self._told.values(), key=lambda told: told[1])[:count]
+        chosen = sorted(self._queued.values(), key=lambda queued: queued[1])[:count]
         for rumor, times in chosen:
             if times + 1 < times_max:
-                self._told[rumor.member.node] = (rumor, times + 1)
+                self._queued[rumor.member.node] = (rumor, times + 1)
             else:
-                del self._told[rumor.member.node]
+                del self._queued[rumor.member.node]
         return [rumor for rumor, _ in chosen]

@@ -1,9 +1,10 @@
-"""Runs a node's ``swim``: its packets, its clock, and who wants to hear of members.
+"""Runs a node's ``swim``: sends its packets, drives its timer, and notifies subscribers.
 
     liveness.subscribe(on_event)        # Alive, Suspect, Dead, Left, each with .member
     liveness.status(member)             # Status, or None
 
-What it says is a hint: good to look sooner, to ask somebody else first, or to wait less.
+What the detector reports is only a hint. It is good for checking sooner, asking another node first,
+or waiting less.
 """
 
 from __future__ import annotations
@@ -23,25 +24,27 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.liveness")
 
 PACKET = b"s"
-"""The kind of a packet among the messages of ``datagrams``."""
+"""The tag that marks a SWIM packet among the messages of ``datagrams``."""
 ROUNDING_S = 0.001
-"""A timer may ring so much too early, and would have to be set again."""
+"""Added to each timer, which could otherwise fire this much early and have to be set again."""
 
 Subscriber = Callable[[Event], object]
 
 
 class PacketSender(Protocol):
-    """What packets go out by (``datagrams.Gossip``)."""
+    """Sends packets to members, as ``datagrams.Gossip`` does."""
 
     def add(self, member: Member, endpoint: str) -> None: ...
     def send(self, member: Member, kind: bytes, body: bytes) -> None: ...
 
 
 class FailureDetector:
-    """``run`` must run; ``take`` and ``broke`` are told what the network brings.
+    """Drives a ``Swim``. The owner runs ``run``, and passes network events to ``take`` and
+    ``broke``.
 
-    ``digest`` is asked before each tick for what the node says of itself. ``refuses`` tells the
-    log which members are silent only because they have another key.
+    ``digest`` is called before each tick, and returns what the node says of itself. ``refuses``
+    returns True for a member that is silent only because it has another key, which the log then
+    says.
     """
 
     def __init__(
@@ -67,17 +70,17 @@ class FailureDetector:
         return self._swim
 
     def entries(self) -> list[MemberEntry]:
-        """The other members, those that died or left lately among them."""
+        """Returns the other members, including those that died or left lately."""
         return self._swim.entries()
 
     def status(self, member: Member) -> MemberStatus | None:
-        """What is believed of a member; None: nothing is known of it."""
+        """Returns the believed status of a member, or None if the member is unknown."""
         return self._swim.status(member)
 
     def subscribe(self, subscriber: Subscriber) -> Callable[[], None]:
-        """Call it with each Alive, Suspect, Dead and Left from now on; returns what ends that.
+        """Calls ``subscriber`` with each later event. Returns a function that unsubscribes it.
 
-        It is called on the event loop, and must not wait.
+        The subscriber is called on the event loop, and must not block.
         """
         self._subscribers.append(subscriber)
         return lambda: self._subscribers.remove(subscriber)
@@ -85,24 +88,24 @@ class FailureDetector:
     # -- events
 
     def register(self, addresses: Mapping[Member, str]) -> None:
-        """These members have a node record, with the endpoints of their gossip."""
+        """Takes the members that have a node record, with their gossip endpoints."""
         self._carry_out(self._swim.register(addresses, clock.monotonic()))
 
     def take(self, frame: bytes) -> None:
-        """A packet came. Raises ProtocolError if it is none."""
+        """Handles a received packet. Raises ProtocolError if it is malformed."""
         packet = messages.decode(frame)
         self._carry_out(self._swim.receive(packet, clock.monotonic()))
 
     def broke(self, member: Member) -> None:
-        """A connection to it is refused, closed or reset."""
+        """Notes that a connection to ``member`` was refused, closed or reset."""
         self._carry_out(self._swim.connection_broke(member, clock.monotonic()))
 
     def leave(self) -> None:
-        """Say good-bye to everybody, so that nobody takes it for a death."""
+        """Announces to all members that this node leaves, so that none takes it for dead."""
         self._carry_out(self._swim.leave(clock.monotonic()))
 
     async def run(self) -> None:
-        """Probe, gossip and conclude when it is time to. Ends when it is cancelled."""
+        """Ticks the protocol whenever it is due, until cancelled."""
         while True:
             self._swim.digest = self._digest()
             self._carry_out(self._swim.tick(clock.monotonic()))
@@ -122,11 +125,11 @@ class FailureDetector:
             if isinstance(action, Send):
                 self._sender.send(action.to, PACKET, messages.encode(action.packet))
             else:
-                self._tell(action)
+                self._publish(action)
         if self._timer and not self._due.is_set() and self._swim.due_ns != self._waits_until_ns:
             self._set_timer()
 
-    def _tell(self, event: Event) -> None:
+    def _publish(self, event: Event) -> None:
         if isinstance(event, Dead) and self._refuses(event.member):
             log.info("%s is given up, because it has another key", event.member)
         else:

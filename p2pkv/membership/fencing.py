@@ -1,4 +1,4 @@
-"""Who is in contact with whom, and what may follow when etcd is not. Pure.
+"""Decides when a node without etcd stops serving, and when its buckets may be reset. Pure.
 
 A node that needs to know (it *asks*) sends heartbeats to all others, and they answer. Heartbeats
 tell how long ago each node, as far as the sender knows, was in contact with etcd. From them follow
@@ -33,8 +33,8 @@ When a node asks
 Who counts as registered
     Those that have a node record in etcd. As the set changes, the two sides may hold different
     ones. A node keeps to the last set that it was in itself, and tells its revision, also in the
-    digests of ``swim`` (``told``): a word that is late names an older revision, which asks more of
-    P. While X serves by a majority's word it tells the revision of the set in which that was one,
+    digests of ``swim`` (``told``): a late digest names an older revision, which asks more of
+    P. While X serves because a majority vouched, it tells the revision of that majority's set,
     should a newer set have come to it since. P counts for its half only nodes that have been
     registered at the last revision that X told it and ever since, and needs at least half of all
     that were registered at that revision or later. So P's half meets every majority of every
@@ -47,7 +47,7 @@ Why not both
     (``fence_after_s``). Suppose that X was vouched for without a break until t. Each vouching
     lasts 10 s from the moment e that it speaks for. So one of them, with t - 10 s <= e, was
     accepted by X before the one before it (or X's last contact) ran out, thus at a time x < t. Some
-    Y is in its majority and P's half. X took Y's word from an answer to a heartbeat sent by X at
+    Y is in its majority and P's half. X took Y's report from an answer to a heartbeat sent by X at
     e: Y sent it after e and before x, so between t - 10 s and t. But P had proof that throughout
     the last 20 s Y held a contact of P younger than ``peer_contact_s`` (if Y is P: it has kept
     count of its own gaps), and heartbeats hide nothing that their sender knows. So Y did not
@@ -85,16 +85,16 @@ from p2pkv.errors import ConfigError, InvalidArgument, ProtocolError
 from p2pkv.types import BootId, Member, NodeId, Revision
 
 HEARTBEAT = b"h"
-"""The kind of a heartbeat among the messages of ``datagrams``."""
+"""The tag that marks a heartbeat among the messages of ``datagrams``."""
 HEARTBEATS_MISSED_MAX = 3
 MEMBERS_MAX = 4096
-"""The largest cluster, and what one heartbeat can report."""
+"""The most members of a cluster, and of one heartbeat's reports."""
 DEPARTED_MAX = 256
-"""Of the members that left, so many are remembered."""
+"""How many members that have left are remembered."""
 
 _NEVER = -(1 << 62)
 _MARGIN = 0.9
-"""For clocks that run at different rates: part of ``peer_contact_s`` that a contact informs for."""
+"""The part of a timeout that is relied on, since clocks run at different rates."""
 
 _TIME_MAX = (1 << 63) - 1
 _Time = Annotated[int, Limit(ge=0, le=_TIME_MAX)]
@@ -105,28 +105,28 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
     member: Member
     contact_name: _Time = 0
-    """Its last known contact with etcd, named by the time on its own clock. 0: none known."""
+    """The member's last known contact with etcd, named by the time on its own clock, or 0."""
     contact_age_ms: _Time = 0
-    """How long ago that was, rounded down, when the heartbeat was sent."""
+    """The age of that contact, rounded down, when the heartbeat was sent."""
     heard_sent_ns: _Time = 0
-    """``sent_ns`` of the newest heartbeat that the sender had from it. 0: none."""
+    """The ``sent_ns`` of the newest heartbeat that the sender had from the member, or 0."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Sent each ``heartbeat_s`` to all others by who asks, and by them in answer.
+    """A heartbeat as it goes on the wire.
 
-    Goes on the wire as it is.
+    A node that asks sends one to all others every ``heartbeat_s``, and they answer with one.
     """
 
     sender: Member
     sent_ns: _Time
-    """On the sender's clock; rises with each heartbeat."""
+    """The time of sending on the sender's clock. It rises with each heartbeat."""
     revision: _Time
     """etcd's revision of the set of registered members that the sender counts majorities in."""
     reports: Annotated[tuple[MemberReport, ...], Limit(max_length=MEMBERS_MAX + 1)]
-    """The first is about the sender itself."""
+    """One report per known member. The first is about the sender itself."""
     asks: bool = False
-    """Whether an answer is wanted."""
+    """True if the sender wants an answer."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -138,7 +138,7 @@ def encode(heartbeat: Heartbeat) -> bytes:
 
 
 def decode(frame: bytes) -> Heartbeat:
-    """Check and decode a heartbeat. Raises ProtocolError."""
+    """Decodes a heartbeat. Raises ProtocolError if it is malformed."""
     try:
         return _decoder.decode(frame)
     except (msgspec.MsgspecError, RecursionError) as e:
@@ -146,7 +146,7 @@ def decode(frame: bytes) -> Heartbeat:
 
 
 class _Peer:
-    """What we know of the present life of another node. Times are on our clock."""
+    """What is known of the current boot of another node. Times are on this node's clock."""
 
     __slots__ = (
         "boot",
@@ -168,20 +168,20 @@ class _Peer:
         """The newest heartbeat of this peer, named by the time on its clock."""
         self.contact_name = 0
         self.contact_at_ns = _NEVER
-        """Its last known contact with etcd was then, or earlier."""
+        """The peer's last known contact with etcd was at this time, or earlier."""
         self.echo_ns = 0
-        """Its newest heartbeat was sent after this time: it answers one that we sent then."""
+        """The peer's newest heartbeat was sent after this time, as it answers one sent then."""
         self.quiet = False
-        """By its newest heartbeat it knew of no recent contact with etcd, save perhaps ours."""
+        """True if the peer last knew of no recent contact with etcd, except perhaps this node's."""
         self.revision = Revision(-1)
-        """It counts majorities in the members registered at this revision, or a later one."""
+        """The peer counts majorities among the members registered at this revision or later."""
         self.informed_since_ns = _NEVER
         self.informed_until_ns = _NEVER
-        """Between these two it knew, without a break, of a recent contact of ours."""
+        """Between these two times the peer always knew of a recent etcd contact of this node."""
 
 
-class _PrimaryTerm:
-    """When a node was registered, as revisions of etcd; rather later than it was."""
+class _RegistrationSpan:
+    """The revisions of etcd between which a node was registered. They may err on the late side."""
 
     __slots__ = ("gone_ns", "joined", "left")
 
@@ -189,14 +189,14 @@ class _PrimaryTerm:
         self.joined = joined
         self.left: Revision | None = None
         self.gone_ns: int | None = None
-        """When we noted that it was no longer registered: at the next heartbeat."""
+        """When this node noticed that the other was no longer registered, at its next heartbeat."""
 
 
 class Fencing:
-    """Contacts of this node with the others, and of all of them with etcd.
+    """Tracks this node's contacts with the others, and the contacts of all of them with etcd.
 
-    All ``now`` are this node's monotonic nanoseconds, read *after* the message in question was
-    received. Raises ConfigError if the times in ``config`` leave no room for the rules.
+    Each ``now`` is in this node's monotonic nanoseconds, read *after* the message in question was
+    received. Raises ConfigError if the timeouts in ``config`` are too close together for the rules.
     """
 
     def __init__(self, config: NodeConfig, me: Member) -> None:
@@ -209,7 +209,7 @@ class Fencing:
         self._vouching = config.etcd_loss == "serve"
 
         self._peers: dict[NodeId, _Peer] = {}
-        self._primary_terms: dict[NodeId, _PrimaryTerm] = {}
+        self._registrations: dict[NodeId, _RegistrationSpan] = {}
         self._registered: dict[NodeId, BootId] = {}
         self._revision: Revision | None = None
         self._history_from = Revision(0)
@@ -218,43 +218,43 @@ class Fencing:
 
         self._own_contact_ns = _NEVER
         self._in_contact_since_ns = _NEVER
-        """Since then our own contact was recent at each moment."""
+        """Since this time, this node has always had a recent contact with etcd."""
         self._vouched_ns = _NEVER
         self._vouched_revision = Revision(0)
-        """Of the set whose majority vouched."""
+        """The revision of the set of members whose majority vouched."""
         self._asking_until_ns = _NEVER
-        """For the sake of an owner without session."""
+        """Until this time the node sends heartbeats, because an owner has no session."""
         self._sent_ns = 0
 
     # -- who is registered
 
     def register(self, members: Iterable[Member], revision: Revision, gap: bool = False) -> None:
-        """These members have a node record in etcd at ``revision``.
+        """Takes the members that have a node record in etcd at ``revision``.
 
-        To be called for each revision at which the set changes, in order; with ``gap`` when
-        revisions were missed, as after reading the whole table anew (the first call always counts
-        as such). What was lost before a gap is not declared lost by this node any more. Raises
-        InvalidArgument for an older revision and for more than MEMBERS_MAX members.
+        Call it for each revision at which the set changes, in order. Set ``gap`` if revisions were
+        missed, as after reading the whole table anew; the first call always counts as a gap. This
+        node no longer declares lost a member that left before a gap. Raises InvalidArgument for an
+        older revision, and for more than MEMBERS_MAX members.
         """
         current = {member.node: member.boot for member in members}
         self._check_registration(current, revision)
         if gap or self._revision is None:
             self._history_from = revision
-            for tenure in self._primary_terms.values():
-                tenure.gone_ns = None
+            for span in self._registrations.values():
+                span.gone_ns = None
         self._revision = revision
         for node in self._registered.keys() - current.keys():
-            self._primary_terms[node].left = revision
+            self._registrations[node].left = revision
         for node, boot in current.items():
             if self._registered.get(node) != boot:
-                self._primary_terms[node] = _PrimaryTerm(revision)
+                self._registrations[node] = _RegistrationSpan(revision)
                 self._meet(Member(node, boot))
         self._registered = current
         if current.get(self.me.node) == self.me.boot:
             self._base, self._base_revision = frozenset(current), revision
 
     def unchanged(self, revision: Revision) -> None:
-        """The members are still the same at this revision: what others hold then is known here."""
+        """Notes that the members are still the same at ``revision``, which others may name."""
         self._revision = max(revision, self._revision or revision)
         if self._registered.get(self.me.node) == self.me.boot:
             self._base_revision = max(revision, self._base_revision)
@@ -262,7 +262,7 @@ class Fencing:
     def _check_registration(self, current: Mapping[NodeId, BootId], revision: Revision) -> None:
         if self._revision is not None and revision < self._revision:
             raise InvalidArgument(f"revision = {revision}: must be at least {self._revision}")
-        if len(self._primary_terms.keys() | current.keys()) > MEMBERS_MAX:
+        if len(self._registrations.keys() | current.keys()) > MEMBERS_MAX:
             raise InvalidArgument(f"members: must be at most {MEMBERS_MAX} with those that left")
 
     def _meet(self, member: Member) -> None:
@@ -271,19 +271,22 @@ class Fencing:
             self._peers[member.node] = _Peer(member.boot)
 
     def _note_departures(self, now: int) -> None:
-        """Of too many, drop those that left first; who was lost before them stays undeclared."""
-        departed = [(t.left, n, t) for n, t in self._primary_terms.items() if t.left is not None]
+        """Notes when members left, and forgets the earliest if more than ``DEPARTED_MAX`` have.
+
+        Forgetting one counts as a gap, so a member that left before it is never declared lost.
+        """
+        departed = [(t.left, n, t) for n, t in self._registrations.items() if t.left is not None]
         excess = len(departed) - DEPARTED_MAX
-        for i, (revision, node, tenure) in enumerate(sorted(departed, key=lambda d: d[:2])):
-            if tenure.gone_ns is None:
-                tenure.gone_ns = now
-            elif i < excess and self._lasted(tenure.gone_ns, now):
-                del self._primary_terms[node]
+        for i, (revision, node, span) in enumerate(sorted(departed, key=lambda d: d[:2])):
+            if span.gone_ns is None:
+                span.gone_ns = now
+            elif i < excess and self._lasted(span.gone_ns, now):
+                del self._registrations[node]
                 self._peers.pop(node, None)
                 self._history_from = max(self._history_from, revision)
 
     def peers(self) -> set[Member]:
-        """The members that heartbeats go to: those registered, and those that left lately."""
+        """Returns the members that get heartbeats: those registered, and those that left lately."""
         return {Member(node, peer.boot) for node, peer in self._peers.items()}
 
     def _fresh(self, peer: _Peer, now: int) -> bool:
@@ -292,10 +295,10 @@ class Fencing:
     # -- heartbeats
 
     def beat(self, now: int, own_etcd_contact_ns: int) -> Heartbeat | None:
-        """The heartbeat to send to each of ``peers`` now; to be called each ``heartbeat_s``.
+        """Returns the heartbeat to send to all ``peers``, or None if there is nothing to ask.
 
-        None: there is nothing to ask. ``own_etcd_contact_ns`` is this node's last contact as
-        defined above, negative for none.
+        Call it every ``heartbeat_s``. ``own_etcd_contact_ns`` is this node's last contact, as the
+        module's docstring defines it, or negative if there was none.
         """
         self._note_own_contact(own_etcd_contact_ns, now)
         self._note_departures(now)
@@ -305,9 +308,9 @@ class Fencing:
         return heartbeat
 
     def answer(self, heartbeat: Heartbeat, now: int, own_etcd_contact_ns: int) -> Heartbeat | None:
-        """What to send to the sender of a heartbeat that was heard.
+        """Returns the answer to a heartbeat that was heard.
 
-        None: it did not ask, or the next of this node's own heartbeats answers it too.
+        Returns None if the sender did not ask, or if this node's next heartbeat answers it.
         """
         self._note_own_contact(own_etcd_contact_ns, now)
         if not heartbeat.asks or self._asks(now):
@@ -326,20 +329,24 @@ class Fencing:
         return now <= self._asking_until_ns or (self._vouching and self._is_cut_off(now))
 
     def _is_cut_off(self, now: int) -> bool:
-        """Without contact for some time, and not yet fenced: after that no word would help."""
+        """Returns True if etcd has been silent for a while, and this node is not yet fenced.
+
+        Once it is fenced, no answer of a peer would help.
+        """
         last = max(self._own_contact_ns, self._vouched_ns)
         return now - self._own_contact_ns >= self._recent_ns // 2 and now - last <= self._fence_ns
 
     def told_revision(self, now: int) -> Revision:
-        """etcd's revision of the set of registered members that this node counts majorities in."""
+        """Returns etcd's revision of the set of members that this node counts majorities in."""
         vouched = now - self._vouched_ns <= self._fence_ns
         return min(self._base_revision, self._vouched_revision) if vouched else self._base_revision
 
     def told(self, member: Member, revision: Revision) -> None:
-        """A member said so (``told_revision``), be it long ago or by way of others."""
+        """Notes a member's ``told_revision``, which may be old or relayed by others."""
         peer = self._peers.get(member.node)
         if peer is not None and peer.boot == member.boot and self._revision is not None:
-            # One that has not come here yet is taken for the last that has: that asks more of us.
+            # A revision that has not arrived here yet is taken for the last one that has, which
+            # only makes a reset harder.
             peer.revision = max(peer.revision, min(revision, self._revision))
 
     def _heartbeat(self, now: int, asks: bool) -> Heartbeat:
@@ -357,7 +364,7 @@ class Fencing:
         return MemberReport(member, name, min(age_ms, _TIME_MAX), heard_sent_ns)
 
     def heard(self, heartbeat: Heartbeat, now: int) -> bool:
-        """Take in a heartbeat. False: ignored, since its sender is unknown or it was overtaken."""
+        """Handles a heartbeat. Returns False if its sender is unknown or a newer one came first."""
         sender = heartbeat.sender
         if sender.node not in self._peers:
             return False
@@ -372,7 +379,7 @@ class Fencing:
             if report.member == self.me:
                 self._answered(peer, report, now)
             else:
-                self._told(report, now)
+                self._note_contact(report, now)
                 if report.contact_name and self._is_recent(report):
                     peer.quiet = False
         self._renew(now)
@@ -382,7 +389,7 @@ class Fencing:
         return report.contact_age_ms * MILLISECOND_NS < self._recent_ns
 
     def _answered(self, peer: _Peer, report: MemberReport, now: int) -> None:
-        """What a peer had from us when it sent this: of our heartbeats, and of our contacts."""
+        """Notes which of this node's heartbeats and etcd contacts the peer knew of."""
         if report.heard_sent_ns <= self._sent_ns:
             peer.echo_ns = max(peer.echo_ns, report.heard_sent_ns)
         if 0 < report.contact_name <= self._own_contact_ns:
@@ -391,8 +398,10 @@ class Fencing:
             until = report.contact_name + int(_MARGIN * self._recent_ns)
             peer.informed_until_ns = max(peer.informed_until_ns, until)
 
-    def _told(self, report: MemberReport, now: int) -> None:
-        """Keep the newest contact of each member; of two ages of it the greater."""
+    def _note_contact(self, report: MemberReport, now: int) -> None:
+        """Keeps the newest etcd contact of a member, and the greater of two ages of the same
+        one.
+        """
         peer = self._peers.get(report.member.node)
         if peer is None or peer.boot != report.member.boot:
             return
@@ -405,20 +414,23 @@ class Fencing:
     # -- the Self-fence rule
 
     def may_serve(self, now: int, last_etcd_contact_ns: int) -> bool:
-        """Whether this node may act as the owner of what it owns; to be asked at each operation."""
+        """Returns True if this node is not fenced. Each operation has to ask."""
         return now <= self.serves_until(last_etcd_contact_ns)
 
     def serves_until(self, last_etcd_contact_ns: int) -> int:
-        """Until when it may, unless it hears something new; whoever promises more lies."""
+        """Returns the time after which this node is fenced, unless it hears something new.
+
+        No serving deadline may rely on a later time.
+        """
         return max(last_etcd_contact_ns, self._vouched_ns) + self._fence_ns
 
     def _renew(self, now: int) -> None:
-        """Note since when a majority vouches, unless the time that was left is over already."""
+        """Notes the latest moment for which a majority vouches, unless this node is fenced."""
         last = max(self._own_contact_ns, self._vouched_ns)
         if not self._vouching or now - last > self._fence_ns:
             return
         if now - self._own_contact_ns < self._recent_ns:
-            return  # not needed yet
+            return  # The node's own contact is recent, so it needs no majority yet.
         if any(not peer.quiet and self._fresh(peer, now) for peer in self._peers.values()):
             return
         others = (self._peers[node] for node in self._base & self._peers.keys())
@@ -432,10 +444,10 @@ class Fencing:
     # -- the Reset rule
 
     def lost(self, now: int, owners: Collection[Member]) -> set[Member]:
-        """Those of ``owners`` (members that own buckets) that may be taken for lost.
+        """Returns those of ``owners``, the members that own buckets, that may be taken for lost.
 
-        If one is without session, this node asks from now on; to be called at least as often as
-        ``beat``, as long as it is.
+        If an owner has no session, this node begins to send heartbeats. While that lasts, call this
+        method at least as often as ``beat``.
         """
         departed = [owner for owner in owners if self._is_departed(owner)]
         if departed:
@@ -448,24 +460,27 @@ class Fencing:
         return silent and not self.may_serve(now, last_etcd_contact_ns)
 
     def _is_departed(self, owner: Member) -> bool:
-        tenure = self._primary_terms.get(owner.node)
-        return tenure is not None and tenure.left is not None
+        span = self._registrations.get(owner.node)
+        return span is not None and span.left is not None
 
     def _is_lost(self, owner: Member, now: int) -> bool:
-        tenure, peer = self._primary_terms[owner.node], self._peers.get(owner.node)
-        if tenure.gone_ns is None or not self._lasted(tenure.gone_ns, now):
+        span, peer = self._registrations[owner.node], self._peers.get(owner.node)
+        if span.gone_ns is None or not self._lasted(span.gone_ns, now):
             return False
         if peer is None or peer.boot != owner.boot or peer.revision < self._history_from:
             return False
         return self._half_informed(peer.revision, now)
 
     def _half_informed(self, revision: Revision, now: int) -> bool:
-        """Whether at least half of all that were registered at ``revision`` or later have been so
-        ever since, and have known of our contact with etcd for as long as it takes."""
-        all_since = sum(t.left is None or t.left > revision for t in self._primary_terms.values())
+        """Returns True if half of the nodes knew throughout that this node reached etcd.
+
+        The half is of all nodes registered at ``revision`` or later. A node counts if it has been
+        registered ever since, and has known of a recent contact for ``reset_after_s``.
+        """
+        all_since = sum(t.left is None or t.left > revision for t in self._registrations.values())
         informed = sum(
-            tenure.left is None and tenure.joined <= revision and self._is_informed(node, now)
-            for node, tenure in self._primary_terms.items()
+            span.left is None and span.joined <= revision and self._is_informed(node, now)
+            for node, span in self._registrations.items()
         )
         return 2 * informed >= all_since
 
@@ -480,7 +495,7 @@ class Fencing:
 
 
 def _check(config: NodeConfig) -> None:
-    """The times must leave room for each other, and for clocks that differ."""
+    """Raises ConfigError unless the timeouts are far enough apart, allowing for clock drift."""
     longest = config.fence_after_s - 4 * config.heartbeat_s
     if not 4 * config.heartbeat_s <= config.peer_contact_s <= longest:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Heartbeats between nodes: who of the others is in contact with etcd, asked when it matters."""
+"""Exchanges heartbeats, by which nodes ask each other about their contact with etcd."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from p2pkv.types import Member, Revision
 
 
 class Heartbeats:
-    """Sends what ``fencing`` wants to be said, and gives it what others say. Lossy.
+    """Sends the heartbeats of ``fencing``, and passes it those of others. They may get lost.
 
-    ``contact_ns`` tells when this node was last in contact with etcd.
-    ``is_newest`` tells whether etcd knows a member as the present life of its node.
+    ``contact_ns`` returns when this node was last in contact with etcd. ``is_newest`` returns True
+    if etcd knows a member as the current boot of its node.
     """
 
     def __init__(
@@ -38,9 +38,9 @@ class Heartbeats:
         self._is_newest = is_newest
 
     async def run(self, rhythm: Rhythm, at_rest_s: float) -> None:
-        """Ask the others about etcd when their word is needed, until cancelled.
+        """Asks the other nodes about etcd whenever their answer is needed, until cancelled.
 
-        A node that rests looks each ``at_rest_s`` whether it is.
+        An idle node checks every ``at_rest_s`` whether it has to ask.
         """
         pause = (
             rhythm.stretched(at_rest_s / self._every_s)
@@ -58,7 +58,7 @@ class Heartbeats:
             await pause(self._every_s)
 
     def take(self, frame: bytes) -> None:
-        """A heartbeat of another node. Raises ProtocolError."""
+        """Handles another node's heartbeat. Raises ProtocolError if it is malformed."""
         heartbeat, now = decode(frame), clock.monotonic()
         if self._is_newest(heartbeat.sender) and self._fencing.heard(heartbeat, now):
             answer = self._fencing.answer(heartbeat, now, self._contact_ns())

@@ -1,8 +1,8 @@
-"""Who is there, and what is believed of each: how rumors change it. Pure.
+"""Keeps the list of members and their believed statuses, and applies rumors to it. Pure.
 
 Statuses and incarnations follow SWIM (Das, Gupta, Motivala: "SWIM: Scalable Weakly-consistent
-Infection-style Process Group Membership Protocol", 2002). A member is one life of a node: a later
-life takes the place of an earlier one, whatever was believed of that.
+Infection-style Process Group Membership Protocol", 2002). A member is one boot of a node. A later
+boot replaces an earlier one, whatever its status was.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from p2pkv.types import BootId, Member, NodeId
 
 
 class Alive(msgspec.Struct, frozen=True):
-    """A member is there: newly, or again after it was suspected or taken for dead."""
+    """A member is alive. It is new, or was suspected or taken for dead before."""
 
     member: Member
 
@@ -38,7 +38,7 @@ class Dead(msgspec.Struct, frozen=True):
 
 
 class Left(msgspec.Struct, frozen=True):
-    """A member said good-bye."""
+    """A member announced that it leaves."""
 
     member: Member
 
@@ -54,8 +54,9 @@ _EVENTS: dict[MemberStatus, type[Event]] = {
 PRESENT = (MemberStatus.ALIVE, MemberStatus.SUSPECT)
 
 LEAP_MAX = 1 << 20
-"""A member raises its incarnation by one at a time. Nobody is believed who names one that is higher
-than the last known by more than this: else no room would be left to refute it."""
+"""A rumor whose incarnation is more than this above the last known one is ignored. A member raises
+its incarnation by one at a time, and a huge one would leave no higher number to refute it.
+"""
 
 
 class MemberEntry:
@@ -78,23 +79,23 @@ class MemberEntry:
         self.status = rumor.status
         self.incarnation = rumor.incarnation
         self.since_ns = now
-        """When its status changed."""
+        """When the member's status last changed."""
         self.by = NodeId("")
-        """The last that was heard to suspect it."""
+        """The last node that was heard to suspect the member."""
         self.digest = Digest()
         self.round_trips_ns: tuple[int, ...] = ()
-        """Of the latest probes; one without an answer counts with the time that it was given."""
+        """The round trips of the latest probes. An unanswered one counts with its timeout."""
 
     def note_round_trip(self, took_ns: int) -> None:
         self.round_trips_ns = (*self.round_trips_ns[-6:], took_ns)
 
     def rumor(self) -> Rumor:
-        """What is believed, for others."""
+        """Returns the rumor that tells other nodes what is believed of the member."""
         return Rumor(self.member, self.status, self.incarnation, self.address, self.by)
 
 
 class Roster:
-    """The other members. Changes are put into ``events``, and on their way to others."""
+    """The other members. Each change is appended to ``events`` and queued in ``rumors``."""
 
     def __init__(self, config: SwimConfig, me: Member) -> None:
         self.me = me
@@ -102,9 +103,9 @@ class Roster:
         self.events: list[Event] = []
         self.entries: dict[NodeId, MemberEntry] = {}
         self.suspicions: dict[NodeId, Suspicion] = {}
-        """Of those that are suspected."""
+        """The suspicion of each member that is suspected."""
         self.present = 0
-        """Others that are alive or suspected."""
+        """The number of other members that are alive or suspected."""
         self._registered: dict[NodeId, BootId] = {}
         self._suspicion_mult = config.suspicion_mult
         self._suspicion_max_mult = config.suspicion_max_mult
@@ -113,7 +114,7 @@ class Roster:
 
     @property
     def size(self) -> int:
-        """Members that are present, this one included."""
+        """The number of members that are alive or suspected, including this one."""
         return self.present + 1
 
     def find(self, member: Member) -> MemberEntry | None:
@@ -123,7 +124,7 @@ class Roster:
     # -- who is registered
 
     def register(self, addresses: Mapping[Member, str], now: int) -> None:
-        """These others have a node record: who was not known is alive until shown otherwise."""
+        """Takes the other members that have a node record. An unknown one starts as alive."""
         self._registered = {member.node: member.boot for member in addresses}
         for member, address in addresses.items():
             entry = self.entries.get(member.node)
@@ -134,7 +135,7 @@ class Roster:
         return self._registered.get(member.node) == member.boot
 
     def forget(self, now: int) -> None:
-        """Drop those that died or left long ago and are not registered any more."""
+        """Drops the members that died or left long ago and are not registered any more."""
         for entry in list(self.entries.values()):
             if entry.status in PRESENT or self.is_registered(entry.member):
                 continue
@@ -145,7 +146,7 @@ class Roster:
     # -- rumors
 
     def hear(self, rumor: Rumor, now: int) -> bool:
-        """Believe a rumor of another member, if it is news. Returns whether it was."""
+        """Applies a rumor about another member. Returns True if it was news."""
         entry = self.entries.get(rumor.member.node)
         if entry is None or entry.member.boot < rumor.member.boot:
             return rumor.incarnation <= LEAP_MAX and self._meet(entry, rumor, now)
@@ -161,10 +162,10 @@ class Roster:
         return True
 
     def hear_itself(self, entry: MemberEntry, incarnation: int, now: int) -> None:
-        """A member sent something, and named its incarnation.
+        """Notes the incarnation that a member named in a packet of its own.
 
-        With a higher one it refutes whatever is believed of it, also that it has left: who leaves
-        does not raise it any more.
+        A higher incarnation refutes whatever is believed of the member, even that it has left,
+        since a member that leaves does not raise it any more.
         """
         if incarnation <= entry.incarnation:
             return
@@ -175,7 +176,10 @@ class Roster:
 
     @staticmethod
     def _is_news(entry: MemberEntry, rumor: Rumor) -> bool:
-        """Of one incarnation the worse rumor counts; only a higher one makes alive again."""
+        """Returns True if the rumor overrides the entry.
+
+        A worse status does so from the same incarnation on, and ALIVE only with a higher one.
+        """
         if rumor.status == MemberStatus.ALIVE:
             return rumor.incarnation > entry.incarnation and entry.status != MemberStatus.LEFT
         return rumor.incarnation >= entry.incarnation and rumor.status > entry.status
@@ -197,7 +201,11 @@ class Roster:
         return True
 
     def _suspect_again(self, entry: MemberEntry, rumor: Rumor, now: int) -> bool:
-        """Somebody else suspects it too, which shortens its time; or it refuted in between."""
+        """Applies a suspicion of a member that is already suspected. Returns True if it is news.
+
+        A further accuser shortens the suspicion. A higher incarnation means that the member refuted
+        in between, and starts a new one.
+        """
         if rumor.incarnation > entry.incarnation:
             entry.incarnation = rumor.incarnation
             self._change(entry, MemberStatus.SUSPECT, rumor.by, now)
@@ -227,36 +235,39 @@ class Roster:
     # -- what follows from this node's own experience
 
     def suspect(self, entry: MemberEntry, now: int) -> None:
-        """It did not answer this node, or its connection broke."""
+        """Suspects a member that did not answer this node, or whose connection broke."""
         accusation = Rumor(
             entry.member, MemberStatus.SUSPECT, entry.incarnation, entry.address, self.me.node
         )
         self.hear(accusation, now)
 
     def declare_dead(self, now: int) -> None:
-        """Those that had their time to refute are dead."""
+        """Declares dead the suspects whose time to refute is over."""
         for node in [n for n, suspicion in self.suspicions.items() if suspicion.ends_ns <= now]:
             self._change(self.entries[node], MemberStatus.DEAD, NodeId(""), now)
 
     def excuse(self, by_ns: int) -> None:
-        """This node was away for so long: nobody's time to refute went by."""
+        """Extends all suspicions by ``by_ns``, a time during which this node was paused."""
         for suspicion in self.suspicions.values():
             suspicion.extend(by_ns)
 
     def to_be_called(self, now: int, again_after_ns: int) -> list[MemberEntry]:
-        """Suspects that had half of their time: told once more, they may still refute."""
+        """Returns the suspects to ping again, so that they can refute before it is too late.
+
+        A suspect is first due after half of the shortest time, then every ``again_after_ns``.
+        """
         due = [node for node, suspicion in self.suspicions.items() if suspicion.call_ns <= now]
         for node in due:
             self.suspicions[node].call_ns = now + again_after_ns
         return [self.entries[node] for node in due]
 
     def next_due_ns(self) -> int | None:
-        """When ``declare_dead`` or ``to_be_called`` has something to do."""
+        """Returns when ``declare_dead`` or ``to_be_called`` next has work, or None if never."""
         suspicions = self.suspicions.values()
         return min((min(s.ends_ns, s.call_ns) for s in suspicions), default=None)
 
     def believe(self, member: Member, digest: Digest, itself: bool = False) -> None:
-        """A digest of a member: what it says ``itself``, or what came by way of others."""
+        """Stores a member's digest if it came from the member ``itself``, or is newer."""
         entry = self.find(member)
         if entry is not None and (itself or digest.serial > entry.digest.serial):
             entry.digest = digest
@@ -267,7 +278,7 @@ class Roster:
 
 
 def refuted(rumor: Rumor, incarnation: int) -> int | None:
-    """The incarnation that refutes a rumor about oneself; None: there is nothing to refute."""
+    """Returns the incarnation that refutes a rumor about this node, or None if none is due."""
     if rumor.incarnation < incarnation or rumor.incarnation == INCARNATION_MAX:
         return None
     if rumor.status == MemberStatus.ALIVE and rumor.incarnation == incarnation:

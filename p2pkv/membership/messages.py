@@ -1,8 +1,7 @@
-"""What nodes tell each other about who is alive: rumors, digests, packets. Pure.
+"""The rumors, digests and packets by which nodes tell each other who is alive. Pure.
 
-A packet is one MessagePack array, typed and bounded: unknown fields, a name that is none and a list
-that is too long are refused while decoding. What it says is a hint; nothing here changes who owns
-what.
+A packet is one MessagePack array, typed and bounded. Decoding refuses unknown fields, invalid names
+and lists that are too long. What a packet says is a hint, and never changes who owns a bucket.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from p2pkv.errors import ProtocolError
 from p2pkv.types import Member, NodeId
 
 MEMBERS_MAX = 4096
-"""The largest cluster, and what one exchange of all states can hold."""
+"""The most members of a cluster, and of one exchange of all states."""
 RUMORS_MAX = 24
-"""Rumors that ride on one packet: some 2 KiB."""
+"""The most rumors in one packet. They take about 2 KiB."""
 PACKET_BYTES_MAX = 1 << 20
 INCARNATION_MAX = (1 << 53) - 1
 
@@ -35,42 +34,42 @@ class MemberStatus(IntEnum):
 
     ALIVE = 0
     SUSPECT = 1
-    """Did not answer, or its connection broke. It has some time to refute that."""
+    """The member did not answer, or its connection broke. It has some time to refute that."""
     DEAD = 2
     LEFT = 3
-    """Said good-bye itself."""
+    """The member itself announced that it leaves."""
 
 
 class Digest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """How a node is doing, in its own words; rides on each of its packets."""
+    """A node's summary of its own state, which each of its packets carries."""
 
     serial: _Count = 0
-    """Rises with each digest of one member, so that an older one is not taken for news."""
+    """A number that rises with each digest of a member, so that an old one is recognized."""
     put_bytes_per_s: _Count = 0
-    """Value bytes that were put lately."""
+    """The recent rate of value bytes that were put."""
     reads_per_s: _Count = 0
-    """Objects that were read lately."""
+    """The recent rate of objects that were read."""
     queue_depth: _Count = 0
-    """Data connections that are in the middle of a request or an answer."""
+    """The number of data connections that are in the middle of a request or an answer."""
     memory_permille: Annotated[int, Limit(ge=0, le=1000)] = 0
-    """Part of its memory that is in use."""
+    """The part of the node's memory that is in use, in thousandths."""
     revision: _Count = 0
-    """etcd's revision of the set of registered members that it counts majorities in."""
+    """The revision in etcd of the set of members that the node counts majorities in."""
     paths_broken: _Count = 0
-    """Peers to which it has no data connection although it wants one."""
+    """The number of peers to which the node wants a data connection and has none."""
 
 
 class Rumor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """That a member has a status."""
+    """The claim that a member has a status."""
 
     member: Member
     status: MemberStatus
     incarnation: _Incarnation
-    """Raised by the member itself, to refute. A rumor of a lower one is outdated."""
+    """A number that the member raises to refute a rumor. One with a lower number is outdated."""
     address: _Address = ""
-    """Where packets to it go."""
+    """The endpoint to which packets for the member go."""
     by: NodeId = NodeId("")
-    """Who suspects it. Empty with other statuses."""
+    """The node that suspects the member. It is empty with other statuses."""
 
     def __post_init__(self) -> None:
         _check(self.member)
@@ -79,7 +78,7 @@ class Rumor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=True):
-    """Base of all packets."""
+    """The fields that all packets have."""
 
     sender: Member
     incarnation: _Incarnation
@@ -91,14 +90,14 @@ class Packet(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class Ping(Packet, frozen=True, tag="ping"):
-    """Answered by Ack, if the target is still in that life."""
+    """A probe, which the receiver answers with an Ack if it is still the boot in ``target``."""
 
     seq: _Count
     target: Member
 
 
 class PingRequest(Packet, frozen=True, tag="request"):
-    """ "Ping the target for me": answered by Ack, or by Nack when the target does not answer."""
+    """Asks a helper to ping ``target``. It answers Ack, or Nack if the target is silent."""
 
     seq: _Count
     target: Member
@@ -115,7 +114,7 @@ class Nack(Packet, frozen=True, tag="nack"):
 
 
 class Gossip(Packet, frozen=True, tag="gossip"):
-    """Nothing but rumors."""
+    """A packet that carries only rumors."""
 
 
 class MemberState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -143,7 +142,7 @@ def encode(packet: AnyPacket) -> bytes:
 
 
 def decode(frame: bytes) -> AnyPacket:
-    """Check and decode a packet. Raises ProtocolError."""
+    """Decodes a packet. Raises ProtocolError if it is malformed or too large."""
     if len(frame) > PACKET_BYTES_MAX:
         raise ProtocolError(f"a packet of {len(frame)} bytes is over {PACKET_BYTES_MAX}")
     try:

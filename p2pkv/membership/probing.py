@@ -1,4 +1,4 @@
-"""Whom a node probes next, what it waits for, and what it has promised to ask for others. Pure."""
+"""Chooses the member to probe next, and tracks probes under way, also those for others. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from p2pkv.membership.members import PRESENT, MemberEntry, Roster
 from p2pkv.types import Member
 
 RELAYS_MAX = 256
-"""Probes for others that one node has under way; more requests are not answered."""
+"""The most probes that a node has under way for others. More requests are not answered."""
 
 
 class PendingPing:
@@ -20,10 +20,10 @@ class PendingPing:
         self.target = target
         self.began_ns = began_ns
         self.indirect_ns: int | None = indirect_ns
-        """When others are asked to probe. None: they were."""
+        """When other members are asked to probe the target, or None once they were."""
         self.ends_ns = ends_ns
         self.asked = 0
-        """Members that were asked; each should answer something."""
+        """The number of members that were asked. Each should answer with an Ack or a Nack."""
         self.nacks = 0
 
     @property
@@ -39,7 +39,7 @@ class Relay:
     def __init__(self, asker: Member, seq: int, ends_ns: int) -> None:
         self.asker = asker
         self.seq = seq
-        """Of the asker's probe."""
+        """The sequence number of the asker's probe."""
         self.ends_ns = ends_ns
 
 
@@ -59,7 +59,7 @@ class Probing:
         self.relays: dict[int, Relay] = {}
 
     def next_target(self) -> MemberEntry | None:
-        """The next member to probe; None: nobody is there."""
+        """Returns the next member to probe, or None if no other member is present."""
         for _ in range(2):
             while self._round:
                 entry = self._roster.find(self._round.pop())
@@ -75,7 +75,7 @@ class Probing:
         return self._seq
 
     def relay(self, relay: Relay) -> int | None:
-        """Its number; None: too many are under way."""
+        """Adds a relay and returns its sequence number, or None if too many are under way."""
         if len(self.relays) >= RELAYS_MAX:
             return None
         self._seq += 1
@@ -86,7 +86,7 @@ class Probing:
         return any(probe.target == member for probe in self.probes.values())
 
     def abandon(self) -> None:
-        """This node was away: who answered meanwhile it cannot know."""
+        """Drops all probes and relays, since a node that was paused may have missed answers."""
         self.probes.clear()
         self.relays.clear()
 

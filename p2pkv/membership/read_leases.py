@@ -1,12 +1,12 @@
-"""Who may serve reads, and until when: grants between pairs of nodes. Pure.
+"""Read leases between pairs of nodes, which say until when a primary may serve reads. Pure.
 
 A primary may answer a read only while every other member of its ack set grants it that (invariant
 I7); a new primary serves only when all that it ever granted to older epochs has lapsed (I8). Both
 sides are kept per pair of nodes, not per bucket: one beacon claims all buckets at once.
 
-Grants count from the *sending* of the beacon, on the clock of the one who is granted; what was
-granted counts from *granting*, on the clock of the one who grants. That is why clocks need not
-agree, only run at rates that differ by less than ``RATE_ERROR``.
+The primary counts a lease from the *sending* of its beacon, on its own clock. The granting node
+counts it from the *granting*, on its own clock. That is why clocks need not agree. Their rates only
+have to differ by less than ``RATE_ERROR``.
 
 After: C. Gray, D. Cheriton, "Leases: an efficient fault-tolerant mechanism for distributed file
 cache consistency", SOSP 1989; the grants by replicas instead of a lock service are those of W. Lin
@@ -21,20 +21,20 @@ from p2pkv.protocol.replica_messages import Beacon, Grant
 from p2pkv.types import Member
 
 RATE_ERROR = 0.01
-"""Clocks of two nodes may differ in rate by so much, each way (invariant I8's rho)."""
+"""The fraction by which the clock rates of two nodes may differ, each way (rho in I8)."""
 BEACONS_MAX = 16
-"""Beacons without an answer that are remembered; older ones grant nothing any more."""
+"""How many unanswered beacons are remembered. An answer to an older one grants nothing."""
 
 _NEVER = -(1 << 62)
 
 
 def grace_ns(lease_ns: int) -> int:
-    """How long what was granted may be used, on the granting node's clock."""
+    """Returns how long a granted lease may be in use, measured on the granting node's clock."""
     return int(lease_ns * (1 + RATE_ERROR) / (1 - RATE_ERROR)) + 1
 
 
 class HeldLease:
-    """What one peer has granted us."""
+    """The lease that one peer has granted this node."""
 
     __slots__ = ("claims", "refused", "sent", "until_ns")
 
@@ -47,7 +47,7 @@ class HeldLease:
 
 
 class GrantedLease:
-    """What we have granted one peer."""
+    """The lease that this node has granted one peer."""
 
     __slots__ = ("claims", "granted_ns")
 
@@ -57,7 +57,7 @@ class GrantedLease:
 
 
 class ReadLeases:
-    """The grants of one node, those it holds and those it gave."""
+    """The read leases of one node: those that it holds and those that it has granted."""
 
     def __init__(self, lease_ns: int) -> None:
         self.lease_ns = lease_ns
@@ -65,22 +65,22 @@ class ReadLeases:
         self._held: dict[Member, HeldLease] = {}
         self._given: dict[Member, GrantedLease] = {}
         self._lapsing: dict[int, int] = {}
-        """By bucket, when something was last granted that its grantee no longer claims."""
+        """For each bucket, the time of the last grant that its holder no longer claims."""
 
     # -- as primary
 
     def beacon(self, to: Member, claims: Mapping[int, int], now: int) -> Beacon:
-        """A beacon that claims these buckets; ``claims`` must not change afterwards."""
+        """Returns a beacon that claims these buckets. ``claims`` must not change afterwards."""
         held = self._held.get(to) or self._held.setdefault(to, HeldLease())
         while now in held.sent:
-            now -= 1  # on a coarse clock; to count from a little earlier is safe
+            now -= 1  # A coarse clock repeats its values. Counting from earlier is safe.
         held.sent[now] = claims
         while len(held.sent) > BEACONS_MAX:
             del held.sent[next(iter(held.sent))]
         return Beacon(now, dict(claims))
 
     def take_grant(self, sender: Member, grant: Grant) -> bool:
-        """An answer to one of our beacons. False: to none that is known, or it came late."""
+        """Takes the answer to a beacon. Returns False if the beacon is unknown or superseded."""
         held = self._held.get(sender)
         claims = held.sent.pop(grant.sent_ns, None) if held else None
         if held is None or claims is None or grant.sent_ns + self.lease_ns <= held.until_ns:
@@ -93,40 +93,40 @@ class ReadLeases:
         return True
 
     def held_until(self, member: Member, bucket: int, epoch: int) -> int:
-        """Until when ``member`` lets us serve the bucket in this epoch."""
+        """Returns until when ``member`` lets this node serve the bucket in ``epoch``."""
         held = self._held.get(member)
         if held is None or held.claims.get(bucket) != epoch or bucket in held.refused:
             return _NEVER
         return held.until_ns
 
     def all_held_until(self, member: Member, claims: Mapping[int, int]) -> int:
-        """``held_until`` for each of ``claims``, if just these were all granted last; else 0."""
+        """Returns when the lease ends if the last grant covers this very ``claims``, else 0."""
         held = self._held.get(member)
         return held.until_ns if held and held.claims is claims and not held.refused else 0
 
     def heard_ns(self, member: Member) -> int:
-        """When the last beacon was sent that ``member`` answered."""
+        """Returns when the last beacon that ``member`` answered was sent."""
         held = self._held.get(member)
         return _NEVER if held is None else held.until_ns - self.lease_ns
 
     @property
     def members(self) -> set[Member]:
-        """Those who have granted something, or were."""
+        """The members that this node holds a lease from, or has granted one to."""
         return {*self._held, *self._given}
 
     def forget(self, member: Member) -> None:
-        """It is no member any more. What it was granted is remembered."""
+        """Forgets a member that is gone, but remembers the leases that it may still be using."""
         self._held.pop(member, None)
         given = self._given.pop(member, None)
         if given is not None:
             self._note(given.claims, given.granted_ns)
 
-    # -- as one of the others
+    # -- as backup
 
     def take_beacon(
         self, sender: Member, beacon: Beacon, accept: Callable[[int, int], bool], now: int
     ) -> Grant:
-        """Grant what ``accept(bucket, epoch)`` agrees to."""
+        """Answers a beacon, granting each bucket for which ``accept(bucket, epoch)`` is True."""
         refused = [b for b, epoch in beacon.claims.items() if not accept(b, epoch)]
         given = self._given.setdefault(sender, GrantedLease())
         if given.claims.keys() != beacon.claims.keys() or refused:
@@ -137,7 +137,10 @@ class ReadLeases:
         return Grant(beacon.sent_ns, refused)
 
     def extend(self, sender: Member, beacon: Beacon, now: int) -> Grant | None:
-        """For who accepts what it accepted before. None: the beacon claims something else."""
+        """Renews the sender's last grant unchecked. Returns None if its claims have changed.
+
+        The caller must know that it still accepts what it accepted before.
+        """
         given = self._given.get(sender)
         if given is None or given.claims != beacon.claims:
             return None
@@ -145,7 +148,7 @@ class ReadLeases:
         return Grant(beacon.sent_ns)
 
     def granted_to(self, member: Member, now: int) -> Mapping[int, int]:
-        """What it was granted last, unless that has lapsed."""
+        """Returns the buckets and epochs last granted to ``member``, or none if that has lapsed."""
         given = self._given.get(member)
         return given.claims if given and now - given.granted_ns <= self.grace_ns else {}
 
@@ -155,7 +158,7 @@ class ReadLeases:
             lapsing[bucket] = max(lapsing.get(bucket, _NEVER), granted_ns)
 
     def granted_ns(self, bucket: int) -> int:
-        """When we last let anybody serve the bucket."""
+        """Returns when this node last granted any member a lease for the bucket."""
         latest = self._lapsing.get(bucket, _NEVER)
         for given in self._given.values():
             if bucket in given.claims:
@@ -163,5 +166,5 @@ class ReadLeases:
         return latest
 
     def lapsed(self, bucket: int, now: int) -> bool:
-        """Whether nobody can use any more what we granted for the bucket (invariant I8)."""
+        """Returns True if all leases that this node granted for the bucket are over (I8)."""
         return now - self.granted_ns(bucket) > self.grace_ns

@@ -1,4 +1,4 @@
-"""How long to wait before a suspect counts as dead, and how far to trust oneself. Pure.
+"""Decides when a suspect counts as dead, and how far a node trusts its own probes. Pure.
 
 Both are from Lifeguard (Dadgar, Phillips, Currey: "Lifeguard: Local Health Awareness for More
 Accurate Failure Detection", 2018), which cures SWIM of blaming healthy members when it is the
@@ -12,16 +12,16 @@ from math import ceil, log, log10
 from p2pkv.types import NodeId
 
 CONFIRMATIONS = 2
-"""Further accusers after whom a suspicion is as short as it gets."""
+"""The number of further accusers at which a suspicion reaches its shortest duration."""
 
 
 def retransmits(multiplier: int, members: int) -> int:
-    """How often one node passes a rumor on: ``multiplier * ceil(log10(members + 1))``."""
+    """Returns how often one node passes a rumor on, which grows with the log of its peers."""
     return multiplier * ceil(log10(members + 1))
 
 
 def shortest_ns(multiplier: int, members: int, probe_interval_ns: int) -> int:
-    """``multiplier * max(1, log10(members)) * probe_interval``."""
+    """Returns the shortest duration of a suspicion, which grows with the log of the members."""
     return round(multiplier * max(1.0, log10(max(1, members))) * probe_interval_ns)
 
 
@@ -50,17 +50,17 @@ class Suspicion:
         self._longest_ns = longest_ns
         self._possible = max(0, min(CONFIRMATIONS, members - 2))
         self.call_ns = now + shortest_ns // 2
-        """When the suspect is to be told (again) by this node itself."""
+        """When this node next tells the suspect itself of the suspicion."""
 
     def confirm(self, by: NodeId) -> bool:
-        """Another accuser. False: it was one already, or enough are known."""
+        """Adds an accuser. Returns False if it was one already, or if enough are known."""
         if by in self._accusers or len(self._accusers) > self._possible:
             return False
         self._accusers.add(by)
         return True
 
     def extend(self, by_ns: int) -> None:
-        """Time that does not count, since this node could not have heard a refutation."""
+        """Adds ``by_ns`` to the suspicion, as this node could not hear a refutation meanwhile."""
         self._started_ns += by_ns
         self.call_ns += by_ns
 
@@ -77,7 +77,7 @@ class Suspicion:
 
 
 class Awareness:
-    """This node's doubt in itself: 0 (well) to ``score_max``. It waits the longer for others."""
+    """This node's local health, from 0 (well) to ``score_max``. A higher score extends timeouts."""
 
     __slots__ = ("_max", "score")
 

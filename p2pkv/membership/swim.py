@@ -1,19 +1,19 @@
-"""Who is alive, as far as one node can tell: SWIM with Lifeguard. Pure.
+"""Detects which members are alive, as far as one node can tell: SWIM with Lifeguard. Pure.
 
-Each node probes one other at a time, in a shuffled round. Who does not answer, nor answers others
-that were asked to probe it, is *suspected*; the suspicion spreads as a rumor that rides on the
-packets of other probes, and unless its subject refutes it with a higher incarnation in time, it is
-taken for dead. The number of packets per node does not grow with the cluster.
+Each node probes one other at a time, in a shuffled round. A member that answers neither the node
+nor the helpers that it asks is *suspected*. The suspicion spreads as a rumor in the packets of
+other probes. Unless the suspect refutes it in time with a higher incarnation, it is taken for dead.
+The number of packets per node does not grow with the cluster.
 
 Beyond SWIM and Lifeguard:
 
 * A connection that the kernel reports broken is a suspicion at once, and others are asked to probe
   at once. Since each node has a connection to each other, a process that was killed is suspected
   everywhere within milliseconds.
-* A packet to one that is suspected, or taken for dead, tells it so first, that it may refute.
+* A packet to a member that is suspected, or taken for dead, says so first, so that it can refute.
 * A node that was away (paused, or its event loop held up) blames nobody for the answers that it
   missed: its probes are abandoned, and time to refute does not run meanwhile.
-* Who holds a suspicion pings the suspect itself in the second half of the time, so that a
+* A node that holds a suspicion pings the suspect in the second half of the time, so that a
   refutation that got lost does not kill.
 * Those taken for dead that still have a node record are pinged now and then, so that the two sides
   of a partition find each other again.
@@ -51,16 +51,16 @@ from p2pkv.membership.suspicion import Awareness, retransmits
 from p2pkv.types import Member
 
 RECONNECT_PROBES = 5
-"""So many probe intervals pass between two pings of one that is taken for dead."""
+"""The number of probe intervals between two pings to members that are taken for dead."""
 NACK_SHARE = 0.8
-"""Part of the probe timeout after which a helper says that the target does not answer."""
+"""The part of the probe timeout after which a helper says that the target does not answer."""
 AWAY_WORSE_MAX = 2
 SCALE_FROM = 32
-"""Members from which on all states are exchanged less often."""
+"""Above this many members, all states are exchanged less often."""
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send a packet. It may get lost."""
+    """Asks the driver to send a packet, which may get lost."""
 
     to: Member
     packet: AnyPacket
@@ -72,11 +72,11 @@ Action = Send | Event
 class Swim:
     """The state of one node's view. Each call returns what to send and what has changed.
 
-    All ``now`` are monotonic nanoseconds. ``tick`` is to be called at ``due_ns``, or soon after; if
-    it, or another call, comes later than half a probe timeout, this node was away.
+    Each ``now`` is in monotonic nanoseconds. ``tick`` is to be called at ``due_ns``, or soon after.
+    If any call comes more than half a probe timeout later, this node counts as having been away.
 
-    ``may_live`` tells whether a member that was not heard of can be one. What is said by others, or
-    of others, is passed over.
+    ``may_live`` returns True if a member that is not known yet may exist. Packets from, and rumors
+    about, other unknown members are ignored.
     """
 
     def __init__(
@@ -120,11 +120,11 @@ class Swim:
     # -- what is known
 
     def entries(self) -> list[MemberEntry]:
-        """All other members that are known, those that died or left lately among them."""
+        """Returns all other known members, including those that died or left lately."""
         return list(self._roster.entries.values())
 
     def status(self, member: Member) -> MemberStatus | None:
-        """What is believed of a member; None: nothing is known of it."""
+        """Returns the believed status of a member, or None if the member is unknown."""
         if member == self.me:
             return MemberStatus.LEFT if self.left else MemberStatus.ALIVE
         entry = self._roster.find(member)
@@ -132,25 +132,25 @@ class Swim:
 
     @property
     def present(self) -> int:
-        """Members that are alive or suspected, this one included."""
+        """The number of members that are alive or suspected, including this one."""
         return self._roster.size
 
     @property
     def awareness(self) -> int:
-        """This node's doubt in itself; 0: none."""
+        """This node's local health score. It is 0 if the node is well."""
         return self._awareness.score
 
     # -- events
 
     def register(self, addresses: Mapping[Member, str], now: int) -> list[Action]:
-        """These members have a node record in etcd, with the addresses of their packets."""
+        """Takes the members that have a node record in etcd, with their gossip endpoints."""
         self._catch_up(now)
         others = {m: a for m, a in addresses.items() if m.node != self.me.node}
         self._roster.register(others, now)
         return self._taken(now)
 
     def receive(self, packet: AnyPacket, now: int) -> list[Action]:
-        """A packet came. Those of unknown senders do no more than introduce them."""
+        """Handles a packet. Of a sender that is not in the roster, only the rumors count."""
         self._catch_up(now)
         if self.left or packet.sender.node == self.me.node or not self._is_one(packet.sender):
             return []
@@ -161,7 +161,7 @@ class Swim:
             self._roster.hear_itself(sender, packet.incarnation, now)
             if sender.status != MemberStatus.LEFT:
                 self._hear_from(sender, packet, now)
-            else:  # its last packets; or it has not left, and is told what is said of it
+            else:  # These are its last packets, or it has not left and has to hear that rumor.
                 self._send(sender, Gossip(*self._header(sender)))
         return self._taken(now)
 
@@ -169,7 +169,7 @@ class Swim:
         return self._roster.find(member) is not None or self._may_live(member)
 
     def connection_broke(self, member: Member, now: int) -> list[Action]:
-        """The kernel says that a connection to a member is refused, closed or reset."""
+        """Suspects and probes a member whose connection was refused, closed or reset."""
         self._catch_up(now)
         entry = self._roster.find(member)
         if not self.left and entry is not None and entry.status in PRESENT:
@@ -179,7 +179,7 @@ class Swim:
         return self._taken(now)
 
     def tick(self, now: int) -> list[Action]:
-        """Do what is due."""
+        """Ends overdue suspicions and probes, and sends the probes and gossip that are due."""
         self._catch_up(now)
         self._ticked = True
         if self.left:
@@ -198,7 +198,7 @@ class Swim:
         return self._taken(now)
 
     def leave(self, now: int) -> list[Action]:
-        """Say good-bye, once in a life to everybody, for the connections that will close now."""
+        """Announces to all members that this node leaves, before its connections close."""
         self._catch_up(now)
         self._roster.rumors.put(self._own(MemberStatus.LEFT))
         for entry in self._roster.those(PRESENT):
@@ -224,7 +224,7 @@ class Swim:
         return min(*times, *(t for t in others if t is not None))
 
     def _catch_up(self, now: int) -> None:
-        """Notice that this node was away, before it draws conclusions."""
+        """Detects that this node was away, so that it blames nobody for answers that it missed."""
         late_ns = now - self.due_ns
         if late_ns <= self._timeout_ns // 2 or self.left or not self._ticked:
             return
@@ -244,13 +244,13 @@ class Swim:
     def _header(
         self, to: MemberEntry, first: Rumor | None = None
     ) -> tuple[Member, int, Digest, tuple[Rumor, ...]]:
-        """The fields that all packets have. Who is suspected is told so, that it may refute."""
+        """Returns the fields that all packets have. A suspect is told so first, to refute it."""
         if first is None and to.status != MemberStatus.ALIVE:
             first = to.rumor()
         limit = retransmits(self._config.retransmit_mult, self._roster.size)
         rumors = self._roster.rumors.take(RUMORS_MAX - 1, limit)
-        told = (first, *rumors) if first is not None else tuple(rumors)
-        return self.me, self._incarnation, self.digest, told
+        carried = (first, *rumors) if first is not None else tuple(rumors)
+        return self.me, self._incarnation, self.digest, carried
 
     def _send(self, to: MemberEntry, packet: AnyPacket) -> None:
         self.sent_total += 1
@@ -281,7 +281,7 @@ class Swim:
                 self._denied(packet)
             case Sync():
                 self._merge(sender, packet, now)
-            case _:  # Gossip: its rumors have been heard
+            case _:  # A Gossip packet has only rumors, which were handled already.
                 pass
 
     # -- probes
@@ -297,7 +297,7 @@ class Swim:
             self._call_back()
 
     def _call_back(self) -> None:
-        """Ping one that is taken for dead, in case a partition is over."""
+        """Pings one member that is taken for dead, in case a partition is over."""
         dead = [
             e
             for e in self._roster.those([MemberStatus.DEAD])
@@ -307,7 +307,7 @@ class Swim:
             self._call(self._rng.choice(dead))
 
     def _call(self, entry: MemberEntry) -> None:
-        """A ping that tells a suspect, or one taken for dead, so. No probe waits for it."""
+        """Pings a suspected or dead member to tell it its status, and awaits no answer."""
         self._send(entry, Ping(*self._header(entry), 0, entry.member))
 
     def _probe(self, entry: MemberEntry, now: int, indirect_after_ns: int) -> None:
@@ -319,7 +319,7 @@ class Swim:
             self._ask_others(seq, probe, entry)
 
     def _conclude(self, now: int) -> None:
-        """Probes and promises whose time is over."""
+        """Handles the probes and relays whose time is over."""
         probes, relays = self._probing.due(now)
         for seq, probe in probes:
             entry = self._roster.find(probe.target)
@@ -347,7 +347,7 @@ class Swim:
             self._send(helper, PingRequest(*header, seq, entry.member))
 
     def _fail(self, seq: int, probe: PendingPing, entry: MemberEntry, now: int) -> None:
-        """Nobody had an answer. If helpers kept silent too, this node doubts itself."""
+        """Suspects the target of a failed probe. Silent helpers worsen this node's own health."""
         del self._probing.probes[seq]
         entry.note_round_trip(now - probe.began_ns)
         self._awareness.worse(probe.asked - probe.nacks if probe.asked else 1)
@@ -413,10 +413,10 @@ class Swim:
         return (own, *(MemberState(e.rumor(), e.digest) for e in others))
 
     def _merge(self, sender: MemberEntry, sync: Sync, now: int) -> None:
-        """Who is dead for the other is a suspect here: it may have refuted meanwhile."""
+        """Merges a peer's states. A member dead there is a suspect here, as it may have refuted."""
         for state in sync.states:
             rumor = state.rumor
-            # As a suspect, one that we have forgotten would be met anew, and go round for ever.
+            # A forgotten member would be added again as a suspect, and circulate for ever.
             if rumor.status == MemberStatus.DEAD and rumor.member.node in self._roster.entries:
                 rumor = msgspec.structs.replace(
                     rumor, status=MemberStatus.SUSPECT, by=sender.member.node

@@ -1,1 +1,1 @@
-"""Which node has which bucket, and the records in etcd that say so."""
+"""Decides which node has which bucket, and keeps the records in etcd that say so."""

@@ -1,9 +1,9 @@
 """The authority: who decides which buckets exist, who owns them, and which nodes there are.
 
-``Authority`` is what the rest of p2pkv relies on; ``EtcdAuthority`` keeps it in etcd. Every change
-is guarded by what the caller has seen, so that of two contenders one learns that it lost. Nothing
-here grants mutual exclusion by time: whoever acts on a record puts its epoch into each message, and
-the receiver checks it.
+``Authority`` is the interface that the rest of p2pkv relies on, and ``EtcdAuthority`` implements it
+with etcd. Every change is guarded by what the caller has seen, so that one of two contenders learns
+that it lost. Nothing here grants mutual exclusion by time: a node that acts on a record puts its
+epoch into each message, and the receiver checks it.
 """
 
 from __future__ import annotations
@@ -45,19 +45,22 @@ CLUSTERS_LISTED_MAX = 20
 
 
 class Authority(Protocol):
-    """What a node needs. Each method raises AuthorityUnavailable if there is no definite answer."""
+    """The store of the cluster's records, as a node uses it.
+
+    Each method raises AuthorityUnavailable if there is no definite answer.
+    """
 
     loads: LoadBoard
     disks: DiskBoard
 
     async def open(self) -> None:
-        """Make ready; succeeds even while the authority is down."""
+        """Prepares the connection. This succeeds even while the authority is down."""
 
     async def close(self) -> None:
-        """Let go of everything. A session runs out by itself: see ``deregister``."""
+        """Closes the connection. The session then expires, unless ``deregister`` has ended it."""
 
     async def ensure_meta(self, wanted: Meta) -> Meta:
-        """Create the cluster with these parameters, or join the one that exists.
+        """Creates the cluster with these parameters, or joins the one that exists.
 
         Returns the parameters in force: replication_factor, min_in_sync and fingerprint are those
         of the existing cluster. Raises ClusterMismatch if its bucket_count, hash_scheme or
@@ -66,48 +69,57 @@ class Authority(Protocol):
         ...
 
     async def register(self, node: NodeId, record: NodeRecord) -> BootId:
-        """Start a new life of ``node``: its next boot, and ``record`` with it under a session.
+        """Registers the next boot of ``node`` with ``record`` under a session. Returns the boot.
 
-        Waits up to the session's TTL + 2 s for a predecessor's session to run out. Raises
-        ConfigError if it does not: then another live process has this node id. The session is
-        kept alive, and renewed with the same boot if it is lost, until ``close``. From here on
-        whatever the authority answers, and refuses, is AuthorityUnavailable.
+        Waits up to the session's TTL + 2 s for a predecessor's session to expire. Raises
+        ConfigError if it does not, because another live process then has this node id. Until
+        ``close`` the session is kept alive, and renewed with the same boot if it is lost. After
+        this call, a refusal by the authority also raises AuthorityUnavailable.
         """
         ...
 
     async def update_node(self, **changes: Any) -> None:
-        """Publish other values in our record (``draining=True``). Raises Conflict if superseded."""
+        """Changes fields of this node's record, such as ``draining=True``.
+
+        Raises Conflict if this boot is superseded.
+        """
 
     async def report_links(self, report: LinkReport | None) -> None:
-        """Publish it under our session, or take it back. Raises Conflict if superseded."""
+        """Publishes the link report under this node's session, or deletes it if it is None.
+
+        Raises Conflict if this boot is superseded.
+        """
 
     async def deregister(self) -> None:
-        """End the session now."""
+        """Ends the session now."""
 
     async def load(self) -> View:
-        """Everything, at one revision."""
+        """Returns all records of the cluster, at one revision."""
         ...
 
     def follow(self, view: View) -> AsyncIterator[Delta]:
-        """The changes after ``view``, without end and without a gap.
+        """Yields the changes after ``view``, without end and without a gap.
 
         Close it (``contextlib.aclosing``) when done.
         """
         ...
 
     async def update_buckets(self, changes: Sequence[BucketChange]) -> list[ChangeOutcome]:
-        """Change buckets, each under its own guard; outcomes in the order of ``changes``."""
+        """Changes buckets, each under its own guard. Returns the outcomes in the same order."""
         ...
 
     async def campaign(self, member: Member) -> bool:
-        """Whether ``member`` is the planner now, under our session. May be called repeatedly."""
+        """Stands for election, and returns True if ``member`` is the planner now.
+
+        The office ends with this node's session. The call may be repeated.
+        """
         ...
 
     async def resign(self) -> None:
-        """Stop being the planner, if we are."""
+        """Stops being the planner, if this node is."""
 
     async def forget(self, node: NodeId) -> BootId:
-        """The operator's word that no life of ``node`` so far comes back; returns the new boot.
+        """Declares, for an operator, that no boot of ``node`` so far returns. Returns the new boot.
 
         A process that is still there as that node becomes ``superseded``. Raises InvalidArgument
         for a node that was never registered.
@@ -116,42 +128,43 @@ class Authority(Protocol):
 
     @property
     def superseded(self) -> bool:
-        """Our boot is no longer the highest of our node: stop."""
+        """True if a higher boot of this node exists, so that this process must stop."""
         ...
 
     @property
     def restored(self) -> int:
-        """By how much etcd's revision was ahead of its log as we registered, as after a restore."""
+        """How far etcd's revision was ahead of its log at registration. Nonzero after a restore."""
         ...
 
     @property
     def contact_ns(self) -> int:
-        """The latest time at which our session was certainly alive: when a request was *sent*
-        whose answer showed it. Monotonic; 0 before the first.
+        """The latest monotonic time at which the session was certainly alive, or 0 if none.
 
-        Stands still once the session was lost and renewed, until ``affirm``.
+        It is the time at which a request was *sent* whose answer showed the session. After the
+        session was lost and renewed, it stands still until ``affirm``.
         """
         ...
 
     def affirm(self, asked_ns: int) -> None:
-        """After a renewal: all records that we own were written again, beginning at ``asked_ns``.
+        """Reports that, after a renewal, all records that this node owns were written again.
 
-        So whoever decided before that our buckets start again fails at their guards.
+        The writing began at ``asked_ns``. A reset of these buckets that was decided earlier now
+        fails at its guard.
         """
 
     @property
     def last_contact_ns(self) -> int | None:
-        """When the latest answered request was sent, monotonic; None before the first."""
+        """The monotonic time at which the latest answered request was sent, or None."""
         ...
 
 
 class EtcdAuthority:
     """The authority in etcd, below ``/p2pkv/<cluster>/``.
 
-    ``on_superseded`` is called once, ``on_renewed`` whenever the session was lost and made anew,
-    both from the event loop. The session is renewed, and so ``contact_ns``, at least each
-    ``contact_every_s``. ``calendar`` tells the seconds since 1970. Raises ConfigError for a bad
-    configuration. See Authority for the methods.
+    ``on_superseded`` is called once, and ``on_renewed`` whenever the session was lost and made
+    anew, both from the event loop. The session is renewed, which advances ``contact_ns``, at least
+    every ``contact_every_s``. ``calendar`` returns the seconds since 1970. Raises ConfigError for a
+    bad configuration. ``Authority`` describes the methods.
     """
 
     def __init__(
@@ -200,12 +213,12 @@ class EtcdAuthority:
 
     @property
     def last_contact_ns(self) -> int | None:
-        """See EtcdClient.last_contact_ns."""
+        """When the latest answered request was sent, as in ``EtcdClient.last_contact_ns``."""
         return self._client.last_contact_ns
 
     @property
     def contact_ns(self) -> int:
-        """See Authority."""
+        """When the session was last certainly alive, as in ``Authority.contact_ns``."""
         return self._registration.contact_ns
 
     def affirm(self, asked_ns: int) -> None:
@@ -213,7 +226,7 @@ class EtcdAuthority:
 
     @property
     def superseded(self) -> bool:
-        """Our boot is no longer the highest of our node."""
+        """True if a higher boot of this node exists."""
         return self._registration.superseded
 
     @property
@@ -222,7 +235,7 @@ class EtcdAuthority:
 
     @property
     def malformed_records(self) -> int:
-        """Records in etcd that were passed over because they could not be read."""
+        """The number of records in etcd that were skipped because they could not be read."""
         return self._decoder.malformed
 
     @property
@@ -264,7 +277,10 @@ class EtcdAuthority:
         return _joined(self._cluster, done.reads[0][0].value, wanted)
 
     async def set_replication_factor(self, copies: int) -> None:
-        """The operator's word. Under a key of its own, since ``meta`` is written once."""
+        """Sets the replication factor for an operator. Raises Conflict if another change wins.
+
+        The factor has a key of its own, since ``meta`` is written only once.
+        """
         key, value = self._keys.copies, b"%d" % copies
         kv = await self._client.get(key)
         guard = if_revision(key, kv.mod_revision if kv else 0)
@@ -289,15 +305,19 @@ class EtcdAuthority:
                 yield delta
 
     async def update_buckets(self, changes: Sequence[BucketChange]) -> list[ChangeOutcome]:
-        """What etcd answers counts only if its data were not replaced meanwhile, as far as the
-        watch tells, which ends when they are. Else the changes are issued again."""
+        """Changes buckets, each under its own guard. Returns the outcomes in the same order.
+
+        An answer counts only if etcd's data were not replaced meanwhile, which would have ended the
+        watch. If the watch has ended, the changes are issued again.
+        """
         follower, end = self._follower, self._clock() + seconds(self._total_timeout_s)
         while await follower.is_sure((end - self._clock()) / SECOND_NS):
             breaks = follower.breaks
             outcomes = await etcd_buckets.update(
                 self._client, self._keys, self._decoder, changes, self._history
             )
-            await asyncio.sleep(0)  # the end of the watch may be known and not told yet
+            # The end of the watch may have arrived without being reported yet.
+            await asyncio.sleep(0)
             if follower.breaks == breaks:
                 won = (o.current.mod_revision for o in outcomes if o.won and o.current)
                 follower.note_answer(max(won, default=0))
@@ -316,7 +336,8 @@ class EtcdAuthority:
     async def update_node(self, **changes: Any) -> None:
         try:
             await self._registration.update(changes)
-        except (ConfigError, LeaseLost) as e:  # of what stands in etcd
+        except (ConfigError, LeaseLost) as e:
+            # These errors are about what is in etcd, not about the caller.
             raise AuthorityUnavailable(str(e)) from None
 
     async def report_links(self, report: LinkReport | None) -> None:
@@ -328,9 +349,9 @@ class EtcdAuthority:
             raise AuthorityUnavailable(str(e)) from None
 
     async def drain(self, node: NodeId, draining: bool) -> None:
-        """The operator's word for a node that only etcd reaches: set ``draining`` in its record.
+        """Sets ``draining`` in a node's record, for an operator who can reach only etcd.
 
-        Raises InvalidArgument if it is not registered.
+        Raises InvalidArgument if the node is not registered.
         """
         key = self._keys.node(node)
         while (kv := await self._client.get(key)) is not None:
@@ -352,8 +373,11 @@ class EtcdAuthority:
             self._registration.observe(boots[self._node])
 
     async def forget(self, node: NodeId) -> BootId:
-        """Repeating it after an unknown outcome is harmless: any boot above the one that was read
-        is the proof that is wanted, whoever wrote it."""
+        """Raises the node's boot in etcd, which supersedes all earlier ones, and returns it.
+
+        Repeating this after an unknown outcome is harmless: any boot above the one that was read is
+        the proof that is wanted, whoever wrote it.
+        """
         key = self._keys.boot(node)
         kv = await self._client.get(key)
         if kv is None:
@@ -395,7 +419,7 @@ class _Format(msgspec.Struct):
 
 
 def _joined(cluster: str, text: bytes, wanted: Meta) -> Meta:
-    """The parameters of the existing cluster, if they fit. Raises ClusterMismatch."""
+    """Returns the parameters of the existing cluster. Raises ClusterMismatch if they conflict."""
     try:
         _compare(cluster, msgspec.json.decode(text, type=_Format), wanted, "format_version")
         existing = msgspec.json.decode(text, type=Meta)
@@ -425,14 +449,14 @@ def _compare(cluster: str, existing: Meta | _Format, wanted: Meta, field: str) -
 
 
 async def discover(config: EtcdConfig, cluster: str) -> View:
-    """Read the cluster's state once. Raises AuthorityUnavailable, ConfigError."""
+    """Reads the cluster's state once. Raises AuthorityUnavailable or ConfigError."""
     keys = etcd_view.Keys(cluster)
     async with EtcdClient(config, patient=False) as client:
         return await etcd_view.load(client, keys, etcd_view.Decoder(keys), View())
 
 
 async def discover_nodes(config: EtcdConfig, cluster: str) -> View:
-    """``discover`` with only the nodes, or ``meta`` if there are none: buckets may be many."""
+    """Reads only the node records, or ``meta`` if there are none, as buckets may be many."""
     keys = etcd_view.Keys(cluster)
     async with EtcdClient(config, patient=False) as client:
         found = await client.get_prefix(keys.node(NodeId("")))
@@ -442,7 +466,7 @@ async def discover_nodes(config: EtcdConfig, cluster: str) -> View:
 
 
 async def clusters(config: EtcdConfig) -> list[str]:
-    """The names of the first clusters in this etcd; none if our user may not see them.
+    """Returns the names of the first clusters in etcd, or none if the user may not list them.
 
     Raises AuthorityUnavailable.
     """

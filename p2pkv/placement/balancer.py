@@ -1,4 +1,4 @@
-"""Which buckets move from nodes that carry too much to nodes that have room. Pure.
+"""Chooses the buckets that move from overloaded nodes to nodes with spare capacity. Pure.
 
 There are two goals, each with a *level* for every node. For traffic it is the load (``loads``).
 For memory it is inflow over capacity, the inverse of the age at which blocks will be evicted: the
@@ -26,21 +26,21 @@ from p2pkv.types import BUCKETS_MAX, BucketId, NodeId
 
 TRAFFIC, MEMORY = GOALS = 0, 1
 PATIENCE = 5
-"""Rounds in a row in which a node must have too much."""
+"""A node is relieved after it has been overloaded for this many rounds in a row."""
 MOVES_MAX, MOVES_PER_NODE = 256, 16
 TARGETS_TRIED = 4
 MOVE_BYTES = 1 << 20
-"""What a move costs beside its bytes."""
+"""The cost of a move in addition to its bytes."""
 FACTOR_MAX = 4
-"""No node gets further than this from the share that its weight gives it, either way."""
+"""A node's share stays within this factor, either way, of the one that its weight gives it."""
 BUCKETS_PER_NODE = 64
-"""With fewer, single buckets are too large a part of a node for its load to be evened out."""
+"""With fewer buckets per node, each is too large a part of the load for it to be evened out."""
 
 _Times = Annotated[float, Meta(ge=0.01, le=100)]
 
 
 class Factor(NamedTuple):
-    """By how much moves have multiplied a node's share. It ends when the weight is changed."""
+    """The factors by which moves have multiplied a node's share. A new weight resets them."""
 
     weight: float
     copies: _Times = 1
@@ -48,13 +48,13 @@ class Factor(NamedTuple):
 
 
 def buckets_for(nodes: int) -> int:
-    """The ``bucket_count`` that is recommended for so many nodes, at least."""
+    """Returns the smallest ``bucket_count`` that is recommended for this many nodes."""
     return min(BUCKETS_MAX, 1 << (nodes * BUCKETS_PER_NODE - 1).bit_length())
 
 
 @dataclass(eq=False, slots=True)
 class _Node:
-    """As it will be after the moves of this round. Pairs are by goal."""
+    """A node as it will be after the moves of this round. Each pair is indexed by goal."""
 
     name: NodeId
     factor: Factor
@@ -74,22 +74,26 @@ class _Move(NamedTuple):
 
 
 class Balancer:
-    """Changes a planner's plan. All that a successor needs is ``factors``."""
+    """Adjusts a planner's plan to the load. A successor needs only ``factors`` to go on."""
 
     def __init__(self, factors: Mapping[NodeId, Factor]) -> None:
         self.factors = dict(factors)
         self._over: list[Counter[NodeId]] = [Counter() for _ in GOALS]
         self._tried: set[NodeId] = set()
-        """Were given a bucket while they reported nothing. An idle node reports from then on; one
-        of an earlier version does not, and gets no more."""
+        """The nodes that were given a bucket while they reported no load. An idle node reports from
+        then on. A node of an earlier version does not, and gets no more buckets.
+        """
 
     def shares(self, view: View) -> dict[NodeId, tuple[float, float]]:
-        """For ``Planner.step``, whose next plan would else undo the moves."""
+        """Returns the factors for ``Planner.step``, whose next plan would otherwise undo moves."""
         known = ((n, f) for n, f in self.factors.items() if n in view.nodes)
         return {n: (f.copies, f.primaries) for n, f in known if f.weight == view.nodes[n].weight}
 
     def step(self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]) -> int:
-        """One round; how many buckets are to move. None does while any other is under way."""
+        """Runs one round, and returns how many buckets are to move.
+
+        No bucket moves while any other move is under way.
+        """
         if at_rest := planner.at_rest:
             self.factors = {node: self.factors[node] for node in self.shares(view)}
         self._tried &= view.nodes.keys() - reports.keys()
@@ -116,11 +120,11 @@ class Balancer:
                 continue
             # A node that has little to do spends most of its time on waking up.
             speed = report.speed if report.load > LOAD_MIN / 4 else max(report.speed, usual)
-            room = report.capacity_bytes or record.capacity_bytes or 1
-            level = [(report.work + report.hot_work) / speed, report.inflow / room]
+            capacity = report.capacity_bytes or record.capacity_bytes or 1
+            level = [(report.work + report.hot_work) / speed, report.inflow / capacity]
             moves = _moves_allowed(report, _counts(planner, name))
             factor = self.factors.get(name, Factor(record.weight))
-            nodes.append(_Node(name, factor, record.zone, report, (speed, room), level, moves))
+            nodes.append(_Node(name, factor, record.zone, report, (speed, capacity), level, moves))
         return nodes
 
 
@@ -129,7 +133,7 @@ def _counts(planner: Planner, node: NodeId) -> tuple[int, int]:
 
 
 def _moves_allowed(report: LoadReport, counts: tuple[int, int]) -> int:
-    if counts[1] <= 2:  # as when clients do not reach it (``client_reach``)
+    if counts[1] <= 2:  # So few primaries may mean that clients do not reach it (``client_reach``).
         return 0
     if not report.speed:
         return 1
@@ -137,7 +141,7 @@ def _moves_allowed(report: LoadReport, counts: tuple[int, int]) -> int:
 
 
 def _mean(nodes: list[_Node], goal: int, least: float) -> float:
-    """The level that all would have in balance."""
+    """Returns the level that all nodes would have in balance, but at least ``least``."""
     capacity = sum(n.capacity[goal] for n in nodes)
     return max(least, sum(n.level[goal] * n.capacity[goal] / capacity for n in nodes))
 
@@ -147,7 +151,10 @@ def _too_busy(nodes: list[_Node], mean: float) -> list[_Node]:
 
 
 def _too_full(nodes: list[_Node], mean: float) -> list[_Node]:
-    """The ages that were seen must agree, since a burst of puts is over before moves could help."""
+    """Returns the nodes that evict too early, judged by inflow and by the measured age.
+
+    Both must agree, since a burst of puts is over before moves could help.
+    """
     seen = {n: 1 / n.report.evicted_age_s for n in nodes if n.report.evicted_age_s}
     capacity = sum(n.capacity[MEMORY] for n in nodes)
     mean_seen = sum(level * n.capacity[MEMORY] / capacity for n, level in seen.items())
@@ -185,8 +192,8 @@ class _Round:
 
     def _may_take(self, node: _Node, goal: int) -> bool:
         within = max(node.factor[1:]) < FACTOR_MAX
-        room = all(node.level[g] < self._lines[g] for g in (TRAFFIC, goal))
-        return within and room and node.moves_left > 0
+        below = all(node.level[g] < self._lines[g] for g in (TRAFFIC, goal))
+        return within and below and node.moves_left > 0
 
     def _best(self, goal: int, source: _Node, targets: list[_Node]) -> _Move | None:
         # The spread may allow none but those of the source's own zone.
@@ -201,7 +208,11 @@ class _Round:
     def _ways(
         self, goal: int, source: _Node, offer: MoveCandidate, targets: list[_Node]
     ) -> Iterator[_Move]:
-        """To each backup, which copies nothing; and to the first target that may have a copy."""
+        """Yields the possible moves of a bucket.
+
+        Its role as primary may go to each backup, which copies nothing. Its copy may go to the
+        first target that is allowed to have one.
+        """
         bucket, name, placement = BucketId(offer.bucket), source.name, self._planner.placement
         if bucket in self._moved or bucket not in placement.held[name]:
             return
@@ -219,12 +230,12 @@ class _Round:
                 return
 
     def _excess(self, goal: int, move: _Move) -> float:
-        """How far it lifts its target over the line."""
+        """Returns how far the move would lift its target over the goal's line."""
         level = move.target.level[goal] + move.amount[goal] / move.target.capacity[goal]
         return max(0.0, level - self._lines[goal])
 
     def _gain(self, goal: int, source: _Node, move: _Move) -> float:
-        """0 if it would hardly be noticed, or mostly passes the trouble on."""
+        """Returns how much the move helps, or 0 if that is little or it overloads the target."""
         line, relief = self._lines[goal], move.amount[goal] / source.capacity[goal]
         gain = min(relief, source.level[goal] - line) - (excess := self._excess(goal, move))
         usual = line / len(self._planner.placement.held[source.name])

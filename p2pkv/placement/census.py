@@ -1,4 +1,4 @@
-"""Which buckets name whom, kept up to date record by record. Pure."""
+"""Indexes the buckets by the members and nodes that their records name. Pure."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ K = TypeVar("K")
 
 
 def copies(record: BucketRecord) -> set[Member]:
-    """The members that have, or may have, the bucket's data."""
+    """Returns the members that have, or may have, the bucket's data."""
     return {record.primary, *record.in_sync, *record.eligible}
 
 
 def in_flight(record: BucketRecord, assigned: tuple[NodeId, ...]) -> bool:
-    """Whether the bucket has yet to get to these nodes."""
+    """Returns True if the bucket's primary or in-sync nodes are not yet those assigned."""
     return assigned[0] != record.primary.node or set(assigned) != {m.node for m in record.in_sync}
 
 
 def of_any(index: Mapping[K, Set[int]], keys: Iterable[K]) -> set[int]:
-    """The buckets that ``index`` has under one of ``keys``."""
+    """Returns the buckets that ``index`` lists under any of ``keys``."""
     return set[int]().union(*(index.get(key, ()) for key in keys))
 
 
 class Census:
-    """Who has no bucket has no entry."""
+    """The buckets by holder and by assigned node. One that has no bucket has no entry."""
 
     def __init__(self) -> None:
         self.held: dict[Member, set[int]] = {}
@@ -38,7 +38,7 @@ class Census:
         self._seen: dict[BucketId, Versioned] = {}
 
     def follow(self, buckets: Mapping[BucketId, Versioned]) -> Iterator[BucketId]:
-        """Take in the records that have changed, one for each bucket that is yielded.
+        """Indexes the records that have changed, and yields the bucket of each.
 
         Records are immutable, so a comparison of pointers finds them.
         """

@@ -1,7 +1,7 @@
-"""This node's copy of what stands in etcd, and what it tells others of it. No network, no clock.
+"""This node's copy of the records in etcd, and the ring for clients. No network, no clock.
 
-What a record means for a bucket is the business of ``replication``; here the newest record of each
-is kept, and the addresses of members, and the ring is made for clients.
+``replication`` decides what a record means for a bucket. This module keeps the newest record of
+each bucket and the addresses of members, and builds the ring from them.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class _Ring:
         return self.numbers.setdefault(member, len(self.numbers))
 
     def held(self, member: Member) -> tuple[int, int]:
-        """How many buckets it has as their primary, and as a backup."""
+        """Returns how many buckets ``member`` has as their primary, and as a backup."""
         number = self.numbers.get(member)
         return (0, 0) if number is None else (self.owned[number], self.backed[number])
 
@@ -76,9 +76,10 @@ class _Ring:
 
 
 class ClusterView:
-    """The view. ``on_news`` is told of bucket records that are new, ``on_change`` of any change.
+    """Keeps this node's view of the cluster up to date.
 
-    ``proposed`` tells what we have proposed for a bucket and had no answer to.
+    ``on_news`` is called with the bucket records that are new, and ``on_change`` after any change.
+    ``proposed`` returns this node's unanswered proposal for a bucket, or None.
     """
 
     def __init__(
@@ -100,26 +101,26 @@ class ClusterView:
         self._fingerprint = fingerprint
         self._addresses: dict[Member, NodeRecord] = {}
         self._transacted = Revision(0)
-        """The newest that a transaction of ours has told of."""
+        """The newest revision that a transaction of this node has returned."""
         self._table: wire.Table | None = None
         self._ring = _Ring(self.bucket_count, view.buckets)
         self._endpoints: list[tuple[str, ...]] = []
         self._departed: list[Member] | None = None
-        """Members of the ring that are not registered; None: the nodes have changed since."""
+        """The members of the ring that are not registered, or None after the nodes changed."""
         self._standing: dict[BucketId, Revision] = {}
-        """What stands in etcd where we know better."""
+        """The revision in etcd of each bucket of which this node remembers a newer record."""
         self._boots: dict[NodeId, BootId] = {}
-        """The highest boot of each node that etcd ever told of."""
+        """The highest boot of each node that was ever seen in etcd."""
         self._remember_lives(view.boots, view.nodes)
 
     # -- news
 
     def begin(self) -> None:
-        """Tell of everything that the first view has."""
-        self._tell(dict(self.view.buckets))
+        """Reports all records of the first view to the callbacks."""
+        self._announce(dict(self.view.buckets))
 
     def take_delta(self, delta: Delta) -> None:
-        """News from the watch. Records that are older than what we know are passed over."""
+        """Applies a change from the watch. Records older than the known ones are ignored."""
         current = self.view.buckets
         before = history = self.view.history
         if not isinstance(delta.history, msgspec.UnsetType):
@@ -138,7 +139,7 @@ class ClusterView:
         self._remember_lives(delta.boots, delta.nodes)
         if delta.nodes:
             self._departed = None
-        self._tell({b: current.get(b) for b in delta.buckets})
+        self._announce({b: current.get(b) for b in delta.buckets})
 
     def _remember(
         self,
@@ -148,7 +149,7 @@ class ClusterView:
         now: EtcdHistory,
         newcomer: bool,
     ) -> Versioned:
-        """What is known of a bucket as another history begins."""
+        """Returns a bucket's record as this node remembers it when another history begins."""
         if newcomer:
             return forgotten(known)
         known, proposed = recalled(known, before, now), self._proposed(bucket)
@@ -157,7 +158,7 @@ class ClusterView:
         return with_proposed(known, proposed)
 
     def take_records(self, records: Iterable[tuple[BucketId, Versioned | None]]) -> None:
-        """Results of transactions of our own, which the watch may tell later."""
+        """Applies the results of this node's transactions, which the watch may report later."""
         current, history = self.view.buckets, self.view.history
         new: dict[BucketId, Versioned | None] = {}
         for bucket, found in records:
@@ -167,13 +168,15 @@ class ClusterView:
             new[bucket] = current[bucket] = found
             self._transacted = max(self._transacted, found.mod_revision)
         if new:
-            self._tell(new)
+            self._announce(new)
 
     def _knows_better(
         self, bucket: BucketId, known: Versioned, found: Versioned | None, history: EtcdHistory
     ) -> bool:
-        """Whether what stands in etcd is older than ``known``, which is then to be written back if
-        it is of an earlier history."""
+        """Returns True if the record in etcd is older than ``known``.
+
+        If ``known`` is then of an earlier history, it is noted to be written back.
+        """
         remembered = is_remembered(known, history)
         if found is None:
             better = remembered
@@ -186,15 +189,16 @@ class ClusterView:
         return better
 
     def _knows_best(self, known: Versioned, found: BucketRecord) -> bool:
-        """Of equal memories that of the primary counts, which knows what it has proposed.
+        """Returns True if this node is the primary, and remembers more of the same epoch.
 
-        Another primary in that epoch was promoted from an older memory, and may have served (I1).
+        Of equal memories the primary's counts, because it knows what it has proposed. Another
+        primary in that epoch was promoted from an older memory, and may have served (I1).
         """
         ours = written_back(known)
         equal = ours.epoch == found.epoch and ours.primary == found.primary
         return equal and ours.primary == self.me and ours != found
 
-    def _tell(self, news: News) -> None:
+    def _announce(self, news: News) -> None:
         self._ring.take(news)
         self._table = None
         self._on_news(news)
@@ -215,12 +219,12 @@ class ClusterView:
 
     @property
     def is_refounded(self) -> bool:
-        """Whether another cluster has the place of ours in etcd."""
+        """True if another cluster has taken the place of this one in etcd."""
         meta = self.view.meta
         return meta is not None and meta.fingerprint != self._fingerprint
 
     def memories(self) -> list[BucketChange]:
-        """The records that etcd has lost, and nobody has written back yet (``histories``)."""
+        """Returns the records that etcd has lost and no node has written back (``histories``)."""
         if self.is_refounded:
             return []
         history = self.view.history
@@ -231,10 +235,10 @@ class ClusterView:
         ]
 
     def affirmations(self) -> list[BucketChange]:
-        """The records that name us as holding a copy, to be written again as they are.
+        """Returns the records that name this node as holding a copy, to be rewritten unchanged.
 
-        Not those that name us as primary alone: with a backup that counts as alive again, its
-        primary may serve.
+        These include the buckets that it only backs up, since their primary may serve once the
+        backup counts as alive again.
         """
         return [
             BucketChange(bucket, versioned.mod_revision, versioned.record)
@@ -245,34 +249,36 @@ class ClusterView:
 
     @property
     def held(self) -> int:
-        """How many buckets name us as their primary or as in sync."""
+        """The number of buckets that name this node as their primary or as in sync."""
         return sum(self._ring.held(self.me))
 
     @property
     def owned(self) -> int:
-        """How many buckets name us as their primary."""
+        """The number of buckets that name this node as their primary."""
         return self._ring.held(self.me)[0]
 
     def member_of(self, node: NodeId) -> Member | None:
-        """The registered life of a node."""
+        """Returns the registered member of a node, or None if it is not registered."""
         record = self.view.nodes.get(node)
         return None if record is None else Member(node, record.boot)
 
     def is_newest(self, member: Member) -> bool:
-        """Whether this is the life of a node that is registered, or was last. Others have no say:
-        they are gone, or made up, or their record has yet to come here."""
+        """Returns True if ``member`` is the boot of its node that is registered, or was last.
+
+        Other members are ignored: they are gone, or made up, or their record has yet to arrive.
+        """
         record = self.view.nodes.get(member.node)
         newest = self._boots.get(member.node) if record is None else record.boot
         return newest == member.boot
 
     def address_of(self, member: Member) -> NodeRecord | None:
-        """The last known record of a member, also after it left, while it has a bucket."""
+        """Returns a member's last known record, which is kept while it still has a bucket."""
         return self._addresses.get(member)
 
     # -- what others are told
 
     def table(self) -> wire.Table:
-        """The ring for clients: owners, dead ones too, with the last known addresses."""
+        """Returns the ring for clients. It has dead owners too, with their last known addresses."""
         if self._table is None:
             self._table = self._build_table()
         return self._table
@@ -281,7 +287,8 @@ class ClusterView:
         if self._departed is None or len(self._endpoints) != len(self._ring.numbers):
             self._departed = self._list_members()
         if any(self._ring.held(member) == (0, 0) for member in self._departed):
-            self._ring = _Ring(self.bucket_count, self.view.buckets)  # numbers them anew
+            # A new ring numbers the members anew.
+            self._ring = _Ring(self.bucket_count, self.view.buckets)
             self._departed = self._list_members()
         ring = self._ring
         return wire.Table(
@@ -296,7 +303,7 @@ class ClusterView:
         )
 
     def _list_members(self) -> list[Member]:
-        """Have the endpoints of all that are registered or in the ring; who is only the latter."""
+        """Lists the endpoints of all members, and returns those of the ring that have left."""
         for node, record in self.view.nodes.items():
             self._ring.number(Member(node, record.boot))
         members = self._ring.numbers
@@ -306,8 +313,8 @@ class ClusterView:
 
     @property
     def revision(self) -> Revision:
-        """What answers carry: a ring below it may name copies that they did not wait for.
+        """The revision that answers carry. An older ring may name copies that they skipped.
 
-        The table's own stays that of the watch, as it may lack changes of other buckets.
+        The table keeps the revision of the watch, as it may lack changes of other buckets.
         """
         return max(self.view.revision, self._transacted)

@@ -1,4 +1,4 @@
-"""Where the copies of a bucket go while its planned nodes do not reach each other. Pure.
+"""Places the copies of a bucket while its planned nodes do not reach each other. Pure.
 
 The plan stays as it is, so buckets return to it when the links do. Copies are made by the primary:
 a bucket that cannot go straight to its planned primary goes by a node that reaches both. That ends,
@@ -21,7 +21,7 @@ from p2pkv.types import BucketId, NodeId
 
 
 class Detours:
-    """A link between two holders of a bucket has ``delay_ns`` to come back."""
+    """Routes buckets around broken links. A link between holders has ``delay_ns`` to return."""
 
     def __init__(self, delay_ns: int) -> None:
         self._delay_ns = delay_ns
@@ -32,7 +32,7 @@ class Detours:
         self._now = 0
 
     def adopt(self, view: View, now: int) -> None:
-        """Before each round of planning."""
+        """Notes which links are broken, and since when. Call it before each round of planning."""
         self._view, self._links, self._now = view, Links(view), now
         self._names = sorted(view.nodes)
         before = self._broken_ns
@@ -44,13 +44,13 @@ class Detours:
         return set[NodeId]().union(*self._broken_ns)
 
     def concerned(self, held: Mapping[NodeId, set[int]]) -> set[int]:
-        """Of the buckets that lie as ``held`` says, those that may need a detour."""
+        """Returns the buckets that may need a detour, given the buckets ``held`` by each node."""
         across = (held[a] & held[b] for a, b in self._broken_ns if a in held and b in held)
         cut_off = (held[node] for node in self.ends & held.keys() if self._links.is_cut_off(node))
         return set[int]().union(*across, *cut_off)
 
     def blocks(self, record: BucketRecord, assigned: Sequence[NodeId]) -> bool:
-        """Whether the primary cannot bring the bucket to these nodes."""
+        """Returns True if the primary cannot reach all of the ``assigned`` nodes."""
         return not self._links.apart_from(record.primary.node).isdisjoint(assigned)
 
     def around(
@@ -60,7 +60,7 @@ class Detours:
         planned: tuple[NodeId, ...],
         takers: Collection[NodeId],
     ) -> tuple[NodeId, ...]:
-        """``planned``, with ``takers`` in the place of those that cannot be reached.
+        """Returns ``planned``, with ``takers`` in place of the nodes that cannot be reached.
 
         Without a ``record`` the bucket starts empty.
         """
@@ -83,7 +83,7 @@ class Detours:
             if not spare:
                 break
             chosen.append(min(spare, key=lambda n: self._cost(bucket, n, chosen, source, holders)))
-        # A detour gives no copy up: which one goes, if any must, is for ``links`` to say.
+        # A detour gives up no copy. If one must go, ``links`` decides which.
         in_sync = dict.fromkeys(source + [m.node for m in record.in_sync] if record else [])
         present = [node for node in in_sync if node in takers][: len(planned)]
         if len(present) > len(chosen):
@@ -108,7 +108,7 @@ class Detours:
         source: Sequence[NodeId],
         holders: Set[NodeId],
     ) -> tuple[int, ...]:
-        """Another host and zone come first, then who has the data, then chance."""
+        """Returns a sort key that prefers another host and zone, then a node with the data."""
         nodes = self._view.nodes
         host, zone = nodes[node].host, nodes[node].zone
         beside = [nodes[n] for n in chosen if n in nodes]
@@ -122,6 +122,6 @@ class Detours:
 
 
 def _holders(record: BucketRecord, copies: int) -> set[NodeId]:
-    """Who is in sync; and while those are too few, who is waited for."""
+    """Returns the in-sync nodes, and also the assigned ones if fewer than ``copies`` are."""
     in_sync = {member.node for member in record.in_sync}
     return in_sync if len(in_sync) >= copies else in_sync.union(record.assigned)

@@ -1,4 +1,4 @@
-"""Finding a first node: from seeds, or from the node records in etcd; or why there is none."""
+"""Finds a first node from seeds or from the node records in etcd, or says why there is none."""
 
 from __future__ import annotations
 
@@ -21,25 +21,28 @@ from p2pkv.settings import config_sources
 
 LOOP_DESCRIPTORS = 3
 NAMES_MAX = 10
-"""Of clusters, in a message."""
+"""The most cluster names that a message lists."""
 ETCD_SHARE = 0.9
-"""Of the time of a search: etcd's client has to give up first, since it knows why."""
+"""The part of a search's time that etcd's client gets. It gives up first, as it knows why."""
 
 _START = "start one with `p2pkv node`"
 _SLOW = re.compile(r"deadline|leader|timed out|too many requests|no time|last: none", re.IGNORECASE)
-"""What is said of an etcd that may be there, and answer in a moment."""
+"""Matches the errors of an etcd that may be up, and answer in a moment."""
 
 _known: dict[tuple[tuple[str, ...], str], list[str]] = {}
-"""What was found last, by etcd's endpoints and cluster: for forked processes that cannot ask."""
+"""The last endpoints found, by etcd's endpoints and cluster. Forked processes cannot ask."""
 
 
 def know(etcd: EtcdConfig, cluster: str, endpoints: list[str]) -> None:
-    """Nodes with these control endpoints are there."""
+    """Remembers the control endpoints of a cluster's nodes."""
     _known[etcd.endpoints, cluster] = endpoints
 
 
 async def find(config: ClientConfig, deadline_ns: int) -> Found:
-    """Control endpoints of nodes, or why none are known. Raises ConfigError if etcd refuses us."""
+    """Returns the control endpoints of nodes, or why none are known.
+
+    Raises ConfigError if etcd refuses this client.
+    """
     if config.etcd is None:
         return await seeds.resolve(config.seeds, seconds_until(deadline_ns))
     etcd, origin = _etcd_now(config, config.etcd)
@@ -59,7 +62,7 @@ async def find(config: ClientConfig, deadline_ns: int) -> Found:
 
 
 def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
-    """The same for callers without an event loop, also from inside of somebody else's loop."""
+    """Does what ``find`` does, but blocks. It may be called from inside another event loop."""
     if config.etcd is None:
         return seeds.resolve_blocking(config.seeds, seconds_until(deadline_ns))
     descriptors.require(LOOP_DESCRIPTORS + grpc_use.DESCRIPTORS, "a connection to etcd")
@@ -78,22 +81,22 @@ def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
 
 
 def too_late(config: ClientConfig) -> Found:
-    """What is known when a search has not ended in time."""
+    """Returns the result of a search that has not ended in time."""
     if config.etcd is None:
         return seeds.resolve_blocking(config.seeds, 0)
     return Nowhere(f"{_name(*_etcd_now(config, config.etcd))} did not answer in time", passing=True)
 
 
 def seconds_until(deadline_ns: int) -> float:
-    """The time of a search; a moment at least."""
+    """Returns the seconds that are left for a search, but at least 0.01."""
     return max((deadline_ns - monotonic()) / SECOND_NS, 0.01)
 
 
 def _etcd_now(config: ClientConfig, etcd: EtcdConfig) -> tuple[EtcdConfig, str]:
-    """The etcd to ask, and who named it.
+    """Returns the etcd to ask, and where its address came from.
 
-    ``p2pkv up`` takes another port each time, and may be run after the client was made. Who has
-    found its cluster at the default address stays with that one.
+    ``p2pkv up`` takes another port each time, and may be run after the client was made. A client
+    that has found its cluster at the default address stays with that address.
     """
     origin = config_sources.origins(config).get("etcd.endpoints", "")
     unsettled = origin == BY_DEFAULT and (etcd.endpoints, config.cluster) not in _known
@@ -106,7 +109,7 @@ def _etcd_now(config: ClientConfig, etcd: EtcdConfig) -> tuple[EtcdConfig, str]:
 
 async def _ask(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) -> Found:
     from p2pkv.placement import (
-        authority,  # gRPC takes long to load, and clients with seeds do without
+        authority,  # gRPC is slow to load, and clients with seeds do not need it.
     )
 
     left_s = seconds_until(deadline_ns)
@@ -127,7 +130,7 @@ async def _ask(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) ->
 
 
 def no_such_cluster(cluster: str, etcd: EtcdConfig, origin: str, names: list[str]) -> Nowhere:
-    """Where etcd, whose address is from ``origin``, has only the clusters of these names."""
+    """Explains that etcd, whose address is from ``origin``, has only the clusters ``names``."""
     missing = f"there is no cluster {cluster!r} in {_name(etcd, origin)}"
     if not names or cluster in names:
         return Nowhere(f"{missing}: its first node makes it, so {_START}", passing=True)
@@ -151,7 +154,7 @@ def _name(etcd: EtcdConfig, origin: str) -> str:
 
 
 def whence(cluster: str, origin: str) -> str:
-    """To follow a complaint about the etcd whose address is from ``origin``."""
+    """Returns a suffix for an error about etcd, which says where its address came from."""
     return f"; etcd's address is from {origin}{_others_here(cluster, origin)}" if origin else ""
 
 

@@ -1,4 +1,4 @@
-"""What etcd knows of disks. Only their own nodes read it, so it lies outside the watched prefix.
+"""Keeps records about disks in etcd, outside the watched prefix, as only their nodes read them.
 
 Under ``/p2pkv/<cluster>:disk/<id>/``::
 
@@ -14,7 +14,7 @@ from p2pkv.placement.etcd_view import ROOT
 
 
 class DiskBoard:
-    """Calls raise what those of ``EtcdClient`` do."""
+    """Reads and writes the records about disks. Calls raise what those of ``EtcdClient`` do."""
 
     def __init__(self, client: EtcdClient, cluster: str) -> None:
         self._client = client
@@ -24,7 +24,7 @@ class DiskBoard:
         return b"/".join((self._prefix, node.encode(), name))
 
     async def testimony(self, node: str) -> Testimony | None:
-        """None for a user who was given only the cluster's own prefix."""
+        """Returns what etcd knows of the node's disk, or None if the user may not read it."""
         keys = [self._key(node, name) for name in (b"receipt", b"failed")]
         if not await self._client.may_read(keys[0]):
             return None

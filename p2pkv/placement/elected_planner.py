@@ -1,4 +1,4 @@
-"""Planning where buckets belong, on the one node that is elected to."""
+"""Runs the planner and the balancer, on the one node that is elected to."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ INTERVAL_S = 0.5
 AT_REST_S = 10.0
 BUSY_S = 0.005
 FACTORS_S = 2.0
-"""The first plan waits no longer for the factors: without them it only moves more."""
+"""The longest that the first plan waits for the factors. Without them it only moves more."""
 PAUSE_S = 0.05
-"""Between two rounds of planning that follow each other."""
+"""The pause between two consecutive rounds of planning."""
 
 
 class ElectedPlanner:
-    """Gives the planner what it is to know, and carries its proposals to etcd."""
+    """Gives the planner its inputs, and writes its proposals to etcd."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class ElectedPlanner:
         balance_every_s: float,
     ) -> None:
         self.balanced_total = 0
-        """Buckets that this node has sent to nodes with more room."""
+        """The number of buckets that this node has moved to less loaded nodes."""
         self._authority = authority
         self._cluster_view = cluster_view
         self._fencing = fencing
@@ -51,28 +51,29 @@ class ElectedPlanner:
         self._planner = Planner(limits, clock.monotonic)
         self._balance_every_s = balance_every_s
         self._balancer: Balancer | None = None
-        """While we are elected, unless balancing is off."""
+        """The balancer while this node is elected and balancing is on, else None."""
         self._kept: dict[NodeId, Factor] = {}
         self._wanted = asyncio.Event()
         self._meta = cluster_view.view.meta
         self._changed = False
-        """Whether etcd has other parameters of the cluster now."""
+        """True if the cluster's parameters in etcd differ from those that this node joined."""
 
     def wake(self) -> None:
-        """Something has changed."""
+        """Asks for a round of planning after a change, unless another node is elected."""
         if self._cluster_view.view.planner in (None, self._cluster_view.me):
             self._wanted.set()
-        elif self._planner.holders or self._balancer:  # out of date, should we be elected again
+        elif self._planner.holders or self._balancer:
+            # The state would be out of date if this node were elected again.
             self._planner = Planner(self._planner.limits, clock.monotonic)
             self._balancer = None
 
     def queued(self) -> int:
-        """See ``Planner.queued``; 0 unless this node is elected."""
+        """Returns how many buckets wait to be moved, or 0 unless this node is elected."""
         view = self._cluster_view.view
         return self._planner.queued(view) if view.planner == self._cluster_view.me else 0
 
     async def run(self) -> None:
-        """Stand for election, and plan while elected, until cancelled."""
+        """Stands for election, and plans while elected, until cancelled."""
         while True:
             self._wanted.clear()
             try:
@@ -88,7 +89,7 @@ class ElectedPlanner:
             await asyncio.sleep(PAUSE_S)
 
     async def balance(self) -> None:
-        """Let the plan follow the load while elected, until cancelled."""
+        """Adjusts the plan to the load while this node is elected, until cancelled."""
         while self._balance_every_s:
             await asyncio.sleep(self._balance_every_s)
             try:
@@ -102,7 +103,7 @@ class ElectedPlanner:
         if view.planner != self._cluster_view.me or self._planner.busy:
             return
         if moves := balancer.step(self._planner, view, reports):
-            log.info("buckets that move to nodes with more room: %d", moves)
+            log.info("buckets that move to less loaded nodes: %d", moves)
             self.balanced_total += moves
             self.wake()
         if balancer.factors != self._kept:
@@ -117,9 +118,10 @@ class ElectedPlanner:
         self._balancer = Balancer(self._kept)
 
     async def _plan(self) -> bool:
-        """One round, if we are elected. Whether there is nothing to do until something changes."""
+        """Runs one round if this node is elected. Returns True if only a change needs another."""
         me = self._cluster_view.me
-        if not await self._authority.campaign(me):  # also shows whether etcd refuses this node
+        # The campaign also shows whether etcd refuses this node.
+        if not await self._authority.campaign(me):
             return self._cluster_view.view.planner not in (None, me)
         if self._balance_every_s and self._meta and not self._balancer:
             await self._take_over_balancing(self._meta.fingerprint)
@@ -140,7 +142,7 @@ class ElectedPlanner:
         return self._planner.step(view, registered(view), lost, now, untried, shares)
 
     def _is_as_created(self, view: View) -> bool:
-        """``meta`` is written once; without it, or by another one, there is nothing to plan."""
+        """Returns True if ``meta`` is unchanged. It is written once, and plans depend on it."""
         changed = view.meta != self._meta
         if changed and not self._changed:
             log.error(

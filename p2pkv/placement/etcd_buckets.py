@@ -1,4 +1,4 @@
-"""Changes of bucket records in etcd: many at once, each under its own guard."""
+"""Changes bucket records in etcd, many at once and each under its own guard."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from p2pkv.placement.records import BucketChange, EtcdHistory, Versioned
 from p2pkv.types import BucketId, Revision
 
 CHUNK_CHANGES_MAX = 120
-"""Below etcd's limit of 128 operations in a transaction."""
+"""The most changes in one transaction. etcd allows 128 operations."""
 CHUNK_BYTES_MAX = 1 << 20
-"""Below etcd's limit of 1.5 MiB for a request."""
+"""The most bytes of records in one transaction. etcd allows 1.5 MiB per request."""
 CHUNKS_IN_FLIGHT_MAX = 8
 
 
 class ChangeResult(enum.Enum):
-    """What became of a change."""
+    """The result of a guarded change."""
 
     WON = "won"
     LOST = "lost"
@@ -30,10 +30,10 @@ class ChangeResult(enum.Enum):
 
 
 class ChangeOutcome(msgspec.Struct, frozen=True):
-    """What became of the change of one bucket.
+    """The outcome of the change of one bucket.
 
-    ``current`` is the bucket's record after it: ours if we won; if we lost, what stands there
-    instead (None: nothing that can be read); None if the outcome is unknown.
+    If the change won, ``current`` is the new record. If it lost, ``current`` is the record that is
+    there instead, or None if there is no readable one. If the outcome is unknown, it is None.
     """
 
     bucket: BucketId
@@ -42,17 +42,17 @@ class ChangeOutcome(msgspec.Struct, frozen=True):
 
     @property
     def won(self) -> bool:
-        """The bucket's record is the wanted one, and ``current`` has its token."""
+        """True if the bucket's record is the wanted one. ``current`` then has its revision."""
         return self.result is ChangeResult.WON
 
     @property
     def lost(self) -> bool:
-        """Another change came first."""
+        """True if another change came first."""
         return self.result is ChangeResult.LOST
 
     @property
     def unknown(self) -> bool:
-        """No answer: the change may be done, or may still be done. Issue it again to find out."""
+        """True if etcd did not answer. The change may be done, now or later: repeat it to know."""
         return self.result is ChangeResult.UNKNOWN
 
 
@@ -63,7 +63,7 @@ async def update(
     changes: Sequence[BucketChange],
     history: EtcdHistory = FIRST,
 ) -> list[ChangeOutcome]:
-    """Carry out each change whose guard holds; outcomes in the order of ``changes``.
+    """Carries out each change whose guard holds. Returns the outcomes in the same order.
 
     Changes travel in chunks, one transaction each. If a chunk's guards do not all hold, its failure
     branch reads all its buckets at that same revision: those that moved on are settled by what was
@@ -74,7 +74,7 @@ async def update(
     what is read back is the wanted record itself, newer than ``expected``: that counts as won. It
     is sound because a record names the member that it makes primary, and only that member or the
     planner on its behalf writes it: equal to what we wanted means that what we wanted is in force,
-    at the revision in ``current``, and nobody else takes it as meant for himself. Two
+    at the revision in ``current``, and nobody else takes it as meant for itself. Two
     callers that want the very same record may both be told that they won.
 
     ``history`` is the one by whose revisions the guards are meant. Once another one was declared
@@ -145,17 +145,17 @@ async def _settle(
 
 
 def _guard(expected: Revision, history: EtcdHistory) -> int:
-    """etcd's own number for the revision that is expected; -1 if no record can have it."""
+    """Returns etcd's own number for the expected revision, or -1 if no record can have it."""
     return expected - history.base if expected > history.base else -1 if expected else 0
 
 
 def unknown(changes: Iterable[BucketChange]) -> dict[BucketId, ChangeOutcome]:
-    """The outcomes of changes of which there is no definite answer."""
+    """Returns the outcome UNKNOWN for each of the changes."""
     return {change.bucket: ChangeOutcome(change.bucket, ChangeResult.UNKNOWN) for change in changes}
 
 
 def _judge(change: BucketChange, current: Versioned | None, history: EtcdHistory) -> ChangeOutcome:
-    """The guard failed: because of our own earlier attempt, or of somebody else's change?"""
+    """Returns WON if the guard failed because of an earlier attempt of this change, else LOST."""
     ours = (
         current is not None
         and current.record == change.record

@@ -1,6 +1,6 @@
-"""Following one cluster's keys in etcd without a gap, also when etcd loses its data.
+"""Follows one cluster's keys in etcd without a gap, also when etcd loses its data.
 
-``histories`` says what that means. Here is found out that it has happened, and declared.
+``histories`` says what such a loss means. This module detects it, and declares a new history.
 """
 
 from __future__ import annotations
@@ -35,24 +35,24 @@ from p2pkv.types import BootId, NodeId
 log = logging.getLogger(__name__)
 
 BOOTS_AT_ONCE = 100
-"""Below etcd's limit for the operations of a transaction."""
+"""The most boots in one transaction, which is below etcd's limit of operations."""
 NEW_NS = 60 * SECOND_NS
-"""So long after its start a node may be surprised by what others write back."""
+"""For this long after its start, a node may be surprised by what others write back."""
 DOUBTS = 3
-"""A member of etcd that lags behind may look like one that was restored: it is asked again."""
+"""How often etcd is asked before it counts as restored, since a lagging member looks alike."""
 
 OnBoots = Callable[[Mapping[NodeId, BootId | None]], None]
 
 
 class Replaced(Exception):
-    """etcd does not go on from what was seen of it."""
+    """The data in etcd do not continue from what this node has seen."""
 
 
 class EtcdFollower:
     """Follows the changes after a view.
 
-    ``remembers()`` tells whether this is a node that lives in the cluster: only what such a node
-    knows is written back.
+    ``remembers()`` returns True if this process is a registered node of the cluster. Only what such
+    a node knows is written back.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class EtcdFollower:
         self.breaks = 0
         """How often the watch has ended."""
         self.newcomer = False
-        """Whether etcd's data had been replaced before this node started, and not since."""
+        """True if etcd's data were replaced before this node started, and not since."""
         self._began_ns = 0
         self._sure = asyncio.Event()
         self._sure.set()
@@ -83,7 +83,7 @@ class EtcdFollower:
         self._answered = 0
 
     async def run(self, view: View, on_boots: OnBoots) -> AsyncGenerator[Delta, None]:
-        """The changes after ``view``, for as long as it is iterated; ``view`` is left alone.
+        """Yields the changes after ``view``, without end. ``view`` itself is not changed.
 
         Where etcd no longer has all that happened since, everything is read again and the delta is
         what differs.
@@ -118,7 +118,7 @@ class EtcdFollower:
                     yield delta
 
     async def _watch(self) -> AsyncGenerator[Delta, None]:
-        """The changes while etcd has them all. Raises Compacted, Replaced, Declared."""
+        """Yields changes while etcd has them all. Raises Compacted, Replaced or Declared."""
         state = self._state
         start = state.revision - state.history.base + 1
         async with aclosing(self._client.watch(self._keys.prefix, start, self)) as batches:
@@ -132,10 +132,10 @@ class EtcdFollower:
     # -- whether it is the same history
 
     async def is_sure(self, timeout_s: float) -> bool:
-        """Whether etcd has the history that we know.
+        """Waits until etcd is known to have this node's history. Returns False on a timeout.
 
-        That is open from when the watch ends, as it does when etcd's data are replaced, until it
-        was looked at. While nobody follows there is nothing to be sure of.
+        The history is in doubt from when the watch ends, as it does when etcd's data are replaced,
+        until the data have been checked. It is never in doubt while ``run`` is not running.
         """
         try:
             async with asyncio.timeout(timeout_s):
@@ -146,11 +146,11 @@ class EtcdFollower:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether etcd's data may have been replaced; see ``is_sure``."""
+        """True while etcd's data may have been replaced; see ``is_sure``."""
         return not self._sure.is_set()
 
     async def opened(self) -> None:
-        """The watch was opened, maybe again. Raises Replaced if etcd's data were replaced."""
+        """Checks etcd's data whenever the watch opens. Raises Replaced if they were replaced."""
         for attempt in range(DOUBTS):
             if attempt:
                 await asyncio.sleep(self._rng.uniform(0.05, 0.15))
@@ -165,34 +165,37 @@ class EtcdFollower:
         raise Replaced
 
     def note_answer(self, revision: int) -> None:
-        """etcd has answered a change of ours with this revision; the watch may tell it later."""
+        """Notes the revision of a change by this node, which the watch may report later."""
         self._answered = max(self._answered, revision)
 
     def broken(self) -> None:
-        """The watch has ended."""
+        """Notes that the watch has ended, which puts the history in doubt."""
         self.breaks += 1
         self._sure.clear()
 
     async def _load(self) -> tuple[Range, int]:
-        """All of the cluster's keys, and how much was written to this etcd: by that, too, those
-        can tell a restored one who know nothing newer than the backup, but may be superseded."""
+        """Returns all of the cluster's keys, and the length of etcd's log.
+
+        The log reveals a restore even to a node that knows nothing newer than the backup, and that
+        may still have been superseded.
+        """
         found = await self._client.get_prefix(self._keys.prefix)
         written = await written_to(self._client)
         return found, max(self._raft_index, found.revision) if written is None else written
 
     async def _load_in_the_end(self) -> tuple[Range, int]:
-        """Outages end; whoever follows has nothing better to do than to wait, at a modest rate."""
+        """Repeats ``_load`` at a modest rate until etcd answers."""
         while True:
             try:
                 return await self._load()
             except AuthorityUnavailable as e:
-                log.debug("could not read the cluster's state: %s", e)  # the client has told
+                log.debug("could not read the cluster's state: %s", e)  # The client has logged it.
                 await asyncio.sleep(self._rng.uniform(0.5, 1.0))
 
     # -- reading everything again
 
     async def _catch_up(self, replaced: bool) -> list[Delta]:
-        """From what is known to what stands in etcd: one step, or one for each history."""
+        """Returns the deltas from the known state to that in etcd, one for each history."""
         known, decoder = self._state, self._decoder
         found, index = await self._load_in_the_end()
         fresh = decoder.view(*found, known)
@@ -215,20 +218,20 @@ class EtcdFollower:
         return steps
 
     def _step(self, fresh: View) -> Delta:
-        """Everything was read anew."""
+        """Adopts a view that was read anew, and returns the delta that leads to it."""
         delta = msgspec.structs.replace(difference(self._state, fresh), gap=True)
         self._state = fresh
         return delta
 
     async def _declare(self, known: View, found: View) -> None:
-        """Begin another history, with the boots and parameters that are known."""
+        """Declares another history, and writes back the boots and parameters that are known."""
         keys, declared = self._keys, following(known, secrets.token_hex(8))
         try:
             await self._restore_boots(known.boots)
             reads = (await self._client.txn([], [get(keys.history), get(keys.meta)])).reads
             history, meta = (kvs[0].mod_revision if kvs else 0 for kvs in reads)
             if self._decoder.history(reads[0]).mark != found.history.mark:
-                return  # somebody has been faster
+                return  # Another node has declared one first.
             value = msgspec.json.encode(
                 msgspec.convert(declared, Declaration, from_attributes=True)
             )
@@ -251,7 +254,7 @@ class EtcdFollower:
             )
 
     async def _restore_boots(self, known: Mapping[NodeId, BootId]) -> None:
-        """See to it that no number of a life is given twice."""
+        """Writes back the known boots, so that no boot number is given out twice."""
         left = list(known)
         while left:
             part, left = left[:BOOTS_AT_ONCE], left[BOOTS_AT_ONCE:]
@@ -263,11 +266,11 @@ class EtcdFollower:
                     guards.append(if_revision(name, kvs[0].mod_revision if kvs else 0))
                     puts.append(put(name, b"%d" % known[node]))
             if puts and not (await self._client.txn(guards, puts)).succeeded:
-                left += part  # somebody else has written one of them
+                left += part  # Another node has written one of them, so all are read again.
 
 
 def _boot(kvs: list[pb.KeyValue]) -> int:
-    """What stands there; 0: nothing that can be read."""
+    """Returns the boot that a read found, or 0 if there is no readable one."""
     try:
         return boot_of(kvs[0]) if kvs else 0
     except ConfigError:

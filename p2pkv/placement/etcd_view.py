@@ -1,4 +1,4 @@
-"""One cluster's keys in etcd: their names, their decoding, and how to read them."""
+"""Names, reads and decodes one cluster's keys in etcd."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ FIRST = EtcdHistory()
 
 
 class Declared(Exception):
-    """Somebody has declared another history (``histories``): everything has to be read again."""
+    """A node has declared another history (``histories``), so everything has to be read again."""
 
 
 class Declaration(msgspec.Struct, frozen=True):
@@ -82,7 +82,7 @@ class Keys:
 
 
 class Decoder:
-    """From etcd's keys and events to a View and its Deltas.
+    """Decodes etcd's keys into a View, and its events into Deltas.
 
     A record that cannot be read, because it was written by hand or by another version, must not
     stop the cluster: it is logged, counted in ``malformed``, and passed over, which leaves the
@@ -95,7 +95,7 @@ class Decoder:
         self.malformed = 0
 
     def view(self, revision: int, kvs: Sequence[pb.KeyValue], before: View) -> View:
-        """All of ``kvs``; from ``before`` only what stands there for records passed over."""
+        """Returns the view of ``kvs``. For a malformed record, the one in ``before`` is kept."""
         history = self.history(kvs)
         view = View(revision=Revision(history.base + revision), history=history)
         for kv in kvs:
@@ -105,7 +105,7 @@ class Decoder:
         return view
 
     def delta(self, events: Iterable[pb.Event], history: EtcdHistory = FIRST) -> Delta:
-        """The last state of each key among ``events``, of which there is at least one.
+        """Returns the delta with the last state of each key in ``events``, which is not empty.
 
         Raises Declared if another history begins among them.
         """
@@ -125,11 +125,11 @@ class Decoder:
         return changes.freeze()
 
     def versioned(self, kvs: list[pb.KeyValue], history: EtcdHistory = FIRST) -> Versioned | None:
-        """The bucket record that a read found."""
+        """Returns the bucket record that a read found, or None if it is missing or malformed."""
         return self._value("buckets", kvs[0], None, history) if kvs else None
 
     def history(self, kvs: Iterable[pb.KeyValue]) -> EtcdHistory:
-        """The one that was declared last. A declaration that cannot be read is none."""
+        """Returns the history that was declared last, or FIRST if none can be read."""
         for kv in kvs:
             if kv.key == self._keys.history:
                 try:
@@ -142,7 +142,7 @@ class Decoder:
         return FIRST
 
     def _place(self, key: bytes) -> tuple[str, Any] | None:
-        """The field of a View, and the key in it if it is a dictionary."""
+        """Returns the field of a View that a key belongs to, and its key there, or None."""
         kind, _, name = key.removeprefix(self._keys.prefix).decode(errors="replace").partition("/")
         if kind in ("meta", "planner", "copies") and not name:
             return kind, None
@@ -186,7 +186,7 @@ _TYPES: dict[str, Any] = {
 
 
 class _Changes(msgspec.Struct):
-    """A Delta in the making."""
+    """A Delta that is being built."""
 
     revision: Revision = Revision(0)
     gap: bool = False
@@ -216,14 +216,14 @@ def _get(view: View, place: tuple[str, Any]) -> Any:
 
 
 UNREVISED_MIN = 2
-"""What is written to each etcd, at least, without a revision: its members, and their leader."""
+"""The fewest log entries of an etcd that have no revision: for its members and their leader."""
 
 
 async def written_to(client: EtcdClient) -> int | None:
-    """How much was written to this etcd; None: it does not tell.
+    """Returns the length of etcd's log, its Raft index, or None if etcd does not tell it.
 
-    That begins again when data are restored from a backup, while their revision does not: it is
-    below the revision and UNREVISED_MIN then, which it never is otherwise. Raises
+    The log begins again when data are restored from a backup, while their revision does not. The
+    result is then below the revision plus UNREVISED_MIN, which it never is otherwise. Raises
     AuthorityUnavailable.
     """
     try:
@@ -233,13 +233,13 @@ async def written_to(client: EtcdClient) -> int | None:
 
 
 async def load(client: EtcdClient, keys: Keys, decoder: Decoder, before: View) -> View:
-    """Everything of the cluster at one revision. Raises AuthorityUnavailable."""
+    """Returns all records of the cluster at one revision. Raises AuthorityUnavailable."""
     found = await client.get_prefix(keys.prefix)
     return decoder.view(found.revision, found.kvs, before)
 
 
 def boot_of(kv: pb.KeyValue) -> BootId:
-    """The value of a ``boots/<id>``. Raises ConfigError if it is not a number."""
+    """Returns the value of a ``boots/<id>`` key. Raises ConfigError if it is not a number."""
     try:
         return msgspec.json.decode(kv.value, type=BootId)
     except msgspec.DecodeError:
@@ -247,7 +247,7 @@ def boot_of(kv: pb.KeyValue) -> BootId:
 
 
 def copy(view: View) -> View:
-    """A view that can be changed without changing ``view``."""
+    """Returns a copy of ``view`` that can be changed independently."""
     return View(
         revision=view.revision,
         history=view.history,

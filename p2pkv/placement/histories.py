@@ -1,12 +1,12 @@
-"""What the nodes make of it when etcd's data are replaced by older ones. Pure.
+"""The rules by which nodes recover when etcd's data are replaced by older ones. Pure.
 
 etcd was restored from a backup, or emptied: then its revisions, epochs and boots begin again below
 what the nodes have seen. What the nodes know is newer, so they write it back:
 
-1. Who finds that etcd does not go on from what it has seen (``continues``) *declares* another
+1. A node that finds etcd not to continue what it has seen (``continues``) *declares* another
    history: the key ``history`` has the ``base`` that is added to all revisions from now on, above
    every revision that it has seen. Nodes that have seen more declare one in turn (``is_ahead``).
-2. Bucket records of before count no more, neither what etcd brought back nor what nodes remember.
+2. Earlier bucket records count no more, neither what etcd brought back nor what nodes remember.
    Each node writes back the records that it remembers (``written_back``), guarded by what stands
    there, unless what stands there is as new (``replaces``).
 3. A record that was written back is served only once it is ratified (``provisional``).
@@ -27,7 +27,7 @@ brought in. A copy that a record written back does not name is kept for a while:
 have heard that it counts. The planner waits for all records before it takes the backup's. A node
 that registers takes the calendar's seconds as its boot, since later boots may not be back yet.
 
-A cluster that was founded in the emptied etcd gives way to the former one: its nodes drop what they
+A cluster that was founded in the emptied etcd yields to the former one: its nodes drop what they
 hold, and join.
 """
 
@@ -39,13 +39,13 @@ from p2pkv.placement.records import BucketRecord, Delta, EtcdHistory, Versioned,
 from p2pkv.types import BucketId, Epoch, Revision
 
 LINE_MAX = 16
-"""Histories that are remembered by their marks."""
+"""How many earlier histories are remembered, by their ``mark``."""
 MARGIN = 1 << 20
-"""Others, and clients, may have seen so many revisions more than who declares a history."""
+"""How many more revisions other nodes and clients may have seen than the declaring node."""
 
 
 def continues(known: View, found: View) -> bool:
-    """Whether what is found in etcd can have come from what was known of it.
+    """Returns True if the view found in etcd can have developed from the known one.
 
     Bucket records, boots and ``meta`` are never deleted, and no revision or boot goes back.
     """
@@ -62,10 +62,10 @@ def continues(known: View, found: View) -> bool:
 
 
 def brought_back(known: View, found: View, backed_up: int) -> dict[BucketId, Versioned]:
-    """Records of a backup that are newer than what we know of their buckets.
+    """Returns the records of a backup that are newer than the known ones.
 
-    ``backed_up``: an etcd revision up to which all that is found comes from the backup. What was
-    written later is nobody's memory: its author did not know what had been lost.
+    Everything found up to etcd's revision ``backed_up`` comes from the backup. A record that was
+    written later counts as nobody's memory, since its author did not know what had been lost.
     """
     if found.history != known.history:
         return {}
@@ -79,27 +79,28 @@ def brought_back(known: View, found: View, backed_up: int) -> dict[BucketId, Ver
 
 
 def is_undone(delta: Delta) -> bool:
-    """Whether something was deleted that only goes with all of etcd's data."""
+    """Returns True if the delta deletes a record that only goes with all of etcd's data."""
     return delta.meta is None or None in delta.boots.values() or None in delta.buckets.values()
 
 
 def is_ahead(known: View, found: View) -> bool:
-    """Whether we have seen more than whoever declared the history that is found."""
+    """Returns True if this node has seen more than the node that declared the found history."""
     return found.history == known.history or found.history.base < known.revision
 
 
 def following(known: View, mark: str) -> EtcdHistory:
-    """The history to declare, by one who has seen ``known``."""
+    """Returns the history that a node which has seen ``known`` declares."""
     before = known.history
     line = (*before.line, before.mark)[-LINE_MAX:] if before.mark else ()
     return EtcdHistory(mark=mark, line=line, base=known.revision + MARGIN, provisional=True)
 
 
 def recalled(known: Versioned, before: EtcdHistory, history: EtcdHistory) -> Versioned:
-    """What is known from ``before``, as it ranks among memories once ``history`` is declared.
+    """Returns a record of the history ``before``, ranked among the memories in ``history``.
 
-    Who has slept through a history that is lost as well may have declared one, for want of better
-    knowledge. What was written there ranks by its epoch, which is a revision of the time before.
+    A node that slept through a history that is also lost may have declared one of its own, for lack
+    of better knowledge. A record written there ranks by its epoch, which is a revision of the time
+    before.
     """
     if not before.mark or before.mark in history.line or is_remembered(known, before):
         return known
@@ -107,11 +108,12 @@ def recalled(known: Versioned, before: EtcdHistory, history: EtcdHistory) -> Ver
 
 
 def with_proposed(known: Versioned, proposed: BucketRecord) -> Versioned:
-    """What a primary knows, if a change that it proposed may be done and was not answered.
+    """Returns the record that a primary remembers if its proposal has no answer.
 
-    Others may know of it, and of members that it brought in: so they stay in sync here, too, until
-    that is settled. Those that it left out are still waited for anyway (invariant I3); an
-    eligible one by the replica's own memory, as a record with enough in sync can name none.
+    Other nodes may know of the change, and of members that it added. So these stay in sync here
+    too, until that is settled. The members that it removed are still waited for anyway (invariant
+    I3). The replica itself remembers an eligible one, as a record with enough members in sync can
+    name none.
     """
     record = known.record
     in_sync = tuple(dict.fromkeys((*record.in_sync, *proposed.in_sync)))
@@ -123,33 +125,33 @@ def with_proposed(known: Versioned, proposed: BucketRecord) -> Versioned:
 
 
 def forgotten(known: Versioned) -> Versioned:
-    """What a newcomer knows: it is nobody's memory, and whatever is written back is better."""
+    """Returns a newcomer's record with revision 0, so that any written-back one replaces it."""
     return Versioned(known.record, Revision(0))
 
 
 def is_remembered(record: Versioned, history: EtcdHistory) -> bool:
-    """Whether we know the record from an earlier history."""
+    """Returns True if the record is known from an earlier history."""
     return record.mod_revision <= history.base
 
 
 def counts(record: Versioned, history: EtcdHistory) -> bool:
-    """Whether the record was written, or written back, in this history."""
+    """Returns True if the record was written, or written back, in this history."""
     return record.mod_revision > history.since
 
 
 def replaces(found: Versioned, known: Versioned, history: EtcdHistory) -> bool:
-    """Whether what stands in etcd is newer than what is known of the bucket."""
+    """Returns True if the record found in etcd is newer than the known one."""
     if not is_remembered(known, history):
         return found.mod_revision > known.mod_revision
     return counts(found, history) and found.record.epoch >= known.mod_revision
 
 
 def written_back(known: Versioned) -> BucketRecord:
-    """The record to write for one that is remembered."""
+    """Returns the record to write back for a remembered one, with its revision as the epoch."""
     return msgspec.structs.replace(known.record, epoch=Epoch(known.mod_revision))
 
 
 def next_epoch(known: Versioned, history: EtcdHistory) -> Epoch:
-    """Of a bucket that starts anew: above every memory, also one that is yet to be written back."""
+    """Returns the epoch for a reset: above every memory, even one not yet written back."""
     before = history.base if counts(known, history) else known.mod_revision
     return Epoch(max(known.record.epoch, before) + 1)

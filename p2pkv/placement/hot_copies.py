@@ -1,4 +1,4 @@
-"""Which write-once keys get further copies, how many, where, and when those go. Pure.
+"""Decides which write-once keys get further copies, how many, where, and for how long. Pure.
 
 A key's primary decides, about once a second. It makes copies only while it, or the key's holders,
 carry more than the others do. It also gives each holder a *share* of the reads, and shifts the
@@ -20,25 +20,27 @@ from p2pkv.types import NodeId
 
 KEYS_MAX = 4096
 KEPT = 0.75
-"""Of the sketch's counts, from one step to the next."""
+"""The part of the sketch's counts that is kept from one step to the next."""
 SEEN_MIN = 2.5
-"""Samples: a key with fewer may have been picked by chance."""
+"""A key with fewer samples than this may have been picked by chance, and is ignored."""
 READS_MIN = 2
-"""Per second. Making a copy costs as much as a read."""
+"""A key with fewer reads per second gets no copy, since making one costs as much as a read."""
 PATIENCE, COOLING = 3, 30
-"""Steps before copies are made, and before they go."""
+"""How many hot steps pass before copies are made, and how many cold ones before they go."""
 COLD = 4
-"""Copies go once they have so many times less to do than when the last one was made."""
+"""Copies go once their reads are this many times fewer than when the last one was made."""
 SLICE_MIN = 0.1
 """Beyond its first copy, a key is not spread more thinly than this load for each holder."""
 SHARE_MIN = 0.02
-"""Of an equal share: from there it can grow again."""
+"""A holder keeps at least this part of an equal share, so that its share can grow again."""
 GAIN = 0.7
-"""How fast shares follow loads. From 1 on they swing when loads are heard a step late."""
+"""How fast shares follow loads. From 1 on, they oscillate when loads arrive a step late."""
 CHOICES = 8
-"""A copy goes to the least loaded of so many nodes, so that primaries do not all pick the same."""
+"""A copy goes to the least loaded of this many random nodes, so that primaries pick different
+ones.
+"""
 COPYING = 0.25
-"""Part of a node's speed that goes into new copies."""
+"""The part of a node's speed that may go into making new copies."""
 
 
 class HotBlock(NamedTuple):
@@ -61,7 +63,7 @@ class HeavyHitters:
         return len(self._counts)
 
     def add(self, sample: Iterable[HotBlock | None]) -> None:
-        """None stands for the read of a value that gets no copies. Earlier samples fade."""
+        """Fades the earlier samples and adds this one. None is a read that cannot get copies."""
         counts = {block: n * KEPT for block, n in self._counts.items()}
         self._total *= KEPT
         for block, seen in Counter(sample).items():
@@ -72,17 +74,17 @@ class HeavyHitters:
         self._counts = {block: n - cut for block, n in counts.items() if n > cut}
 
     def parts(self) -> dict[HotBlock, float]:
-        """Of all reads, for the keys that stand out."""
+        """Returns the fraction of all reads that each frequently sampled key has."""
         return {block: n / self._total for block, n in self._counts.items() if n >= SEEN_MIN}
 
 
 class KnownPeers(NamedTuple):
-    """What a primary knows of the nodes. One without a load is gone."""
+    """What a primary knows of the other nodes. A node that is not in ``loads`` is gone."""
 
     loads: Mapping[NodeId, float]
     mean: float
     spare: Sequence[NodeId]
-    """Those that take copies: one for each host at most, as its nodes share a network."""
+    """The nodes that take copies: at most one per host, as a host's nodes share a network."""
 
     @property
     def fair(self) -> float:
@@ -93,18 +95,19 @@ class KnownPeers(NamedTuple):
 class HotKey:
     size: int
     shares: dict[NodeId, float]
-    """Of its reads, by holder, the primary too."""
+    """The fraction of the key's reads that goes to each holder, including the primary."""
     reads_each: float = 0
-    """Per second and holder, when the last copy was made."""
+    """The reads per second and holder when the last copy was made."""
     hot_steps: int = 0
     cold_steps: int = 0
 
 
 class HotCopies:
-    """One primary's decisions. Each second: ``adjust``, ``discover``, and make ``keys`` true.
+    """Decides on the hot copies of one primary.
 
-    Take from ``keys`` what is deleted or no longer ours, and from its shares a holder that has
-    refused or lost its copy. ``speed`` is as in ``loads``.
+    Each second the owner calls ``adjust`` and ``discover``, and then makes the copies that ``keys``
+    lists. It removes from ``keys`` those that are deleted or have another primary, and from a key's
+    shares a holder that has refused or lost its copy. ``speed`` is as in ``loads``.
     """
 
     def __init__(self, me: NodeId, chance: Random) -> None:
@@ -115,10 +118,14 @@ class HotCopies:
         self._hot_steps = 0
         self._budget_bytes = self._speed = 0.0
         self._given: defaultdict[NodeId, float] = defaultdict(float)
-        """Load that the copies of this step will bring."""
+        """The load that the copies of this step will add to each node."""
 
     def adjust(self, reads: Mapping[bytes, float], speed: float, peers: KnownPeers) -> None:
-        """``reads``: per second of each of ``keys``, at all its holders, also in shared memory."""
+        """Shifts the shares of the keys that have copies, and adds or removes holders.
+
+        ``reads`` has each key's reads per second at all its holders, including reads from shared
+        memory.
+        """
         self._speed = speed
         self._given.clear()
         self._budget_bytes = min(0, self._budget_bytes) + COPYING * speed
@@ -137,8 +144,11 @@ class HotCopies:
     def discover(
         self, load: float, reads: float, sample: Iterable[HotBlock | None], peers: KnownPeers
     ) -> None:
-        """Our ``load``, ``reads`` per second and a ``sample`` of them, all without keys that have
-        hot copies. The sample is not looked at while there is room."""
+        """Gives a first copy to the busiest keys, if this node has been overloaded for a while.
+
+        ``load``, the ``reads`` per second and the ``sample`` of them all leave out the keys that
+        have hot copies. The sample is not read unless the node is overloaded.
+        """
         if load <= OVER * peers.fair:
             self._hot_steps = 0
             return
@@ -184,7 +194,7 @@ class HotCopies:
 
 
 def _shift_shares(hot: HotKey, loads: Mapping[NodeId, float]) -> float:
-    """Returns the load that a read meets, on average."""
+    """Shifts shares to less loaded holders. Returns the average load that a read meets."""
     least = SHARE_MIN / len(hot.shares)
     there = [(n, max(share, least)) for n, share in hot.shares.items() if n in loads]
     hot.shares = _normalized({n: share * math.exp(-GAIN * loads[n]) for n, share in there})

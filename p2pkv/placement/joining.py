@@ -1,7 +1,7 @@
-"""What a node that joins has to say about its configuration, given the cluster. Pure.
+"""Checks the configuration of a joining node against the cluster. Pure.
 
-These are warnings: a node whose file differs must still start, or no cluster could be changed one
-node at a time.
+The results are only warnings. A node whose file differs must still start, or no cluster could be
+changed one node at a time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from p2pkv.settings.config_sources import told
 
 
 def warnings(config: NodeConfig, view: View) -> Iterator[str]:
-    """A sentence for each setting that does not do what its author expects."""
+    """Yields a sentence for each setting that does not do what its author expects."""
     given = config_sources.origins(config)
     if "replication_factor" in given and config.replication_factor != view.replication_factor:
         yield (
@@ -43,8 +43,9 @@ def warnings(config: NodeConfig, view: View) -> Iterator[str]:
 
 
 def _on_another_host(config: NodeConfig, view: View) -> str:
-    """Some part of the cluster that is not on this host; empty if none is known."""
-    named_by_system = "host" not in config_sources.origins(config)  # else it is only a label
+    """Returns the name of a node or etcd on another host, or an empty string if none is known."""
+    # A host that the user has set is only a label.
+    named_by_system = "host" not in config_sources.origins(config)
     for node, record in view.nodes.items():
         if any(map(_is_remote, record.control)) or (named_by_system and record.host != config.host):
             return f"node {node}"
@@ -54,7 +55,7 @@ def _on_another_host(config: NodeConfig, view: View) -> str:
 def _is_remote(url: str) -> bool:
     try:
         return not is_loopback(urlsplit(url).hostname or "localhost")
-    except ValueError:  # a record that was written by hand
+    except ValueError:  # The record was written by hand.
         return False
 
 

@@ -1,4 +1,4 @@
-"""Loads in etcd. Only the planner reads them, so they lie outside the prefix that all nodes watch.
+"""Keeps load reports in etcd, outside the watched prefix, since only the planner reads them.
 
 Under ``/p2pkv/<cluster>:load/``::
 
@@ -21,27 +21,34 @@ from p2pkv.placement.loads import LoadReport
 from p2pkv.types import NodeId
 
 HISTORY_MAX = 500_000
-"""Revisions. An etcd that nobody compacts would run full of reports, and then refuse failovers."""
+"""No reports are written while etcd keeps more revisions than this. An etcd that nobody compacts
+would fill up with them, and then refuse failovers.
+"""
 
 _FACTORS = msgspec.json.Decoder(dict[str, dict[NodeId, Factor]])
 
 
 class LoadBoard:
-    """Calls raise AuthorityUnavailable, or Conflict without a session. What cannot be read is
-    passed over."""
+    """Reads and writes load reports and the balancer's factors. Malformed ones are ignored.
+
+    Calls raise AuthorityUnavailable, or Conflict if the node has no session.
+    """
 
     def __init__(self, client: EtcdClient, cluster: str, lease: Callable[[], int]) -> None:
         self._client = client
         self._lease = lease
         prefix = ROOT + cluster.encode() + b":load"
         self._nodes, self._factors = prefix + b"/nodes/", prefix + b"/factors"
-        self._told: dict[int, LoadReport] = {}
-        """By the lease that it ends with."""
+        self._published: dict[int, LoadReport] = {}
+        """The last report that was written, under the id of the etcd lease that it ends with."""
         self._rounds = self._revision = 0
         self._allowed = False
 
     async def _check_rights(self) -> None:
-        """A user may have been given only the cluster's own prefix, which is enough to serve."""
+        """Raises AuthorityUnavailable if etcd's user may not read the load prefix.
+
+        A user may have been given only the cluster's own prefix, which is enough to serve.
+        """
         self._allowed = self._allowed or await self._client.may_read(self._factors)
         if not self._allowed:
             raise AuthorityUnavailable(
@@ -50,26 +57,26 @@ class LoadBoard:
             )
 
     async def publish(self, node: NodeId, report: LoadReport) -> None:
-        """Once a round. Asks nothing of etcd unless there is news."""
+        """Writes the report if it differs enough from the last one. Call it once per round."""
         key, lease = self._nodes + node.encode(), self._lease()
         self._rounds += 1
-        if not report.outdates(self._told.get(lease, LoadReport()), self._rounds):
+        if not report.outdates(self._published.get(lease, LoadReport()), self._rounds):
             return
         await self._check_rights()
         if await self._is_overgrown():
             await self._client.delete(key)
-            self._told = {}
+            self._published = {}
             raise AuthorityUnavailable(
                 f"etcd keeps more than {HISTORY_MAX} revisions: start it with "
                 "--auto-compaction-retention=30m, or set balance_every_s = 0"
             )
         with suppress(LeaseLost):
             self._revision = await self._client.put(key, msgspec.json.encode(report), lease)
-            self._told, self._rounds = {lease: report}, 0
+            self._published, self._rounds = {lease: report}, 0
 
     async def _is_overgrown(self) -> bool:
         if self._revision > HISTORY_MAX:
-            # Asked anew, since revisions go back when etcd is restored.
+            # The revision is read again, since it goes back when etcd is restored.
             self._revision = (await self._client.txn([], [])).revision
         if self._revision > HISTORY_MAX:
             with suppress(Compacted):
@@ -94,7 +101,7 @@ class LoadBoard:
         return {}
 
     async def keep_factors(self, fingerprint: str, factors: dict[NodeId, Factor]) -> None:
-        """With the fingerprint, as they outlast a cluster that is deleted and made again."""
+        """Stores the factors with the cluster's fingerprint, as they outlast a deleted cluster."""
         rows = {
             n: (f.weight, round(f.copies, 3), round(f.primaries, 3)) for n, f in factors.items()
         }

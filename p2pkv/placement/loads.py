@@ -1,4 +1,4 @@
-"""What a node carries, as it tells the planner. Pure.
+"""Measures a node's load, and builds the report for the planner. Pure.
 
 *Work* is bytes per second, with ``KEY_BYTES`` for each key. *Load* is the part of its network or
 threads that a node uses, whichever is larger. Its *speed* is the work that would make that 1.
@@ -17,16 +17,16 @@ from p2pkv.store.objects import Carried
 
 KEY_BYTES = 4096
 LOAD_MIN = 0.4
-"""A node below this has room, however little the others do."""
+"""A node with less load than this is never relieved, however little the others do."""
 YOUNG_S = 3600
 """A node that keeps its blocks for longer has enough memory."""
 OVER, ENOUGH = 1.08, 1.05
-"""Times the mean: above the first a node is relieved, down to the second."""
+"""A node above ``OVER`` times the mean is relieved, down to ``ENOUGH`` times the mean."""
 OFFERS = 16
 TRAFFIC_ROUNDS, MEMORY_ROUNDS = 4, 12
-"""Rates are averages over about so many rounds."""
+"""The rates of traffic and of memory are averages over about this many rounds."""
 DISTURBED = 0.05
-"""What a sample counts for the speed while buckets are copied, which keeps threads busy, too."""
+"""The weight of a speed sample taken while buckets are copied, which also busies the threads."""
 
 Amount = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
@@ -37,55 +37,55 @@ class MoveCandidate(msgspec.Struct, frozen=True, array_like=True):
     bucket: Amount
     size: Amount
     serving: Amount
-    """Work that goes with the role of primary."""
+    """The work that moves with the role of primary."""
     holding: Amount
-    """Work that goes with the copy."""
+    """The work that moves with the copy."""
     inflow: Amount
 
 
 class LoadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     buckets: tuple[int, int] = (0, 0)
-    """How many were measured, and of those as primary: this gives away a report before a move."""
+    """How many buckets were measured, and how many as primary. It reveals an outdated report."""
     work: Amount = 0
     noise: Amount = 0
     """By how much ``work`` may be off: half of its usual change from round to round."""
     hot_work: Amount = 0
-    """Further work, for keys with hot copies. It finds room by itself."""
+    """The further work for keys with hot copies, which spreads without moving buckets."""
     speed: Amount = 0
     inflow: Amount = 0
-    """Bytes per second that stay until they are evicted."""
+    """The bytes per second that are stored and stay until they are evicted."""
     capacity_bytes: Amount = 0
     evicted_age_s: Amount = 0
-    """0: it has evicted nothing lately."""
+    """The mean age of the values evicted lately, or 0 if there were none."""
     offers: tuple[MoveCandidate, ...] = ()
 
     @property
     def load(self) -> float:
         return (self.work + self.hot_work) / self.speed if self.speed else 0.0
 
-    def outdates(self, told: LoadReport, rounds: int) -> bool:
-        """Whether it is worth a write to etcd, ``rounds`` after that of ``told``."""
-        if self.buckets != told.buckets:
-            return bool(self.work or told.speed)
-        if abs(self.load - told.load) > (0.01 if self.load > LOAD_MIN else 0.05):
+    def outdates(self, last: LoadReport, rounds: int) -> bool:
+        """Returns True if this report is worth writing to etcd, ``rounds`` after ``last``."""
+        if self.buckets != last.buckets:
+            return bool(self.work or last.speed)
+        if abs(self.load - last.load) > (0.01 if self.load > LOAD_MIN else 0.05):
             return True
-        tolerated = (told.inflow + self.capacity_bytes / YOUNG_S) / 20
-        changed = bool(self.offers) or abs(self.inflow - told.inflow) > tolerated
+        tolerated = (last.inflow + self.capacity_bytes / YOUNG_S) / 20
+        changed = bool(self.offers) or abs(self.inflow - last.inflow) > tolerated
         return changed and rounds >= MEMORY_ROUNDS
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node has counted since the sample before."""
+    """What a node has counted since the previous sample."""
 
     seconds: float
     carried: Mapping[int, Carried]
     led: Mapping[int, int]
-    """For each bucket in sync: how many copies the node is primary of; 0: it is a backup."""
+    """For each in-sync bucket, its number of copies if this node is primary, else 0."""
     disk_bytes: Mapping[int, int] = {}
-    """By bucket. A move copies these, too."""
+    """The bytes on disk by bucket. A move copies these too."""
     moving: bool = False
     hot_bytes: int = 0
-    """Read of keys with hot copies, here or elsewhere, and not in ``carried``."""
+    """The bytes read of keys with hot copies, here or elsewhere. ``carried`` omits them."""
     busy_s: float
     capacity_bytes: int
     evicted: int = 0
@@ -93,7 +93,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Average:
-    """A ratio of two sums that fade."""
+    """A moving average: the ratio of two sums that both decay."""
 
     def __init__(self) -> None:
         self._weight = self.value = 0.0
@@ -118,7 +118,7 @@ class Meter:
 
     def __init__(self, round_s: float, network_bytes_per_s: float) -> None:
         self.load = 0.0
-        """Of the last sample alone."""
+        """The load during the last sample alone."""
         self._traffic_s, self._memory_s = TRAFFIC_ROUNDS * round_s, MEMORY_ROUNDS * round_s
         self._network = network_bytes_per_s
         self._buckets: dict[int, _Bucket] = {}
@@ -142,7 +142,8 @@ class Meter:
         kept, trust = math.exp(-seconds / self._traffic_s), DISTURBED if sample.moving else 1
         if work := sent + received + keys * KEY_BYTES:
             self._speed.add(work * trust, busy_s * trust, kept**trust)
-        # By the difference of two surprises, so that a lasting change does not pass for noise.
+        # Noise is the difference of two surprises, so that a lasting change does not count as
+        # noise.
         before, self._surprise = self._surprise, self._take_buckets(sample)
         self._noise.add(abs(self._surprise - before) * seconds / 2, seconds, kept)
         self._hot.add(sample.hot_bytes, seconds, kept)
@@ -152,12 +153,13 @@ class Meter:
             self._age = _Average()
 
     def _take_buckets(self, sample: Sample) -> float:
-        """Returns how much more work there was than expected."""
+        """Updates the buckets' averages. Returns how much more work there was than expected."""
         known, self._buckets, surprise, seconds = self._buckets, {}, 0.0, sample.seconds
         quick, slow = seconds / (seconds + self._traffic_s), seconds / (seconds + self._memory_s)
         for number, led in sample.led.items():
             row, bucket = sample.carried[number], known.get(number)
-            if bucket is None or bucket.led != led:  # its counts have the move in them
+            # The bucket has just moved, which distorts its counts.
+            if bucket is None or bucket.led != led:
                 self._buckets[number] = _Bucket(led, row.size)
                 continue
             serving = row.read_bytes + row.reads * KEY_BYTES + (led and led - 1) * row.put_bytes
@@ -166,7 +168,8 @@ class Meter:
             more_inflow = (row.size - bucket.size + row.evicted_bytes) / seconds - bucket.inflow
             surprise += more_serving + more_holding if bucket.seconds else 0
             bucket.seconds += seconds
-            plain = seconds / bucket.seconds  # the plain mean, until there is enough to forget
+            # This is the plain mean, until there is enough to forget.
+            plain = seconds / bucket.seconds
             part = max(plain, quick)
             bucket.serving += part * more_serving
             bucket.holding += part * more_holding
@@ -194,7 +197,7 @@ class Meter:
         )
 
     def _offers(self, *, traffic: bool, memory: bool) -> tuple[MoveCandidate, ...]:
-        """Those that carry most for their bytes, and not just because they are nearly empty."""
+        """Returns the buckets that carry most per byte, without favouring nearly empty ones."""
         buckets = self._buckets.items()
         size = {n: b.size for n, b in buckets}
         size |= {n: on_disk for n, on_disk in self._disk_bytes.items() if on_disk > size.get(n, 0)}

@@ -1,12 +1,12 @@
-"""What the elected node proposes so that the buckets come to lie as planned. Pure.
+"""Computes the changes that the elected node proposes to place the buckets as planned. Pure.
 
 The planner never moves data and never takes a bucket from an owner that may be alive: it writes
 into ``assigned`` where the copies should be. The owner brings them there and then writes the next
 epoch itself. Only a bucket that has no owner, or whose copies are all provably gone, gets its
 primary from here.
 
-A step looks only at buckets with which something is the matter, and long work is spread over
-several steps: the node that plans has leases to renew meanwhile.
+A step looks only at buckets that need attention. Long work is spread over several steps, because
+the planning node has leases to renew meanwhile.
 """
 
 from __future__ import annotations
@@ -29,22 +29,24 @@ from p2pkv.ring import Factors, NodeSpec, Placement, sample
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 SLICE_NS = 10 * MILLISECOND_NS
-"""For taking in records, in one step; and as long for planning."""
+"""The time slice of one step for reading records. Planning gets another of the same length."""
 RUSH, RUSH_SETTLES_MAX = 4, 30
-"""Where so many nodes join at once, more will: the plan waits for a lull, but only so long."""
+"""When ``RUSH`` nodes join at once, more are expected. The plan then waits for a lull, but for no
+more than ``RUSH_SETTLES_MAX`` times ``settle_s``.
+"""
 ROUND_BUCKETS = 1024
-"""Where more buckets wait for the same thing, they take turns."""
+"""If more buckets than this wait for the same thing, each round handles a part of them."""
 
 # -- the table as nodes and clients read it --------------------------------------------------------
 
 
 def holders(view: View) -> set[Member]:
-    """All members that a bucket record names as holding a copy."""
+    """Returns all members that a bucket record names as holding a copy."""
     return {member for v in view.buckets.values() for member in copies(v.record)}
 
 
 def registered(view: View) -> set[Member]:
-    """The members that have a node record."""
+    """Returns the members that have a node record."""
     return {Member(node, record.boot) for node, record in view.nodes.items()}
 
 
@@ -55,19 +57,21 @@ class PlannerLimits(msgspec.Struct, frozen=True, kw_only=True):
     """How fast the planner acts."""
 
     moves_in_flight: int = 256
-    """Buckets that are assigned elsewhere at the same time, in the whole cluster. Their owners move
-    ``moves_max`` of them at once; the others wait there, which spares a round of planning each."""
+    """The most buckets of the cluster that are assigned elsewhere at the same time. Their owners
+    move ``moves_max`` of them at once. The others wait there, which saves a round of planning each.
+    """
     moves_per_node: int = 32
-    """The same for one node, as source and as target."""
+    """The most buckets that move from one node at the same time, and the most that move to it."""
     settle_s: float = 0.5
-    """A change of the nodes is acted upon so much later: others may come or go with it."""
+    """The planner waits this long after a change of the nodes, as more changes may follow."""
     rebuild_delay_s: float = default(NodeConfig, "rebuild_delay_s")
-    """A node that is gone keeps its place for so long, where there are other copies: it may be
-    back, and what it held need not be copied all over the cluster."""
+    """A node that is gone keeps its place for this long, if there are other copies. It may come
+    back, and then its buckets need not be copied all over the cluster.
+    """
     return_s: float = 20.0
-    """So long the nodes have to write back records that etcd has lost (``histories``)."""
+    """The nodes have this long to write back records that etcd has lost (``histories``)."""
     reset_after_s: float = default(NodeConfig, "reset_after_s")
-    """A record that was written back is not reset any sooner (``provisional``)."""
+    """A written-back record is not reset before this time has passed (``provisional``)."""
 
     def __post_init__(self) -> None:
         for field in ("moves_in_flight", "moves_per_node"):
@@ -79,7 +83,7 @@ class PlannerLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Inputs(msgspec.Struct, frozen=True):
-    """All that the plan depends on besides the table before."""
+    """Everything that the plan depends on, apart from the previous table."""
 
     nodes: dict[NodeId, NodeSpec]
     bucket_count: int
@@ -99,14 +103,14 @@ class Planner:
         self.census = Census()
         self.placement = Placement(0)
         self.astray: set[int] = set()
-        """Buckets that are assigned otherwise than planned."""
+        """The buckets whose assigned nodes differ from the plan."""
         self.missing: set[int] = set()
-        """Buckets without a record."""
+        """The buckets that have no record."""
         self.rounds = 0
         self.busy = False
-        """Whether the last step has left work for the next, which should follow at once."""
+        """True if the last step left work for the next one, which should follow at once."""
         self.at_rest = False
-        """Whether all was well, and as planned, at the last step: time alone changes nothing."""
+        """True if all was as planned at the last step, so that time alone changes nothing."""
         self._clock = clock
         self._wished: list[int] = []
         self._planning: Iterator[None] = iter(())
@@ -114,10 +118,10 @@ class Planner:
         self._rebuild_ns = seconds(self.limits.rebuild_delay_s)
         self.detours = Detours(self._rebuild_ns)
         self._gone_since: dict[NodeId, int] = {}
-        """Nodes that ought to hold copies and are not there."""
+        """Since when each node that should hold copies has been absent."""
         self._return_ns = seconds(self.limits.return_s)
         self._returned = EtcdHistory()
-        """The history in which they had their time."""
+        """The last history in which the nodes have had their time to write back."""
         self._returning_to = EtcdHistory()
         self._returning_ns = 0
         self.provisional = Provisional(seconds(self.limits.reset_after_s))
@@ -127,7 +131,7 @@ class Planner:
 
     @property
     def target(self) -> Sequence[tuple[NodeId, ...]]:
-        """By bucket: where its copies should be, primary first. Empty before the first plan."""
+        """The planned nodes of each bucket, primary first. It is empty before the first plan."""
         return self.placement.table
 
     @property
@@ -136,7 +140,7 @@ class Planner:
         return self.census.held.keys()
 
     def wish(self, bucket: int, nodes: tuple[NodeId, ...]) -> bool:
-        """Plan the bucket for these nodes, primary first. False: that is not legal, or not now."""
+        """Plans the bucket for these nodes, primary first. Returns False if illegal or busy."""
         if self.busy or not self.placement.allows(nodes):
             return False
         if not _same(nodes, self.target[bucket]):
@@ -154,13 +158,13 @@ class Planner:
         untried: Set[NodeId] = frozenset(),
         shares: Factors | None = None,
     ) -> list[BucketChange]:
-        """The changes to propose now; each is guarded by what ``view`` shows of its bucket.
+        """Returns the changes to propose now, each guarded by its bucket's revision in ``view``.
 
-        ``live`` are the members that are heard from, ``lost`` those that the Reset rule gives up
-        (``Fencing.lost``). To be called when one of the three changed, and at least once in
-        ``settle_s`` as long as ``pending``. What it proposed and is not in ``view`` yet is
-        proposed again. ``untried`` nodes get nothing yet: nobody knows if they can be reached.
-        ``shares`` multiply the weights, should a plan be made; they are no reason for one.
+        ``live`` are the members that are heard from, and ``lost`` those that the Reset rule gives
+        up (``Fencing.lost``). Call it when one of the three has changed, and at least once per
+        ``settle_s`` while ``pending``. A proposal that is not in ``view`` yet is made again.
+        ``untried`` nodes get nothing yet, since nobody knows whether they can be reached.
+        ``shares`` multiply the weights if a plan is made, but never cause one.
         """
         self.busy = self.at_rest = False
         self.provisional.follow(view, now)
@@ -184,11 +188,11 @@ class Planner:
 
     @property
     def pending(self) -> bool:
-        """Whether a change of the nodes waits for ``settle_s`` to pass."""
+        """True while a change of the nodes waits for ``settle_s`` to pass."""
         return self._changed_ns is not None
 
     def queued(self, view: View) -> int:
-        """Buckets that have all their copies, and wait for their turn to move."""
+        """Returns how many buckets have all their copies, and wait to be moved."""
         records = ((view.buckets.get(BucketId(b)), self.target[b]) for b in self.astray)
         return sum(
             len(found.record.in_sync) >= len(wanted) and not _same(wanted, found.record.assigned)
@@ -197,8 +201,8 @@ class Planner:
         )
 
     def _finishes(self, work: Iterator[None]) -> bool:
-        """Go on with it for one slice of time."""
-        next(work, None)  # finding where to go on must not use the slice up
+        """Runs ``work`` for one time slice. Returns True if it has finished."""
+        next(work, None)  # Finding where to resume must not use up the time slice.
         end = self._clock() + SLICE_NS
         self.busy = any(self._clock() > end for _ in work)
         return not self.busy
@@ -218,7 +222,7 @@ class Planner:
         (self.missing.discard if found else self.missing.add)(bucket)
 
     def _returning(self, view: View, now: int) -> bool:
-        """Whether nodes may still write back what etcd has lost, and register again."""
+        """Returns True while nodes may still write back what etcd has lost, and register again."""
         history = view.history
         if not history.mark or history == self._returned:
             return False
@@ -226,7 +230,7 @@ class Planner:
             self._returning_to, self._returning_ns = history, now
         wanted = view.meta.bucket_count if view.meta else 0
         there = sum(counts(record, history) for record in view.buckets.values())
-        # Also if all are there: somebody may know a newer one.
+        # There is a short wait even if all are there, since a node may know a newer record.
         time_ns = self._return_ns if there < wanted else self._return_ns // 10
         if now - self._returning_ns <= time_ns:
             return True
@@ -234,7 +238,7 @@ class Planner:
         return False
 
     def _expected_back(self, view: View, members: dict[NodeId, Member], now: int) -> set[NodeId]:
-        """Nodes that are gone for less than ``rebuild_delay_s``, if there are other copies."""
+        """Returns the nodes gone for less than ``rebuild_delay_s``, if there are other copies."""
         if view.replication_factor == 1:
             return set()
         named, since = self.census.assigned.keys(), self._gone_since
@@ -254,7 +258,7 @@ class Planner:
         return now - self._changed_ns >= self._settle_ns * (RUSH_SETTLES_MAX if rush else 1)
 
     def _replan(self, view: View, inputs: _Inputs, shares: Factors) -> Iterator[None]:
-        """From what is assigned: moves of the last plan that have not begun are forgotten."""
+        """Plans anew from the assigned nodes, and forgets planned moves that have not begun."""
         stale: Iterable[int] = self.astray | self.missing
         if len(self.target) != inputs.bucket_count:
             self.placement, stale = Placement(inputs.bucket_count), range(inputs.bucket_count)
@@ -294,7 +298,7 @@ def _inputs(view: View, members: dict[NodeId, Member]) -> _Inputs:
 
 
 class _Round:
-    """One step: what is on the move already, and what may be started beside it."""
+    """One step of planning, which counts the moves under way and starts those that fit."""
 
     def __init__(
         self,
@@ -312,14 +316,14 @@ class _Round:
         self.detours = planner.detours
         self.view = view
         self.members = members
-        """Those that are registered and heard from: they may be given buckets."""
+        """The members that are registered and heard from. They may be given buckets."""
         self.takers = {
             n for n in members if view.nodes[n].weight > 0 and not view.nodes[n].draining
         }
         self.newcomers = self.takers - planner.placement.held.keys()
-        """The plan is from before they came, so it takes nothing from them."""
+        """The nodes that joined after the plan was made. It takes no bucket from them."""
         self.expected = expected
-        """Not there at the moment: what they are to hold waits for them."""
+        """The absent nodes that are expected back. Their buckets wait for them."""
         self.live = live
         self.gone = {m for m in planner.holders if _superseded(view, m)} | lost
         self.now = now
@@ -337,10 +341,12 @@ class _Round:
         hindered = census.in_flight & of_any(census.assigned, doubtful)
         due = (planner.astray | self.detours.concerned(planner.placement.held)) - census.in_flight
         changes = [self._move(*found) for found in self._owned(hindered | due)]
-        changes += map(self._start, self._in_turn(planner.missing | of_any(census.held, self.gone)))
+        changes += map(
+            self._start, self._this_round(planner.missing | of_any(census.held, self.gone))
+        )
         return [change for change in changes if change is not None]
 
-    def _in_turn(self, buckets: Set[int]) -> list[BucketId]:
+    def _this_round(self, buckets: Set[int]) -> list[BucketId]:
         most = max(ROUND_BUCKETS, 4 * self.limits.moves_in_flight)
         chosen = sample(sorted(buckets), most, self.planner.rounds)
         return [BucketId(bucket) for bucket in chosen if bucket < len(self.target)]
@@ -348,18 +354,18 @@ class _Round:
     # -- buckets without an owner
 
     def _start(self, bucket: BucketId) -> BucketChange | None:
-        """Make the bucket's record, or start it again, empty, if all its copies are gone."""
+        """Creates the bucket's record, or resets the bucket if all its copies are gone."""
         versioned = self.view.buckets.get(bucket)
         if versioned is not None and not self.gone.issuperset(copies(versioned.record)):
             return None
         wanted = self.target[bucket]
         if versioned is not None and (last := versioned.record.primary.node) in self.takers:
-            # It has started again, and may have the values on its disk.
+            # The last primary has restarted, and may have the values on its disk.
             wanted = tuple(dict.fromkeys((last, *wanted)))[: len(wanted)]
         wanted = self.detours.around(bucket, None, wanted, self.takers)
         home = self.members.get(wanted[0]) if wanted else None
         if home is None:
-            return None  # the next plan will have a node that is there
+            return None  # The next plan will name a node that is present.
         expected, record = Revision(0), _fresh(home, wanted, Epoch(1), 1)
         if versioned is not None:
             epoch = next_epoch(versioned, self.view.history)
@@ -378,7 +384,7 @@ class _Round:
     def _owned(self, buckets: Set[int]) -> list[tuple[BucketId, Versioned]]:
         found = (
             (bucket, self.view.buckets[bucket])
-            for bucket in self._in_turn(buckets - self.planner.missing)
+            for bucket in self._this_round(buckets - self.planner.missing)
         )
         return [(bucket, v) for bucket, v in found if self._is_owned(v.record)]
 
@@ -405,7 +411,11 @@ class _Round:
         return BucketChange(bucket, versioned.mod_revision, changed)
 
     def _redirected(self, record: BucketRecord, wanted: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-        """A move goes on while its targets are there; else to the new ones, or it is called off."""
+        """Returns where a moving bucket should go.
+
+        The move goes on while its targets are present and reachable. Otherwise it is redirected to
+        ``wanted``, or called off.
+        """
         there = self.takers.issuperset(_incoming(record, record.assigned) - self.expected)
         blocked = wanted != record.assigned and self.detours.blocks(record, record.assigned)
         if there and not blocked:
@@ -417,7 +427,7 @@ class _Round:
         return wanted
 
     def _affordable(self, record: BucketRecord, wanted: tuple[NodeId, ...]) -> bool:
-        """Whether the bucket may start to move: targets are there, and none has too much to do."""
+        """Returns True if the bucket may start to move: its targets are up and no limit is hit."""
         incoming = _incoming(record, wanted)
         most = self.limits.moves_per_node
         return (
@@ -437,7 +447,7 @@ class _Round:
 
 
 def _superseded(view: View, member: Member) -> bool:
-    """A newer life of the node is registered: this one's memory is gone."""
+    """Returns True if a newer boot of the node exists, so that this member's memory is gone."""
     return view.boots.get(member.node, BootId(0)) > member.boot
 
 
@@ -448,10 +458,10 @@ def _fresh(home: Member, wanted: tuple[NodeId, ...], epoch: Epoch, generation: i
 
 
 def _incoming(record: BucketRecord, assigned: Iterable[NodeId]) -> set[NodeId]:
-    """The nodes that have to be brought up to date for ``assigned``."""
+    """Returns the assigned nodes that are not in sync yet."""
     return set(assigned) - {member.node for member in record.in_sync}
 
 
 def _same(a: tuple[NodeId, ...], b: tuple[NodeId, ...]) -> bool:
-    """Same nodes and same primary."""
+    """Returns True if both name the same nodes and the same primary."""
     return a[:1] == b[:1] and set(a) == set(b)

@@ -1,4 +1,4 @@
-"""When a record that was written back to etcd may be acted upon. Pure.
+"""Decides when a record that was written back to etcd may be acted upon. Pure.
 
 After etcd has lost data, nodes write back the records that they remember (``histories``). The node
 with the newest memory of a bucket may be cut off, paused or dead, so such a record is
@@ -56,7 +56,7 @@ class Provisional:
         """Since when half of those members have been registered in this history."""
 
     def follow(self, view: View, now: int, stale: bool = False) -> None:
-        """Take note of the view, before its records are acted upon.
+        """Takes note of the view, before its records are acted upon.
 
         ``stale`` is True if this node may have missed a reset. It is read when a history begins.
         """

@@ -1,4 +1,4 @@
-"""What stands in etcd, and the guard under which it may change. Pure.
+"""Defines the records in etcd, and the guard under which they may change. Pure.
 
 One cluster's keys, under ``/p2pkv/<cluster>/``::
 
@@ -25,7 +25,7 @@ from p2pkv.types import BootId, BucketCount, BucketId, Epoch, Member, NodeId, Re
 
 FORMAT_VERSION = 1
 NUMBER_MAX = (1 << 62) - 1
-"""More than that, which people may write by hand, no message holds."""
+"""The largest number in a record. No message holds more, though a person could write it."""
 
 
 class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -37,7 +37,7 @@ class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     replication_factor: Annotated[int, Limit(ge=1)] = 1
     min_in_sync: Annotated[int, Limit(ge=1)] = 1
     fingerprint: str
-    """Random; tells a cluster that was deleted and made again from its predecessor."""
+    """A random string that tells a recreated cluster from its deleted predecessor."""
 
 
 class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -45,18 +45,20 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     boot: Annotated[BootId, Limit(ge=0, le=NUMBER_MAX)]
     control: tuple[str, ...]
-    """ZeroMQ endpoints for requests, best first, e.g. ``tcp://10.0.0.7:4711``, ``tcp://[::1]:4711``."""
+    """The ZeroMQ endpoints for requests, best first, such as ``tcp://10.0.0.7:4711`` or
+    ``tcp://[::1]:4711``.
+    """
     gossip: tuple[str, ...] = ()
     data: tuple[str, ...] = ()
     replication: tuple[str, ...] = ()
-    """Where it takes the small messages of replicas."""
+    """The endpoints at which the node takes the control messages of replicas."""
     public_key: str = ""
     weight: Annotated[float, Limit(ge=0, le=1e9)] = 1.0
     host: str = ""
     zone: str = ""
     capacity_bytes: int = 0
     draining: bool = False
-    """The node wants to leave: it takes no bucket and gives its own away."""
+    """True if the node wants to leave. It then takes no bucket and gives its own away."""
 
 
 class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,13 +66,13 @@ class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
 
     boot: BootId
     unheard: tuple[tuple[Member, int], ...] = ()
-    """Who does not answer it, each with the number of a question: are you there?"""
+    """The members that do not answer this node, each with the number of a question to it."""
     refusing: tuple[Member, ...] = ()
-    """Those of them that were asked at once, because they refuse connections."""
+    """The unheard members that were asked at once, because they refuse connections."""
     answers: tuple[tuple[Member, int], ...] = ()
-    """The questions of others to it that it has read."""
+    """The questions from other members that this node has read, and hereby answers."""
     clients: bool = False
-    """Whether clients of other hosts have reached it since."""
+    """True if clients on other hosts have reached the node since its links began to fail."""
 
 
 class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
@@ -78,7 +80,7 @@ class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     epoch: Annotated[Epoch, Limit(ge=1, le=NUMBER_MAX)]
     generation: Annotated[int, Limit(ge=1, le=NUMBER_MAX)]
-    """Rises when the bucket starts again empty, because all copies were lost."""
+    """A number that rises when the bucket is reset, because all copies were lost."""
     primary: Member
     in_sync: tuple[Member, ...]
     eligible: tuple[Member, ...] = ()
@@ -94,7 +96,7 @@ class Versioned(msgspec.Struct, frozen=True, gc=False):
 
 
 class BucketChange(msgspec.Struct, frozen=True):
-    """Put ``record`` if the bucket's ``mod_revision`` still is ``expected`` (0: does not exist)."""
+    """Writes ``record`` if the bucket's ``mod_revision`` is ``expected``, which is 0 if new."""
 
     bucket: BucketId
     expected: Revision
@@ -102,25 +104,25 @@ class BucketChange(msgspec.Struct, frozen=True):
 
 
 class EtcdHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """Which history of etcd's this is: another one begins when its data are replaced by older ones.
+    """Identifies a history of etcd. Another begins when its data are replaced by older ones.
 
     Revisions are etcd's plus ``base`` everywhere, so that they never go back.
     """
 
     mark: str = ""
-    """Random; empty in the first history."""
+    """A random name of the history. It is empty in the first one."""
     line: tuple[str, ...] = ()
-    """The marks of those before it that whoever declared it had followed; newest last."""
+    """The marks of the earlier histories that the declaring node had followed, newest last."""
     base: int = 0
     since: Revision = Revision(0)
-    """When it was declared. Bucket records that are older do not count until written again."""
+    """The revision of the declaration. Older bucket records do not count until written again."""
     provisional: bool = False
     """True if records that are written back must be ratified (``provisional``). Older versions
     ratify nothing, and declare histories without it."""
 
 
 class View(msgspec.Struct, kw_only=True):
-    """Everything of one cluster at one revision."""
+    """All records of one cluster at one revision."""
 
     revision: Revision = Revision(0)
     history: EtcdHistory = EtcdHistory()
@@ -134,17 +136,17 @@ class View(msgspec.Struct, kw_only=True):
 
     @property
     def replication_factor(self) -> int:
-        """In force: what an operator set last, else what the cluster was created with."""
+        """The factor in force: the last that an operator set, else the one from the creation."""
         return self.copies or (self.meta.replication_factor if self.meta else 1)
 
 
 class Delta(msgspec.Struct, frozen=True, kw_only=True):
     """What changed in a View up to ``revision``; None stands for a record that was deleted.
 
-    Fields that are no dictionaries are UNSET if they did not change. ``gap``: states in
-    between were not seen (everything was read anew, or a node record changed twice).
-    ``newcomer``: another history was declared, and this node knows etcd only from after the time
-    when its data were replaced.
+    Fields that are not dictionaries are UNSET if they did not change. ``gap`` is True if states in
+    between were not seen, because everything was read anew or a node record changed twice.
+    ``newcomer`` is True if another history was declared, and this node has known etcd only since
+    its data were replaced.
     """
 
     revision: Revision
@@ -160,14 +162,14 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True):
     copies: int | msgspec.UnsetType | None = msgspec.UNSET
 
     def __bool__(self) -> bool:
-        """Whether anything changed."""
+        """Returns True if anything changed."""
         single = (self.meta, self.planner, self.history, self.copies)
         rest = any(value is not msgspec.UNSET for value in single)
         return bool(self.nodes or self.boots or self.buckets or self.links or rest)
 
 
 def apply(view: View, delta: Delta) -> None:
-    """Bring ``view`` to ``delta.revision``."""
+    """Applies ``delta`` to ``view`` in place."""
     _apply(view.nodes, delta.nodes)
     _apply(view.boots, delta.boots)
     _apply(view.buckets, delta.buckets)
@@ -184,7 +186,7 @@ def apply(view: View, delta: Delta) -> None:
 
 
 def difference(old: View, new: View) -> Delta:
-    """The delta that brings ``old`` to ``new``."""
+    """Returns the delta that turns ``old`` into ``new``."""
     return Delta(
         revision=new.revision,
         meta=msgspec.UNSET if old.meta == new.meta else new.meta,

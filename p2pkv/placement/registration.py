@@ -24,7 +24,7 @@ _VACANCY_SLACK_S = 2.0
 
 
 class _Registry(NamedTuple):
-    """What etcd has of one node id."""
+    """The records that etcd has under one node id."""
 
     boot: BootId
     boot_revision: int
@@ -32,13 +32,13 @@ class _Registry(NamedTuple):
 
 
 class Registration:
-    """``nodes/<id>`` under a lease of ours, and ``boots/<id>``, which proves which life we are.
+    """Keeps ``nodes/<id>`` under an etcd lease, and ``boots/<id>``, which proves the boot.
 
-    The lease may be lost while the process lives: all of them go when the leader's disk stalls, or
-    when this process was paused. What is in memory is still there, so the same boot is registered
-    again, under the guard that ``boots/<id>`` still is ours. If it is higher, somebody else is this
-    node now, or an operator has forgotten us: ``superseded`` is set for good, the lease is left to
-    run out, and ``on_superseded`` is called once.
+    The lease may be lost while the process lives: all leases go when the disk of etcd's leader
+    stalls, and this one when the process is paused. The data in memory are still there, so the same
+    boot is registered again, under the guard that ``boots/<id>`` is unchanged. If it is higher,
+    another process is this node now, or an operator has forgotten the node. Then ``superseded`` is
+    set for good, the lease is left to expire, and ``on_superseded`` is called once.
     """
 
     def __init__(
@@ -72,10 +72,10 @@ class Registration:
         self._affirmed = True
         self.superseded = False
         self.restored = 0
-        """See ``Authority``."""
+        """Nonzero if etcd was restored from a backup, as in ``Authority.restored``."""
         self.losses = 0
         self.contact_ns = 0
-        """See Authority.contact_ns."""
+        """When the session was last certainly alive, as in ``Authority.contact_ns``."""
 
     @property
     def lease(self) -> int:
@@ -86,23 +86,26 @@ class Registration:
 
     @property
     def registered(self) -> bool:
-        """Whether a node lives here."""
+        """True if this process has registered a node, and is not superseded."""
         return self._record is not None and not self.superseded
 
     def disown(self) -> None:
-        """etcd's data were replaced: what we own has to be written again, as after a renewal."""
+        """Has all owned records written again, as after a renewal, since etcd lost its data."""
         if self.registered:
             self._affirmed = False
             self._on_renewed()
 
     def affirm(self, asked_ns: int) -> None:
-        """See Authority.affirm."""
+        """Lets ``contact_ns`` advance again after a renewal, as in ``Authority.affirm``."""
         self._affirmed = True
         self._alive(asked_ns)
 
     def _alive(self, asked_ns: int) -> None:
-        """Our session lives. After longer than it can last without us that proves nothing where it
-        may have come back with a backup: we may have been given up since."""
+        """Notes that a request sent at ``asked_ns`` found the session alive.
+
+        After a silence longer than the TTL this counts only if etcd's history is trusted. The
+        session may have come back with a backup, and the node may have been given up meanwhile.
+        """
         recent = asked_ns - self.contact_ns <= seconds(self._ttl_s)
         if self._affirmed and (recent or self._trusted()):
             self.contact_ns = max(self.contact_ns, asked_ns)
@@ -110,7 +113,7 @@ class Registration:
     # -- coming and going
 
     async def register(self, node: NodeId, record: NodeRecord) -> BootId:
-        """Take the next boot and publish ``record`` with it; see Authority.register."""
+        """Takes the next boot and publishes ``record`` with it; see ``Authority.register``."""
         if self._lease is not None:
             raise InvalidArgument(f"node {self._node} is registered already")
         if self.superseded:
@@ -130,21 +133,21 @@ class Registration:
         return self._own.boot
 
     async def end(self) -> None:
-        """Give the session back: the node's record and all else under the lease go now."""
+        """Revokes the session, which deletes the node's record and all else under its lease."""
         await self.close()
         lease, self._lease, self._record = self._lease, None, None
         if lease is not None:
             await self._client.revoke(lease.id)
 
     async def close(self) -> None:
-        """Stop keeping the session alive; it runs out by itself."""
+        """Stops keeping the session alive, so that it expires."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
     async def update(self, changes: dict[str, Any]) -> None:
-        """Publish the record with other values; see Authority.update_node."""
+        """Publishes the record with changed fields; see ``Authority.update_node``."""
         if "boot" in changes:
             raise InvalidArgument("boot: must not be changed")
         async with self._changing:
@@ -161,12 +164,12 @@ class Registration:
             raise Conflict(f"node {self._node} was superseded")
 
     def observe(self, boot: BootId | None) -> None:
-        """``boots/<id>`` was seen with this value."""
+        """Takes a value of ``boots/<id>``. A higher one than its own supersedes this process."""
         if self._record is not None and boot is not None and boot > self._record.boot:
             self._supersede(boot)
 
     def adopt(self, record: NodeRecord) -> None:
-        """Our record was seen so: an operator may have set ``draining`` in it."""
+        """Takes this node's record as seen in etcd, where an operator may have set ``draining``."""
         if self._record is not None and record.boot == self._record.boot:
             self._record = msgspec.structs.replace(self._record, draining=record.draining)
 
@@ -185,8 +188,11 @@ class Registration:
         return _Registry(boot, revision, nodes[0] if nodes else None)
 
     async def _claim(self, found: _Registry, record: NodeRecord) -> bool:
-        """One guarded transaction. That the record found after a failed guard is under the lease
-        made here proves that it was written by an earlier attempt of ours: nobody else has it."""
+        """Tries to register in one guarded transaction. Returns True if that succeeded.
+
+        If the guard fails but the record is under the lease made here, an earlier attempt of this
+        call wrote it, because nobody else has that lease.
+        """
         lease = await self._client.grant(self._ttl_s)
         claimed = msgspec.structs.replace(record, boot=await self._next_boot(found.boot))
         boot_key, node_key = self._keys.boot(self._node), self._keys.node(self._node)
@@ -208,7 +214,7 @@ class Registration:
         return True
 
     async def _next_boot(self, highest: BootId) -> BootId:
-        """A number that no life of this node had.
+        """Returns a boot number that this node has never had.
 
         An etcd that was restored from a backup may have forgotten some, and the nodes that know
         them may not have written them back yet. The seconds of the calendar are above them all: no
@@ -220,9 +226,9 @@ class Registration:
         return BootId(max(highest + 1, int(self._calendar()) if self.restored else 0))
 
     async def _publish(self, lease: int) -> bool:
-        """Put our record under ``lease`` if our boot is still the highest.
+        """Puts the record under ``lease``. Returns False if a higher boot supersedes this one.
 
-        An etcd whose data were replaced by older ones may have forgotten our boot: then it is
+        An etcd whose data were replaced by older ones may have forgotten this boot. It is then
         written back with the record.
         """
         own = self._own
@@ -244,7 +250,7 @@ class Registration:
             puts = [put(boot_key, b"%d" % own.boot)]
 
     async def _renew(self) -> bool:
-        """Register the same boot again, under a new lease."""
+        """Registers the same boot again under a new lease. Returns False if it is superseded."""
         self._affirmed = False
         lease = await self._client.grant(self._ttl_s)
         if not await self._publish(lease.id):
@@ -274,14 +280,14 @@ class Registration:
                     await self._client.hold(lease, self._alive, self._contact_every_s)
                     lost = lease
                 await self._restore(lease)
-            except AuthorityUnavailable as e:  # the client has told of it
+            except AuthorityUnavailable as e:  # The client has logged it already.
                 log.debug("the session of node %s: %s", self._node, e)
             except (P2PKVError, LeaseLost) as e:
                 log.warning("the session of node %s: %s", self._node, e)
             await asyncio.sleep(self._rng.uniform(0.1, 0.5))
 
     async def _restore(self, lost: EtcdLease) -> None:
-        """Under the lock: ``update`` may have noticed the loss first and have dealt with it."""
+        """Renews a lost session, unless ``update`` has noticed the loss first and done so."""
         async with self._changing:
             if self._lease is lost and await self._renew():
                 log.warning("node %s had lost its session; it is registered again", self._node)

@@ -31,7 +31,7 @@ def resolve_blocking(seeds: Sequence[str], timeout_s: float) -> Found:
 
 
 async def resolve(seeds: Sequence[str], timeout_s: float) -> Found:
-    """Does the same without holding up the event loop."""
+    """Does what ``resolve_blocking`` does, without blocking the event loop."""
     lookups = {seed: _look_up(seed) for seed in seeds}
     if pending := [asyncio.wrap_future(one) for one in lookups.values() if not one.done()]:
         await asyncio.wait(pending, timeout=timeout_s * RESOLVING_SHARE)

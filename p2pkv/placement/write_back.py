@@ -1,4 +1,4 @@
-"""Writing again what this node knows, after etcd has lost its session or its data."""
+"""Writes again what this node knows, after etcd has lost its session or its data."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ log = logging.getLogger("p2pkv.node")
 
 
 class WriteBack:
-    """``wanted`` is set when the session was renewed, or etcd's data replaced by older ones."""
+    """Rewrites this node's records whenever the event ``wanted`` is set.
+
+    The owner sets it when the session was renewed, or etcd's data were replaced by older ones.
+    """
 
     def __init__(
         self,
@@ -31,7 +34,7 @@ class WriteBack:
         self._random = chance
 
     async def run(self) -> None:
-        """Write it all each time that it is wanted, until cancelled."""
+        """Rewrites the records each time that ``wanted`` is set, until cancelled."""
         wanted = self._wanted
         while True:
             await wanted.wait()
@@ -42,22 +45,22 @@ class WriteBack:
                 await self._write_back()
                 await self._write(self._cluster_view.affirmations())
             except (AuthorityUnavailable, Conflict) as e:
-                log.warning("what this node owns is to be written again, and waits: %s", e)
+                log.warning("this node's records cannot be written to etcd again yet: %s", e)
                 wanted.set()
                 await self._pause(0.5)
             if not wanted.is_set():
                 self._authority.affirm(asked_ns)
 
     async def _write_back(self) -> None:
-        """The bucket records that etcd has lost (``histories``), until all are there again.
+        """Writes back the bucket records that etcd has lost (``histories``), until all are there.
 
-        All nodes do so at once: whoever knows a newer one must not be late.
+        All nodes do so at once, since a node that knows a newer record must not be late.
         """
         while changes := self._cluster_view.memories():
             await self._write(changes)
 
     async def _write(self, changes: list[BucketChange]) -> None:
-        """Until each outcome is definite."""
+        """Issues the changes, and repeats each one until its outcome is definite."""
         while changes:
             outcomes = await self._authority.update_buckets(changes)
             self._cluster_view.take_records((o.bucket, o.current) for o in outcomes)
