@@ -1,1 +1,1 @@
-"""What a node listens on, and what it does with a request."""
+"""The sockets that a node listens on, and the handlers of the requests that arrive there."""

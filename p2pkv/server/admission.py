@@ -1,4 +1,4 @@
-"""Which keys of a request may be served here and now: limits, ownership, fence and grants."""
+"""Decides which keys of a request may be served here and now, by limits, ownership and leases."""
 
 from __future__ import annotations
 
@@ -16,12 +16,17 @@ from p2pkv.server import answers
 from p2pkv.types import KEY_BYTES_MAX
 
 QUORUM_LEASED = 0x80
-"""Beside a refusal, for ``_native/server/reads.c``: this copy's settled values are current."""
+"""A flag on a refusal, which tells ``_native/server/reads.c`` that this copy's settled values are
+current.
+"""
 
 
 class Admission:
-    """Asked at every request. ``may_serve(now)`` is the self-fence rule,
-    ``quorum_leased(bucket, now)`` is ``QuorumLeases.covers``."""
+    """Checks each request against the node's limits and its right to serve the buckets.
+
+    ``may_serve(now)`` is the self-fence rule, and ``quorum_leased(bucket, now)`` is
+    ``QuorumLeases.covers``.
+    """
 
     def __init__(
         self,
@@ -34,20 +39,23 @@ class Admission:
         self.limits = limits
         self.bucket_count = bucket_count
         self.primary = replicas.served
-        """Buckets that this node is the primary of."""
+        """The buckets that this node serves as primary."""
         self.refused = 0
-        """Requests that were refused as a whole."""
+        """The number of requests that were refused as a whole."""
         self._replicas = replicas
         self._may_serve = may_serve
         self._quorum_leased = quorum_leased
 
     def refuse(self, fault: Fault, message: str) -> Response:
-        """The answer to a request that is not run."""
+        """Counts a request that is not run, and returns the error that answers it."""
         self.refused += 1
         return Kind.ERROR, wire.Error(fault, message[:1024]), ()
 
     def admit(self, keys: Sequence[bytes], now: int) -> tuple[list[int], bytes]:
-        """Buckets of the keys, and a status for each that may not be served (empty: all may)."""
+        """Returns the bucket of each key, and their statuses as ``refusals`` gives them.
+
+        Raises ProtocolError if there are too many keys, or one is too long.
+        """
         limits = self.limits
         if len(keys) > limits.batch_keys_max:
             raise self._over(f"{len(keys)} keys", "batch_keys_max")
@@ -61,7 +69,11 @@ class Admission:
     def admit_reads(
         self, keys: Sequence[bytes], now: int, of_copies: bool = False
     ) -> tuple[list[int], bytes]:
-        """As ``admit``, for what changes nothing: there promises will do for the grants."""
+        """Does what ``admit`` does, but a quorum read lease may stand in for the usual leases.
+
+        With ``of_copies``, the refusal of a backup that holds such a lease is flagged
+        ``QUORUM_LEASED``.
+        """
         buckets, refused = self.admit(keys, now)
         instead: dict[int, int] = {}
         for bucket, status in dict(zip(buckets, refused, strict=False)).items():
@@ -71,21 +83,24 @@ class Admission:
         return buckets, bytes(map(instead.get, buckets, refused))
 
     def refusals(self, buckets: Sequence[int], now: int) -> bytes:
-        """A status for each bucket that may not be served; empty: all may."""
+        """Returns empty bytes if all buckets may be served, and otherwise a status for each."""
         if self.all_readable(now) and self.primary.issuperset(buckets):
             return b""
         statuses = bytes([self.bucket_status(b, now) for b in buckets])
         return statuses if any(statuses) else b""
 
     def all_readable(self, now: int) -> bool:
-        """Whether whatever this node is primary of may be read, fence and grants considered."""
+        """Returns True if the node is not fenced and has read leases for all that it serves."""
         replicas = self._replicas
         granted = now < replicas.reads_until or now < replicas.read_limit(now)
         return granted and self._may_serve(now)
 
     def bucket_status(self, bucket: int, now: int) -> Status:
-        """A node that is fenced still serves what living copies let it serve: then nobody starts
-        the bucket anew."""
+        """Returns OK if the bucket may be served now, else the status for the client.
+
+        A fenced node still serves a bucket whose other copies grant it leases, since nobody resets
+        such a bucket.
+        """
         replicas = self._replicas
         status = replicas.status(bucket, now)
         if not status and not self._may_serve(now) and not replicas.has_rivals(bucket):
@@ -100,9 +115,10 @@ class Admission:
         refuse: Callable[[Sequence[int]], bytes] = lambda buckets: b"",
         reads: bool = False,
     ) -> tuple[int, Any, Sequence[Any]]:
-        """Statuses of ``run(items, buckets, keys)`` for the keys that may be served.
+        """Calls ``run(items, buckets, keys)`` for the admitted keys, and answers all statuses.
 
-        ``refuse(buckets)``: a status for each, if all may be served, of those that still are not.
+        ``items`` are the positions of these keys in the request. If all keys are admitted,
+        ``refuse(buckets)`` may still refuse some, by returning a status for each.
         """
         buckets, refused = (self.admit_reads if reads else self.admit)(keys, now)
         refused = refused or refuse(buckets)

@@ -125,7 +125,7 @@ class Allocating:
         self, session: Session, body: wire.Commit, frames: Frames, now: int
     ) -> Response | Deferred:
         check_sums(body.checksums, len(body.ids))
-        outcome = RequestOutcome(len(body.ids), answers.told)
+        outcome = RequestOutcome(len(body.ids), answers.of_write)
         ready: list[int] = []
         items: list[Object] = []
         shared = session.shared or ()

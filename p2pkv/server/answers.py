@@ -1,4 +1,4 @@
-"""How requests are answered, and the shapes of answer that several kinds of request have."""
+"""The types of request handlers, and the answers that several kinds of request share."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from p2pkv.replicas.state_machine import RequestOutcome
 from p2pkv.server.sessions import Session
 
 Frames = Sequence[wire.Buffer]
-"""Values of a request, in as many pieces as they came."""
+"""The value bytes of a request, in as many pieces as they arrived in."""
 
 Handler = Callable[[Session, Any, Frames, int], Response | Deferred]
-"""Answers one kind of request: the session, the body, the values, the time."""
+"""Answers one kind of request, given the session, the body, the values and the time."""
 
 
 def statuses(statuses: Sequence[int]) -> Response:
-    """A status for each key, in short form if all are OK."""
+    """Returns an answer with a status for each key, or with none if all are OK."""
     return Kind.STATUSES, wire.Statuses(bytes(statuses) if any(statuses) else b""), ()
 
 
-def told(outcome: RequestOutcome) -> Response:
-    """The answer to a write."""
+def of_write(outcome: RequestOutcome) -> Response:
+    """Returns the answer to a write, with the numbers of copies if any is more than one."""
     statuses, copies = outcome.statuses, outcome.copies
     several = max(copies, default=0) > 1
     body = wire.Statuses(
@@ -33,11 +33,13 @@ def told(outcome: RequestOutcome) -> Response:
     return Kind.STATUSES, body, ()
 
 
-def with_room(answer: Response | Deferred, room: tuple[int, int]) -> Response | Deferred:
-    """The answer to a write, which also tells its client what to fill next."""
+def with_reservation(
+    answer: Response | Deferred, reservation: tuple[int, int]
+) -> Response | Deferred:
+    """Adds to the answer of a write the reservation that its client may fill next."""
 
     def extended(response: Response) -> Response:
         kind, body, _ = response
-        return kind, wire.Statuses(body.statuses, body.copies, room), ()
+        return kind, wire.Statuses(body.statuses, body.copies, reservation), ()
 
     return mapped(answer, extended)

@@ -1,4 +1,4 @@
-"""Values that arrive, compared with the checksums that came with them before they are kept.
+"""Compares arriving values with the checksums that came with them, before they are kept.
 
 A damaged put is sent once more, a damaged snapshot begins again, and a damaged replicated value
 leaves this copy without the key. Comparing runs on the event loop: some 40 ms for each GiB.
@@ -16,21 +16,24 @@ from p2pkv.store.store import Store
 
 
 class Arrivals:
-    """``policy`` says which values are compared: none, those that were sent, or also those that
-    their client wrote into the arena by itself."""
+    """Checks arriving values, and counts the corrupt ones.
+
+    ``policy`` says which values are compared: none, those that were sent, or also those that their
+    client wrote into the arena by itself.
+    """
 
     def __init__(self, store: Store, policy: Checksums) -> None:
         self.policy = policy
         self.corrupt_total = 0
-        """Values that did not arrive as they were sent."""
+        """The number of values that arrived with a wrong checksum."""
         self._store = store
 
     def corrupt_among(
         self, made: Sequence[Object | Status | None], least: Checksums
     ) -> set[Object | Status | None]:
-        """Those whose bytes in the arena are not as sent, if the policy is at least ``least``.
+        """Aborts and returns the objects whose bytes do not match their checksums.
 
-        Their allocations end here.
+        Nothing is compared if the policy is below ``least``.
         """
         if self.policy < least:
             return set()
@@ -41,13 +44,13 @@ class Arrivals:
 
 
 def check_sums(sums: Sequence[int], keys: int) -> None:
-    """Raises ProtocolError unless there is one for each key, or none at all."""
+    """Raises ProtocolError unless there is one checksum for each key, or none at all."""
     if len(sums) not in (0, keys):
         raise ProtocolError(f"{len(sums)} checksums for {keys} keys")
 
 
 def note_sums(items: Sequence[Object | Status], sums: Sequence[int]) -> None:
-    """Keep the checksums that came with values until these are visible."""
+    """Attaches to each allocated object the checksum that came with its value."""
     for item, checksum in zip(items, sums, strict=True) if sums else ():
         if isinstance(item, Object):
             item.checksum = checksum

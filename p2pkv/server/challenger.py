@@ -1,4 +1,7 @@
-"""The node's end of ``transport/challenge.py``. Native code sees no byte of a stranger."""
+"""The node's end of ``transport/challenge.py``, which authenticates data connections.
+
+Native code sees no byte of a connection before it is authenticated.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,10 @@ from p2pkv.transport.guard import AccessGuard, Refusal, Refused, Unauthenticated
 
 
 class Challenger:
-    """Closes the socket, or calls ``admit`` with its session's id. Raises OSError."""
+    """Challenges one new connection, and calls ``admit`` with its session's id or closes it.
+
+    The constructor may raise OSError.
+    """
 
     def __init__(
         self,

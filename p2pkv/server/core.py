@@ -1,5 +1,8 @@
-"""The native code that reads and puts (``_native/server/request.h``), for requests that threads do
-not answer: those that come by another way, or of which Python must say what may be served."""
+"""Calls the native code for reads and puts (``_native/server/request.h``) from Python.
+
+It serves the requests that the native threads do not answer: those that come by another transport,
+and those for which Python must say what may be served.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from p2pkv.store.objects import Object
 from p2pkv.store.replication_log import Logs
 
 Found = bytes | list[Object | None]
-"""A small payload; or else by key, held, the objects whose values are sent or located."""
+"""A small payload, or for each key the referenced object whose value is sent or located."""
 
 _read: Final = builtin("p2pkv_py_read")
 _stage: Final = builtin("p2pkv_py_stage")
@@ -32,7 +35,8 @@ _STAGED: Final = Decoder(list[Object | Status])
 class ServerCore:
     """Owns the node's ``struct p2pkv_service``, which lies at ``address``.
 
-    ``refused`` is as ``Admission.admit`` gives it. Calls raise ProtocolError for a malformed body.
+    ``refused`` has the statuses that ``Admission.admit`` returns. Calls raise ProtocolError for a
+    malformed body.
     """
 
     def __init__(
@@ -58,22 +62,25 @@ class ServerCore:
 
     @property
     def corrupt_total(self) -> int:
-        """Values of puts that did not arrive as they were sent."""
+        """The number of put values that arrived with a wrong checksum."""
         return int(self._service.corrupt)
 
     def tell_revision(self, revision: int) -> None:
-        """Of the ring: answers on data connections carry it from here on."""
+        """Sets the revision of the ring that answers on data connections carry from now on."""
         self._service.revision = revision
 
     def read(self, kind: Kind, body: wire.Body, refused: bytes, now: int) -> tuple[int, Any, Found]:
-        """Kind and body that answer a GET, EXISTS or MATCH, and what goes with them."""
-        answer, told, found = _READ.decode(self._call(_read, kind, body, refused, now))
-        return told, wire.decode_body(told, answer), found
+        """Runs a GET, EXISTS or MATCH. Returns the answer's kind and body, and what was found."""
+        answer, answer_kind, found = _READ.decode(self._call(_read, kind, body, refused, now))
+        return answer_kind, wire.decode_body(answer_kind, answer), found
 
     def stage(
         self, put: wire.Put, frames: Frames, refused: bytes, now: int
     ) -> list[Object | Status]:
-        """For each key a sealed object with its value, to be committed or aborted, or why not."""
+        """Returns for each key a sealed object with its value, or the status that says why not.
+
+        The caller commits or aborts each object.
+        """
         return _STAGED.decode(self._call(_stage, Kind.PUT, put, refused, now, list(frames)))
 
     def allocate(self, put: wire.Put, now: int) -> list[Object | Status]:

@@ -1,6 +1,7 @@
 """Python's part in a node's data connections, which ``_native/server/server.h`` drives.
 
-It accepts and closes their sockets, and takes to the handlers what native code does not answer.
+This module accepts and closes their sockets, and passes to the handlers the requests that native
+code does not answer.
 """
 
 from __future__ import annotations
@@ -44,10 +45,12 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.node")
 
 ROUNDS: Final = 32
-"""Events of one connection before other tasks have their turn."""
+"""The most events of one connection that are handled before other tasks may run."""
 CONNECTIONS_MAX: Final = 1 << 20
 LOCAL_BUFFER_BYTES: Final = 400_000
-"""What is on its way within a host stays in the caches then, which is worth half of the rate."""
+"""The send buffer within a host. It keeps the bytes in the CPU's caches, which is worth half of the
+rate.
+"""
 
 _start: Final = builtin("p2pkv_py_server_start")
 _stop: Final = builtin("p2pkv_py_server_stop")
@@ -70,12 +73,12 @@ _COUNTERS: Final = Decoder(list[RequestCounters])
 
 
 class Survey(NamedTuple):
-    """The connections at one moment."""
+    """The state of the data connections at one moment."""
 
     busy: int = 0
-    """In the middle of a request or an answer."""
+    """The number of connections that are in the middle of a request or an answer."""
     reading: int = 0
-    """Those that have had a read answered in native code."""
+    """The number of connections that have had a read answered in native code."""
     remote_client_ns: int = 0
     """When bytes last went to or from a client of another host."""
 
@@ -87,10 +90,10 @@ class DataServer:
         self, threads: int, stall_ns: int, connections_max: int, guard: AccessGuard | None = None
     ) -> None:
         self.dropped = 0
-        """Connections that were closed for nonsense, for standing still, or as one too many."""
+        """The number of connections closed as malformed, as stalled, or as one too many."""
         self.readers_dropped = 0
         self.local_endpoints: tuple[str, ...] = ()
-        """For clients of this host, where a round trip is shorter than over TCP."""
+        """The Unix sockets for clients on this host, which have a shorter round trip than TCP."""
         self._options = threads, min(connections_max, CONNECTIONS_MAX), stall_ns
         self._guard = guard
         self._listeners: list[socket.socket] = []
@@ -104,10 +107,10 @@ class DataServer:
         return len(self._peers)
 
     def bind(self, address: str, port: int = 0) -> int:
-        """Listen; returns the port. Raises ConfigError."""
+        """Starts to listen, and returns the TCP port. Raises ConfigError if that fails."""
         self._listeners.append(listen(address, port))
         name = f"p2pkv-{secrets.token_hex(12)}"
-        with suppress(OSError):  # a sandbox may forbid it, and TCP will do
+        with suppress(OSError):  # A sandbox may forbid Unix sockets, and TCP will do.
             local = socket.create_server(f"\0{name}", family=socket.AF_UNIX, backlog=1024)
             local.setblocking(False)
             leave_socket(local)
@@ -116,14 +119,14 @@ class DataServer:
         return int(self._listeners[0].getsockname()[1])
 
     def start(self, handlers: Handlers) -> None:
-        """Accept connections, and answer them. Raises ConfigError."""
+        """Starts to accept and answer connections. Raises ConfigError if threads cannot start."""
         self._handlers = handlers
         try:
             self._server, self._fd = _start(handlers.core.address, *self._options, handlers.core)
         except OSError as e:
             raise ConfigError(f"read_threads = {self._options[0]}: {e.strerror}") from None
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(self._fd, self._take_turn)
+        self._loop.add_reader(self._fd, self._poll_events)
         self._linger = Linger(self._loop, self._fd)
         self._acceptors = [Acceptor(listener, self._accept) for listener in self._listeners]
 
@@ -135,7 +138,7 @@ class DataServer:
             serve(b"")
 
     def _serve(self, sock: socket.socket, transport: Transport, last: bool, proven: bytes) -> None:
-        """``proven``: the connection's session, if its preface has been read."""
+        """Hands a socket to native code. ``proven`` is its session, if the preface was read."""
         id = _add(self._server, sock.fileno(), transport, last, proven)
         if id:
             self._peers[id] = _Peer(self._server, id, sock, transport, self._handlers)
@@ -146,7 +149,7 @@ class DataServer:
     def replication_stream(
         self, sock: socket.socket, to: Member, source: bytes
     ) -> _ReplicationStream | None:
-        """See ``senders.Threads``."""
+        """Hands a socket to the native threads as a replication stream (``senders.Threads``)."""
         with suppress(OSError):
             if self._server and (id := _add(self._server, sock.fileno(), _prepare(sock), 0, b"")):
                 self._streams[id] = _ReplicationStream(self._server, id, sock, to, source)
@@ -158,7 +161,7 @@ class DataServer:
         if self._server:
             _flush(self._server)
 
-    def _take_turn(self) -> None:
+    def _poll_events(self) -> None:
         served = _poll(self._server)
         for left in reversed(range(ROUNDS)):
             happened = _EVENTS.decode(_events(self._server, left == 0))
@@ -167,7 +170,7 @@ class DataServer:
             for event in happened:
                 try:
                     self._take(event)
-                except Exception:  # other connections wait for the events behind it
+                except Exception:  # Other connections wait for the events behind this one.
                     log.exception("an event of a data connection failed")
         if served in self._peers:
             self._linger.after(served, self._peers[served].session[:1] != NODE)
@@ -175,7 +178,7 @@ class DataServer:
     def _take(self, event: events.Event) -> None:
         if isinstance(event, events.LogsWait):
             self._handlers.journal.wake()
-        elif event.connection in self._streams:  # it has ended
+        elif event.connection in self._streams:  # A replication stream's only event is its end.
             self._streams.pop(event.connection).close()
             self._handlers.journal.wake()
         elif isinstance(event, events.PayloadSent):
@@ -189,7 +192,7 @@ class DataServer:
             self._peers[event.connection].see_to(event)
 
     def drop_stalled(self, now: int) -> None:
-        """End the connections that stand still in the middle of something."""
+        """Ends the connections that have stalled in the middle of a request or an answer."""
         _sweep(self._server, now)
 
     def transfers(self) -> list[tuple[bytes, int]]:
@@ -203,16 +206,16 @@ class DataServer:
         return self.survey().remote_client_ns
 
     def busy_ns(self) -> int:
-        """How long a thread has worked so far, on average."""
+        """Returns how long the native threads have worked so far, on average per thread."""
         return int(_busy_ns(self._server)) if self._server else 0
 
     def request_counters(self) -> list[RequestCounters]:
         return _COUNTERS.decode(_request_counters(self._server)) if self._server else []
 
     def close(self) -> None:
-        """Returns when no thread uses the store any more. May be called again."""
+        """Closes everything, and returns once no thread uses the store. It may be called again."""
         server, self._server = self._server, 0
-        if server and self._pid == os.getpid():  # a forked process has none of the threads
+        if server and self._pid == os.getpid():  # A forked process has none of the threads.
             self._loop.remove_reader(self._fd)
             _stop(server, self._handlers.core)
             while self._peers:
@@ -226,7 +229,7 @@ class DataServer:
 
 
 def _prepare(sock: socket.socket) -> Transport:
-    """Sets a socket's options. Raises OSError if it is reset already."""
+    """Sets a socket's options and returns its transport. Raises OSError if it was reset."""
     if sock.family == socket.AF_UNIX:
         leave_socket(sock)
     else:
@@ -238,7 +241,7 @@ def _prepare(sock: socket.socket) -> Transport:
 
 
 class _ReplicationStream:
-    """Keeps what native code uses of Python's for a ``senders.ReplicationStream``."""
+    """Keeps alive the Python objects that native code uses for a replication stream."""
 
     def __init__(
         self, server: int, id: int, sock: socket.socket, to: Member, source: bytes
@@ -260,7 +263,7 @@ class _ReplicationStream:
 
 
 class _Peer:
-    """Keeps what native code uses of Python's for one connection: its socket, and payloads."""
+    """Keeps alive the socket and payloads that native code uses for one connection."""
 
     def __init__(
         self, server: int, id: int, sock: socket.socket, transport: Transport, handlers: Handlers
@@ -273,13 +276,13 @@ class _Peer:
         self._handlers = handlers
         self._shared: Shared = {}
         self._views = False
-        """Whether its last request was for views, which it gets once they are loaded."""
+        """True if the last request was for views, which the client gets once they are loaded."""
         self._primary: tuple[bytes, SharedArena | None] | None = None
         self._targets: list[memoryview] = []
-        self._lent: deque[Sequence[Any]] = deque()
+        self._borrowed: deque[Sequence[Any]] = deque()
 
     def see_to(self, event: events.Pausing) -> None:
-        """Do what the connection waits for, and let it go on."""
+        """Handles the event that the connection waits on, and resumes it or drops it."""
         try:
             self._handle(event, monotonic())
             _resume(self._server, self._id, bool(self._shared) or self._views, self._targets)
@@ -312,7 +315,7 @@ class _Peer:
             self._finish(now)
 
     def _introduce(self, member: Member, source: tuple[str, int, bytes] | None) -> None:
-        """Let threads take a primary's further operations, and the values in its memory."""
+        """Lets the threads take a primary's further operations, and read its shared memory."""
         if source or not self._primary:
             arena = SharedArena.open(*source) if source else None
             memory = (address_of(arena.view), len(arena.view)) if arena else (0, 0)
@@ -337,22 +340,25 @@ class _Peer:
         kind, body, payload = response
         if not self._server:
             _give_back(payload)
-            self._handlers.sharing.unshare_all(self._shared)  # views that waited for the disk
+            self._handlers.sharing.unshare_all(self._shared)  # These views had waited for the disk.
             return
         if payload:
-            self._lent.append(payload)
+            self._borrowed.append(payload)
         views = [piece.view if isinstance(piece, ArenaRun) else piece for piece in payload]
         _answer(self._server, self._id, kind, request, encode(body), views)
 
     def sent(self) -> None:
-        _give_back(self._lent.popleft())
+        _give_back(self._borrowed.popleft())
 
     def close(self, proven: bool) -> None:
-        """``proven``: its client begins no write to the arena any more."""
+        """Releases all that the connection held.
+
+        ``proven`` is True if the client closed it, and so begins no more writes to the arena.
+        """
         self._server = 0
         self._sock.close()
         self._primary, self._targets = None, []
-        while self._lent:
+        while self._borrowed:
             self.sent()
         self._handlers.sharing.unshare_all(self._shared, proven)
         if proven:
@@ -367,7 +373,7 @@ class _BadRequest(NamedTuple):
 
 
 def _decoded(head: bytes) -> wire.Head | _BadRequest:
-    """Raises ProtocolError for bytes that are no message of this protocol at all."""
+    """Decodes a request's head. Raises ProtocolError if it is not of this protocol at all."""
     try:
         return wire.decode(head, len(head))
     except ProtocolError as e:

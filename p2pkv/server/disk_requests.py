@@ -1,8 +1,8 @@
-"""Requests that wait for the disk, and then go to their usual handlers, which know only memory.
+"""Makes requests wait for the disk, and then passes them to handlers that know only memory.
 
-One that needs values has them loaded first. What its handler still misses, though it is there, is
-answered as DEFERRED: so a batch of any size comes up piece by piece. A write has not begun while it
-waits, and can be cancelled.
+A request that needs values has them loaded first. A value that exists, but that its handler still
+misses, is answered as DEFERRED, so a batch of any size is loaded piece by piece. A write has not
+begun while it waits, and can be cancelled.
 """
 
 from __future__ import annotations
@@ -32,19 +32,20 @@ from p2pkv.store.store import Store
 from p2pkv.store.tier import Tier
 
 TIMEOUT_MS: Final = 3000
-"""A request waits so long for its loads. It is a miss if the disk was silent meanwhile. If the disk
-was only busy, the client is told to ask again, which it does until its own deadline."""
+"""The longest that a request waits for its loads. It is a miss if the disk was silent meanwhile. If
+the disk was only busy, the client is told to ask again, which it does until its own deadline.
+"""
 BACKLOG_POLL_S: Final = 0.002
 BACKLOG_NS: Final = 2000 * MILLISECOND_NS
-"""A piece of a bucket waits so long for the disk, which is well within its sender's timeout."""
+"""The longest that a snapshot's piece waits for the disk, well within its sender's timeout."""
 
 Answer = Response | Deferred
 Run = Callable[[Handler, int], Answer]
-"""Runs the request by this handler, at this time."""
+"""Runs the request with the given handler, at the given time."""
 
 
 class DiskRequests:
-    """``handlers`` are the usual ones, by kind."""
+    """Wraps the requests that may need the disk. ``handlers`` are the usual ones, by kind."""
 
     def __init__(
         self,
@@ -55,7 +56,7 @@ class DiskRequests:
         handlers: Mapping[int, Handler],
     ) -> None:
         self.late = 0
-        """Blocks that were answered as not there, as they would not have come in time."""
+        """The number of blocks that were answered as missing, as they would have come too late."""
         self.kinds: dict[int, Callable[[int, Any, Run, int], Answer]] = {
             **dict.fromkeys((Kind.GET, Kind.OPEN, Kind.PIN, Kind.UNPIN, Kind.EXPIRE), self._load),
             **dict.fromkeys((Kind.EXISTS, Kind.MATCH), self._look_up),
@@ -71,7 +72,7 @@ class DiskRequests:
         self._handlers = handlers
 
     async def run(self) -> None:
-        """Finish loads until cancelled."""
+        """Finishes the loads that the disk has completed, until cancelled."""
         loop, loads = asyncio.get_running_loop(), self._tier.loads
         loop.add_reader(loads.fd, lambda: loads.finish(monotonic()))
         try:
@@ -92,7 +93,7 @@ class DiskRequests:
         return answer
 
     def settle(self, response: Response) -> Answer:
-        """Holds it back until ``Disk.settle`` has returned."""
+        """Holds a write's response back until ``Disk.settle`` has returned."""
         disk, settler = self._tier.disk, self._tier.settler
         if disk.settled:
             return response
@@ -106,9 +107,9 @@ class DiskRequests:
     def _on_disk(
         self, keys: Sequence[bytes], within_ms: int, now: int, *, use: bool
     ) -> tuple[dict[Place, int], set[bytes]]:
-        """The sizes of what is served here and must be loaded; and the keys that would be late.
+        """Returns the sizes of the served blocks to be loaded, and the keys that would be late.
 
-        ``use``: the values are wanted.
+        ``use`` is True if the values are wanted, and not only looked up.
         """
         buckets, served = ring.buckets_of(keys, self._store.bucket_count), self._admission.primary
         found = self._store.presence(buckets, keys, now, use=use)
@@ -117,7 +118,8 @@ class DiskRequests:
         late = self._tier.loads.late(sizes, within_ms * MILLISECOND_NS) if within_ms else []
         self.late += len(late)
         if use and 0 < len(late) == len(sizes) and self._tier.loads.idle:
-            # Else they would be late each time, and a disk that was slow once never measured again.
+            # Otherwise they would be late every time, and a disk that was slow once would never be
+            # measured again.
             self._ask(sizes, None, now)
         for place in late:
             del sizes[place]
@@ -156,12 +158,12 @@ class DiskRequests:
     def _handle_loaded(
         self, kind: int, given_up: set[bytes], session: Session, body: Any, frames: Frames, now: int
     ) -> Answer:
-        # Who opens one large value takes DEFERRED for an error.
+        # A client that opens one large value would take DEFERRED for an error.
         again = Status.STALLED if kind == Kind.OPEN and not body.view else Status.DEFERRED
         never = Status.OUT_OF_MEMORY if kind in wire.MUTATING else Status.MISS
 
         def amend(response: Response) -> Response:
-            told, content, payload = response
+            answer_kind, content, payload = response
             statuses = bytearray(content.statuses)
             missed = [i for i, status in enumerate(statuses) if status == Status.MISS]
             keys = [body.keys[i] for i in missed]
@@ -169,15 +171,15 @@ class DiskRequests:
             for i, key, there in zip(missed, keys, found, strict=True):
                 if there:
                     statuses[i] = never if key in given_up else again
-            return told, replace(content, statuses=bytes(statuses)), payload
+            return answer_kind, replace(content, statuses=bytes(statuses)), payload
 
         return mapped(self._handlers[kind](session, body, frames, now), amend)
 
     def _look_up(self, kind: int, body: Any, run: Run, now: int) -> Answer:
         answer = run(self._handlers[kind], now)
         assert not isinstance(answer, Deferred)
-        told, content, _ = answer
-        if not (body.prefetch or body.within_ms) or told == Kind.ERROR:
+        answer_kind, content, _ = answer
+        if not (body.prefetch or body.within_ms) or answer_kind == Kind.ERROR:
             return answer
         keys = body.keys[: content.count] if kind == Kind.MATCH else body.keys
         sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch)
@@ -186,9 +188,17 @@ class DiskRequests:
         if not late:
             return answer
         if kind == Kind.MATCH:
-            return told, wire.Matched([key in late for key in keys].index(True), Status.MISS), ()
+            return (
+                answer_kind,
+                wire.Matched([key in late for key in keys].index(True), Status.MISS),
+                (),
+            )
         rows = zip(keys, content.statuses or bytes(len(keys)), strict=True)
-        return told, wire.Statuses(bytes(s or Status.MISS * (key in late) for key, s in rows)), ()
+        return (
+            answer_kind,
+            wire.Statuses(bytes(s or Status.MISS * (key in late) for key, s in rows)),
+            (),
+        )
 
     # -- ranges, for which the keys must be read
 
@@ -196,8 +206,11 @@ class DiskRequests:
         return [b for b in buckets if b in self._admission.primary and self._tier.disk.count(b)]
 
     def _scan(self, kind: int, body: wire.Scan, run: Run, now: int) -> Answer:
-        """Memory first: a key that leaves it meanwhile is on disk. One that is loaded meanwhile may
-        lose its block, as by a new end, so those are looked up last."""
+        """Merges the keys on disk into a page of a scan.
+
+        Memory is read first, since a key that leaves it meanwhile is on disk. A key that is loaded
+        meanwhile may lose its block, as through a new expiry time, so such keys are looked up last.
+        """
 
         def complete(response: Response) -> Answer:
             if response[0] != Kind.PAGE:
@@ -223,7 +236,7 @@ class DiskRequests:
         return mapped(run(self._handlers[kind], now), complete)
 
     def _delete_range(self, kind: int, body: wire.DeleteRange, run: Run, now: int) -> Answer:
-        stored: dict[int, list[bytes]] = {b: [] for b in self._ranges.in_turn(body.buckets)}
+        stored: dict[int, list[bytes]] = {b: [] for b in self._ranges.next_chunk(body.buckets)}
 
         def delete(blocks: list[Block]) -> Answer:
             for bucket, key in {(block.bucket, block.key) for block in blocks}:
@@ -238,9 +251,10 @@ class DiskRequests:
     # -- snapshots
 
     def _learn(self, kind: int, body: wire.Snapshot, run: Run, now: int) -> Answer:
-        """Writes all that comes with a bucket, but no faster than this disk takes it.
+        """Stores a snapshot's piece, and answers no faster than this disk takes its blocks.
 
-        Blocks of the other disk are acknowledged when this one has them, or else as dropped.
+        Blocks from the primary's disk are acknowledged once this disk has them, or else reported as
+        dropped.
         """
         ack, answer = run(self._handlers[kind], now), Deferred()
         whole = [e for e in body.entries if e.size >= 0 and e.piece in (-1, e.size - e.start)]
@@ -250,14 +264,14 @@ class DiskRequests:
             return ack
 
         def amend(response: Response) -> Response:
-            told, content, payload = response
-            if told != Kind.SNAPSHOT_ACK or content.status:
+            answer_kind, content, payload = response
+            if answer_kind != Kind.SNAPSHOT_ACK or content.status:
                 return response
             find, later = self._tier.disk.find, monotonic()
             waited_ms = (later - now) // MILLISECOND_NS + 1
             lasting = (entry for entry in blocks if not 0 < entry.ttl_ms <= waited_ms)
             lacking = sum(not find(body.bucket, entry.key, later) for entry in lasting)
-            return told, replace(content, dropped=max(content.dropped, lacking)), payload
+            return answer_kind, replace(content, dropped=max(content.dropped, lacking)), payload
 
         def poll(queued: int) -> None:
             if not self._store.address:

@@ -4,7 +4,7 @@
 starts and stops, when the record of one of its buckets changes, and now and then while it writes.
 Nobody else writes that key, so an etcd with an older receipt than the disk's has lost data.
 
-*The disk fails*, and no file takes its tombstone. Then writes wait until etcd has one.
+*The disk fails*, and no file can record that. Writes then wait until etcd has recorded it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ log = logging.getLogger("p2pkv.node")
 
 LOOK_S = 0.5
 WRITING_NS = 60 * clock.SECOND_NS
-"""Between receipts for nothing but new blocks."""
+"""The time between two receipts while nothing changes but that blocks are written."""
 
 
 class DiskWitness:
@@ -44,10 +44,10 @@ class DiskWitness:
         self._tier = tier
         self._cluster_view = view
         self._removed: set[str] = set()
-        """The folders of which the log has said that their files are gone."""
+        """The directories whose removal has been logged."""
 
     async def run(self, pause: Pause) -> None:
-        """Until cancelled."""
+        """Takes receipts, and stands by to report a failure of the disk, until cancelled."""
         standing_by = Thread(target=self._stand_by, name="p2pkv-witness", daemon=True)
         self._tier.disk.await_witness(True)
         standing_by.start()
@@ -58,7 +58,10 @@ class DiskWitness:
             standing_by.join()
 
     async def take_receipt(self) -> None:
-        """Also notes the buckets that are held, for ``p2pkv disk check``. Raises P2PKVError."""
+        """Takes a new receipt and stores it on the disk. Raises P2PKVError if that fails.
+
+        It also stores which buckets are held, for ``p2pkv disk check``.
+        """
         receipt = await self._board.new_receipt(self._config.node_id)
         await asyncio.get_running_loop().run_in_executor(
             self._tier.threads, self._keep, receipt, frozenset(self._store.buckets)
@@ -72,7 +75,7 @@ class DiskWitness:
                 self._removed.add(path)
                 log.warning(
                     "the files of the disk tier in %s were removed. This node serves on from "
-                    "them, but its blocks are lost, and their room is free, only when it ends",
+                    "them, but its blocks are lost, and their space is freed, only when it ends",
                     path,
                 )
 
@@ -91,13 +94,17 @@ class DiskWitness:
             await pause(LOOK_S)
 
     def _records(self) -> tuple[int, int]:
-        """Differs when a bucket has come or gone, or the record of one has changed."""
+        """Returns a value that changes when a bucket comes or goes, or its record changes."""
         known = self._cluster_view.view.buckets
         ours = [r.mod_revision for b in self._store.buckets if (r := known.get(BucketId(b)))]
         return len(ours), max(ours, default=0)
 
     def _stand_by(self) -> None:
-        """On a thread, with a client of its own: the node's loop may be among those that wait."""
+        """Waits for the disk to fail, and reports that to etcd.
+
+        It runs on a thread with its own client, because the node's event loop may be blocked on the
+        disk.
+        """
         while self._tier.disk.await_failure():
             with suppress(P2PKVError, OSError):
                 asyncio.run(self._tell_failure())

@@ -1,4 +1,4 @@
-"""Giving everything away before a node leaves, asked by its own program or by an administrator.
+"""Hands all buckets over before a node leaves, when its program or an administrator asks.
 
 An empty node still names the new owners until clients stop asking: a write that reached it as it
 ends would be Indeterminate. A node that sees no other registered waits for them, since all sessions
@@ -31,9 +31,9 @@ from p2pkv.types import Member, NodeId
 log = logging.getLogger("p2pkv.node")
 
 QUIET_NS = 200 * MILLISECOND_NS
-"""A node that has given everything away goes when no client has asked it for so long."""
+"""A drained node leaves once no client has sent it a request for this long."""
 FORGOTTEN_MAX_NS = 2 * SECOND_NS
-"""Then it goes all the same."""
+"""A drained node leaves after this long even if clients still ask it."""
 
 
 class LeftBehind:
@@ -50,11 +50,11 @@ class LeftBehind:
         self._store = store
         self._has_disk = has_disk
         self._recorded = False
-        """Whether this node's record in etcd said last that it drains."""
+        """True if this node's record in etcd last said that it drains."""
         self._by_bucket: dict[int, int] | None = None
-        """Is None unless the node drains."""
+        """The number of values left behind in each bucket, or None unless the node drains."""
         self._only_on_disk: dict[int, int] = {}
-        """Has the number of such values for each bucket that is yet to get another primary."""
+        """The number of values only on disk, for each bucket that has no new primary yet."""
 
     @property
     def values(self) -> int:
@@ -81,7 +81,10 @@ class LeftBehind:
                 self._by_bucket = None
 
     def follow_buckets(self, news: News) -> None:
-        """A backup takes over without a copy being made. If it has no disk, it lacks the blocks."""
+        """Counts the disk blocks of buckets that a backup without a disk has taken over.
+
+        No copy is made in that case, so the new primary lacks these blocks.
+        """
         for bucket in news.keys() & self._only_on_disk.keys():
             found = news[bucket]
             if found and found.record.primary != self._cluster_view.me:
@@ -96,7 +99,7 @@ class LeftBehind:
 
 
 class Draining:
-    """Says in the node's record that it wants to leave; the planner and the mover do the rest."""
+    """Sets ``draining`` in the node's record, and waits for the planner to move its buckets."""
 
     def __init__(
         self,
@@ -116,15 +119,15 @@ class Draining:
         self._asked = asyncio.Event()
         self._wanted = False
         self._published = False
-        """What our record says."""
+        """The value of ``draining`` that was last written to this node's record."""
         self._running = False
         self._left: dict[NodeId, Member] = {}
-        """The last life of each node that said good-bye."""
+        """The last boot of each node that announced that it leaves."""
         detector.subscribe(self._on_member)
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """What administrators ask."""
+        """The handlers of the requests that administrators send."""
         return {Kind.DRAIN: self._on_drain}
 
     def _on_drain(self, session: Session, body: wire.Drain, frames: Frames, now: int) -> Response:
@@ -142,7 +145,7 @@ class Draining:
             self._left[event.member.node] = event.member
 
     async def run(self) -> None:
-        """Write into our record what was asked for, until cancelled."""
+        """Writes each requested state of ``draining`` to this node's record, until cancelled."""
         self._running = True
         try:
             while True:
@@ -164,7 +167,10 @@ class Draining:
         return await self._give_away(limit_s) and not self._left_behind.values
 
     async def _give_away(self, limit_s: float) -> bool:
-        """Whether all buckets were given away in time. False also if nobody can take them."""
+        """Returns True once all buckets are handed over.
+
+        Returns False if that takes longer than ``limit_s``, or if no node can take them.
+        """
         self._ask(True)
         waits = False
         try:
@@ -176,7 +182,7 @@ class Draining:
                     if absent and not waits:
                         waits = True
                         names = ", ".join(sorted(map(str, absent)))
-                        log.warning("waits for %s to be back and take the buckets", names)
+                        log.warning("the drain waits for %s to be back and take the buckets", names)
                     await asyncio.sleep(0.05)
                 await self._until_forgotten()
         except TimeoutError:
@@ -184,8 +190,10 @@ class Draining:
         return True
 
     async def _until_forgotten(self) -> None:
-        """Wait until no client comes any more that does not know the new owners: of what it asks a
-        node that is ending, it could not tell whether it was done."""
+        """Waits until the clients that do not know the new owners have stopped asking.
+
+        A client cannot tell whether a request to a node that is stopping was carried out.
+        """
         end = monotonic() + FORGOTTEN_MAX_NS
         while True:
             rest_ns = min(end, self._sessions.asked_ns + QUIET_NS) - monotonic()
@@ -194,21 +202,25 @@ class Draining:
             await asyncio.sleep(rest_ns / SECOND_NS)
 
     def _is_awaited(self) -> bool:
-        """Whether a copy may be on its way here. Its old holder would let go of it as we end."""
+        """Returns True if a copy may be on its way here.
+
+        Its old holder would drop the bucket just as this node stops.
+        """
         me, member_of = self._cluster_view.me.node, self._cluster_view.member_of
         records = (versioned.record for versioned in self._cluster_view.view.buckets.values())
         return any(me in r.assigned and member_of(r.primary.node) == r.primary for r in records)
 
     def _others(self) -> bool:
-        """Whether somebody is there that takes buckets."""
+        """Returns True if another registered node takes buckets."""
         me = self._cluster_view.me.node
         return any(n != me and _takes(r) for n, r in self._cluster_view.view.nodes.items())
 
     def _absent(self) -> set[Member]:
-        """If nobody is there: those that may be back in a moment.
+        """Returns the members that may be back in a moment, if no other node takes buckets.
 
-        When etcd's leader stalls all sessions are lost at once, while every node lives. So whoever
-        is heard by gossip, or holds buckets, is waited for, unless it left in order.
+        When etcd's leader stalls, all sessions are lost at once although every node lives. So each
+        member that gossip hears, or that holds buckets, is waited for, unless it announced that it
+        leaves.
         """
         if self._others():
             return set()

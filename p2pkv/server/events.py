@@ -1,4 +1,4 @@
-"""What the native server tells Python, with the fields in the order of ``_native/server``. Pure."""
+"""The events that the native server sends to Python, with fields in its order. Pure."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ class Ending(IntEnum):
     """How a connection ended."""
 
     CLOSED = 1
-    """By the peer or its kernel, so it begins no write to the arena any more."""
+    """The peer or its kernel closed it, so the peer begins no more writes to the arena."""
     LOST = 2
     DROPPED = 3
-    """By this node: for nonsense, or for standing still."""
+    """This node closed it, because it was malformed or had stalled."""
 
 
 class _Event(msgspec.Struct, array_like=True, gc=False):
@@ -36,7 +36,7 @@ class _Event(msgspec.Struct, array_like=True, gc=False):
 
 
 class Requested(_Event, tag=0):
-    """A request that is Python's to answer. Its payload waits to be told where to go."""
+    """A request that Python has to answer. Its payload is not received until it has a buffer."""
 
     session: bytes
     head: bytes
@@ -44,7 +44,7 @@ class Requested(_Event, tag=0):
 
 
 class Arrived(_Event, tag=1):
-    """The payload is there."""
+    """The payload of the last request has arrived in its buffer."""
 
 
 class Sealed(_Event, tag=2):
@@ -57,17 +57,17 @@ class Sealed(_Event, tag=2):
     buckets: list[int]
     made: list[Object | Status]
     room: tuple[int, int]
-    """The reservation that its client is to be told of."""
+    """The reservation that the answer announces to the client."""
 
 
 class NeedsPages(_Event, tag=3):
-    """A request waits for the arena to grow by so many bytes."""
+    """A request waits for the arena to grow by ``size`` bytes."""
 
     size: int
 
 
 class PayloadSent(_Event, tag=4):
-    """The oldest payload that Python lent has left, or never will."""
+    """The oldest buffer that native code borrowed from Python was sent, or never will be."""
 
 
 class ConnectionEnded(_Event, tag=5):
@@ -78,11 +78,11 @@ class ConnectionEnded(_Event, tag=5):
 
 
 class LogsWait(_Event, tag=6):
-    """The logs have events that somebody waits for, or batches that no feed takes."""
+    """The logs have events that a caller waits for, or batches that no stream takes."""
 
 
 Pausing = Requested | Arrived | Sealed | NeedsPages
-"""After these a connection waits until it is resumed."""
+"""The events after which a connection waits until it is resumed."""
 Event = Pausing | PayloadSent | ConnectionEnded | LogsWait
 
 
@@ -90,16 +90,16 @@ class RequestCounters(msgspec.Struct, array_like=True, frozen=True):
     """What one thread did with the requests of one kind and transport."""
 
     thread: int
-    """0: the event loop."""
+    """The number of the thread, where 0 is the event loop."""
     kind: int
     transport: Transport
     requests: int
-    """Answered in native code. Keys, bytes and durations are of these."""
+    """The requests answered in native code. Keys, bytes and durations count only these."""
     passed: int
-    """Left to Python."""
+    """The requests that were passed to Python."""
     keys: int
     misses: int
     value_bytes: int
     duration_ns: int
     durations: list[int]
-    """``durations[i]`` took 2**i to 2**(i + 1) ns, from the head's arrival to the answer."""
+    """``durations[i]`` requests took 2**i to 2**(i + 1) ns from their head to their answer."""

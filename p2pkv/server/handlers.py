@@ -1,8 +1,9 @@
-"""What a node does with a request. Knows no transport: decoded request in, body and views out.
+"""Dispatches a node's requests. A decoded request goes in, and a body and views come out.
 
-ZeroMQ and the data connections share it. Everything runs to its end in one call
-on the node's event loop, so no handler ever sees another's half-done work. Native threads go on
-meanwhile, so a handler holds what it reads.
+ZeroMQ and the data connections both use this module, which knows no transport.
+Everything runs to its end in one call on the node's event loop, so no handler ever sees another's
+half-done work. Native threads go on meanwhile, so a handler takes a reference to each value that it
+reads.
 """
 
 from __future__ import annotations
@@ -44,15 +45,17 @@ log = logging.getLogger("p2pkv.node")
 
 
 class Handlers:
-    """The operations of a node on its store, each kind of request with the part that answers it.
+    """Maps each kind of request to the part of the node that answers it.
 
-    ``may_serve(now)`` is the self-fence rule, asked at every request. ``extra`` answers the kinds
-    that concern the node as a whole. An answer that other nodes have a say in is a ``Deferred``.
+    ``may_serve(now)`` is the self-fence rule, which is checked at every request. ``extra`` answers
+    the kinds that concern the node as a whole. An answer that depends on other nodes is a
+    ``Deferred``.
+
     ``arriving`` says which values are compared with their checksums before they are kept.
-    ``view_quota_bytes``: what one client may look at in the arena (0: a quarter of it).
-    ``quarantine_ns``: how long memory waits that a client on another host may still write to.
-    ``one_sided``: whether such clients can write to the arena at all.
-    ``quorum_leased``: see ``Admission``.
+    ``view_quota_bytes`` limits the views of one client; 0 means a quarter of the arena.
+    ``one_sided`` is True if clients on other hosts can write to the arena, and ``quarantine_ns`` is
+    how long memory stays unused that they may still write to. ``Admission`` describes
+    ``quorum_leased``.
     """
 
     def __init__(
@@ -74,7 +77,7 @@ class Handlers:
         self.journal = journal
         self.core = ServerCore(journal.logs, sessions, limits, bucket_count, arriving)
         self.requests: dict[int, int] = {}
-        """How many came here, by kind."""
+        """The number of requests that came to these handlers, by kind."""
         self.traffic = Traffic()
         self.admission = Admission(journal.replicas, limits, bucket_count, may_serve, quorum_leased)
         self.arrivals = Arrivals(store, arriving)
@@ -97,15 +100,17 @@ class Handlers:
         self.disk = DiskRequests(store, tier, self.admission, ranges, self._kinds) if tier else None
 
     def answer_also(self, extra: Mapping[Kind, Handler]) -> None:
-        """Let others answer these kinds of requests."""
+        """Adds handlers for further kinds of request."""
         for kind, handler in extra.items():
             self._kinds[kind] = handler
 
     def respond(
         self, id: bytes, head: wire.Head, frames: Frames, now: int, shared: Shared | None = None
     ) -> Response | Deferred:
-        """Answer a request of the session ``id``, also if that fails. ``shared`` is that of the
-        data connection by which it came."""
+        """Answers a request of the session ``id``, with an error if its handler fails.
+
+        ``shared`` belongs to the data connection by which the request came, if any.
+        """
         if not self.disk or head.kind not in self.disk.kinds or not self.sessions.get(id):
             return self._run(id, head, frames, shared, None, now)
         run = partial(self._run, id, head, frames, shared)
@@ -125,7 +130,7 @@ class Handlers:
     ) -> Response | Deferred:
         session = self.sessions.get(id)
         if session is None:
-            if shared and head.kind == Kind.RELEASE:  # views outlive their session
+            if shared and head.kind == Kind.RELEASE:  # Views outlive their session.
                 self.sharing.release_views(shared, head.body.tokens)
             return self._no_session()
         session.shared = shared
@@ -146,7 +151,7 @@ class Handlers:
         now: int,
         handler: Handler | None = None,
     ) -> Response | Deferred:
-        """Answer one request. A repeated write gets the answer of its first time."""
+        """Answers one request. A repeated write gets the same answer as the first time."""
         session.keep_alive(now)
         handler = handler or self._kinds.get(kind)
         if handler is None:
@@ -163,7 +168,7 @@ class Handlers:
             return self.refuse(Fault.BAD_REQUEST, str(e))
 
     def take_sealed(self, put: Sealed, now: int) -> Response | Deferred:
-        """Commit the values that a thread has received, or take them back."""
+        """Commits the values that a native thread has received, or aborts them."""
         self.count(put.kind)
         session = self.sessions.get(put.session)
         instead = self._claim(session, put.request) if session else None
@@ -171,18 +176,18 @@ class Handlers:
             write = partial(self.writing.commit_sealed, put, now)
             try:
                 answer = self._settled(_run_claimed(session, put.request, write))
-                return answers.with_room(answer, put.room)
+                return answers.with_reservation(answer, put.room)
             except Exception as e:
                 instead = self._failed(put.kind, e)
         self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])
         return self._settled(instead or self._no_session())
 
     def _settled(self, answer: Response | Deferred) -> Response | Deferred:
-        """The answer of a write, once no power cut can bring back what that replaced."""
+        """Delays the answer of a write until no power cut can bring back what it replaced."""
         return mapped(answer, self.disk.settle) if self.disk else answer
 
     def member_of(self, id: bytes, now: int) -> Member | None:
-        """The node whose session this is, if any. The session has been heard from."""
+        """Keeps the session alive, and returns its member, or None if it is not a node's."""
         session = self.sessions.get(id)
         if session is None:
             return None
@@ -205,11 +210,11 @@ class Handlers:
         return self.refuse(Fault.INTERNAL, f"{name} failed in the node; its log says why")
 
     def count(self, kind: int) -> None:
-        """One more request of this kind."""
+        """Counts one request of this kind."""
         self.requests[kind] = self.requests.get(kind, 0) + 1
 
     def refuse(self, fault: Fault, message: str) -> Response:
-        """The answer to a request that is not run."""
+        """Returns the error that answers a request that is not run."""
         return self.admission.refuse(fault, message)
 
 

@@ -1,4 +1,4 @@
-"""Keeps the hot copies that primaries offer to this node: fetches them, and renews their loans."""
+"""Fetches the hot copies that primaries offer to this node, and renews their leases."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from p2pkv.types import Member
 PRIMARIES_MAX = 32
 RENEW_NS = HOT_LEASE_NS // 5
 TIMEOUT_NS = 5 * SECOND_NS
-"""For a fetch, and for a silent primary before its copies are dropped."""
+"""The timeout of a fetch, and how long a primary may be silent before its copies are dropped."""
 FETCH_BYTES = 16 * MiB
 
 
 class HotHolder:
-    """``load(now)`` is this node's."""
+    """Holds hot copies for other primaries. ``load(now)`` returns this node's load."""
 
     def __init__(
         self, store: Store, router: Router, driver: AsyncDriver, load: Callable[[int], float]
@@ -63,7 +63,7 @@ class HotHolder:
         self, session: Session, body: wire.OfferHot, frames: Frames, now: int
     ) -> Response:
         if (primary := session.member) is None:
-            raise ProtocolError("only nodes lend")
+            raise ProtocolError("only nodes may offer hot copies")
         willing = primary in self._holders or len(self._holders) < PRIMARIES_MAX
         if willing and body.offers and primary not in self._holders:
             self._holders[primary] = Holder(self._store)
@@ -71,7 +71,7 @@ class HotHolder:
         return Kind.SPARE, wire.Spare(self._load(now), willing * self._store.hot_room()), ()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Starts a task for each primary that offers copies, until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
                 group.create_task(self._hold(await self._new.get()))
@@ -83,7 +83,10 @@ class HotHolder:
         del self._holders[primary]
 
     async def _renew(self, primary: Member, holder: Holder, fetches: asyncio.TaskGroup) -> None:
-        """Asks at the endpoint, so by a link on which no values are in the way."""
+        """Renews the leases until the primary grants none, or falls silent.
+
+        The requests go to its control endpoint, so that no values are queued in front of them.
+        """
         heard, fetch = monotonic(), None
         while monotonic() - heard < TIMEOUT_NS and (endpoint := self._router.endpoint(primary)):
             asked = holder.ask(monotonic())
@@ -101,7 +104,7 @@ class HotHolder:
     async def _fetch(
         self, primary: Member, holder: Holder, hot_leases: Sequence[wire.HotLease]
     ) -> None:
-        """Some of them. What fails is missing again at the next renewal."""
+        """Fetches the first of the missing values. The rest is tried after the next renewal."""
         count = 1 + sum(
             size < FETCH_BYTES for size in accumulate(hot_lease.size for hot_lease in hot_leases)
         )

@@ -1,4 +1,4 @@
-"""Finds this node's hot keys, and lends them as ``placement/hot_copies.py`` decides."""
+"""Finds this node's hot keys, and leases copies of them as ``placement/hot_copies.py`` decides."""
 
 from __future__ import annotations
 
@@ -31,21 +31,24 @@ from p2pkv.types import Member
 
 STEP_S = 1.0
 PEERS_MAX, HOT_LEASES_MAX = 32, 2048
-"""These bound what renewals cost."""
+"""The most holders and the most leases of one primary, which bound the cost of renewals."""
 SILENCE_NS = 5 * SECOND_NS
-"""After so long a peer's copies are made elsewhere."""
+"""After a peer has been silent for this long, its copies are made elsewhere."""
 
 
 @dataclass(slots=True)
 class _Peer:
     spare: wire.Spare
     heard_ns: int
-    borrowed: wire.RenewHot = field(default_factory=lambda: wire.RenewHot({}, []))
+    renewal: wire.RenewHot = field(default_factory=lambda: wire.RenewHot({}, []))
     renewed_ns: int = 0
 
 
 class HotPrimary:
-    """``contact_ns()``: when this node's session in etcd was last alive."""
+    """Chooses and leases the hot copies of this node's keys.
+
+    ``contact_ns()`` returns when this node's session in etcd was last alive.
+    """
 
     def __init__(
         self,
@@ -71,7 +74,7 @@ class HotPrimary:
         self._rules = HotCopies(self._me.node, chance)
         self._peers: dict[Member, _Peer] = {}
         self._reads: Counter[bytes] = Counter()
-        """At holders, since the last step."""
+        """The reads of each key at its holders since the last step."""
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -82,7 +85,7 @@ class HotPrimary:
         return {"hot_keys": len(self._rules.keys), "hot_recalled_total": recalled}
 
     async def close(self) -> None:
-        """After ``run``, and before the session is given back: waits for the loans."""
+        """Waits for the leases to end. Call it after ``run``, and before the session ends."""
         self._rules.keys.clear()
         if self._granter.hot_leases.prune(monotonic()):
             await asyncio.sleep(HOT_LEASE_NS / SECOND_NS)
@@ -95,13 +98,14 @@ class HotPrimary:
         if session.member is None or (peer := self._peers.get(session.member)) is None:
             return Kind.HOT_LEASES, wire.HotLeaseList([]), ()
         node, hot = session.member.node, self._rules.keys
-        peer.borrowed, peer.renewed_ns = body, now
+        peer.renewal, peer.renewed_ns = body, now
         self.renewals += 1
         self._reads.update(body.reads)
         for key in hot.keys() & body.refused:
             hot[key].shares.pop(node, None)
         keys = [key for key, copied in hot.items() if node in copied.shares]
-        # Half, as etcd has its own clock, and not every contact prolongs the session.
+        # Only half of the TTL is used, as etcd has its own clock and not every contact prolongs the
+        # session.
         session_end = self._contact_ns() + self._config.etcd.session_ttl_s * SECOND_NS // 2
         return Kind.HOT_LEASES, wire.HotLeaseList(self._granter.grant(keys, session_end, now)), ()
 
@@ -109,7 +113,7 @@ class HotPrimary:
         hot = self._rules.keys
         shares = {key: [(self._me, copied.shares[self._me.node])] for key, copied in hot.items()}
         for member, peer in self._peers.items():
-            for key in peer.borrowed.reads if now - peer.renewed_ns < HOT_LEASE_NS else ():
+            for key in peer.renewal.reads if now - peer.renewed_ns < HOT_LEASE_NS else ():
                 if key in hot and member.node in hot[key].shares:
                     shares[key].append((member, hot[key].shares[member.node]))
         return Kind.SHARES, wire.Shares(shares), ()
@@ -117,7 +121,10 @@ class HotPrimary:
     # -- deciding
 
     async def run(self, pause: Pause) -> None:
-        """Until cancelled. No peer is asked anything before a key stands out on a busy node."""
+        """Decides on hot copies once per step, until cancelled.
+
+        No peer is asked anything until a key stands out on a busy node.
+        """
         now = monotonic()
         while self._config.hot_copies:
             await pause(STEP_S)
@@ -132,7 +139,10 @@ class HotPrimary:
                 self._granter.mark((), now)
 
     def _block_of(self, item: Object | None) -> HotBlock | None:
-        """Small values get no copies: choosing one would cost a client more than it saves."""
+        """Returns the block of a sampled read, or None if its value cannot get hot copies.
+
+        Small values get none, since choosing a copy would cost a client more than it saves.
+        """
         if item is None or not item.write_once or item.bucket not in self._replicas.served:
             return None
         fits = KEY_BYTES <= item.size <= self._config.limits.message_bytes_max
@@ -148,7 +158,7 @@ class HotPrimary:
         rates = {key: self._reads[key] / seconds for key in rules.keys}
         self._reads.clear()
         rate_each, plain, plain_load = reads / seconds / max(1, len(sample)), [], load
-        # A network may carry more than it is said to.
+        # A network may carry more than its configured rate.
         speed = max(1, self._reporter.speed, rate_each * sum(b.size for b in sample if b))
         for block in sample:
             if block and block.key in rates:
@@ -170,7 +180,7 @@ class HotPrimary:
         )
 
     def _others(self) -> list[Member]:
-        """One node each of some other hosts, the same from step to step."""
+        """Returns one node from each of some other hosts, the same ones from step to step."""
         nodes, welcomes = self._cluster_view.view.nodes, self._router.welcomes.of
         by_host: dict[str, Member] = {}
         for node in sorted(nodes, key=lambda node: hash((self._me.node, node))):
@@ -181,7 +191,10 @@ class HotPrimary:
         return list(by_host.values())[:PEERS_MAX]
 
     async def _ask_peers(self) -> None:
-        """One that has not said yet what it can do is only greeted."""
+        """Asks the peers for their load and free memory, and tells the holders to start.
+
+        A peer whose abilities are not known yet is only pinged.
+        """
         others, now = self._others(), monotonic()
         holders = {node for hot in self._rules.keys.values() for node in hot.shares}
         requests = [

@@ -1,4 +1,4 @@
-"""A node and its key file: whether it fits the cluster's, and what follows when it changes."""
+"""Checks that a node's key fits the cluster, and follows changes of its key file."""
 
 from __future__ import annotations
 
@@ -25,8 +25,11 @@ ASKED_MAX = 3
 
 
 def check_fit(config: NodeConfig, view: View) -> None:
-    """Raises ConfigError if the members refuse our key: we would be given buckets that nobody can
-    reach. Members that are silent have no say. Blocks for a second at most."""
+    """Raises ConfigError if the members refuse this node's key. Blocks for a second at most.
+
+    Such a node would be given buckets that nobody can reach. Members that do not answer are
+    ignored.
+    """
     others = [r.control[0] for n, r in view.nodes.items() if r.control and n != config.node_id]
     if not others:
         return
@@ -34,11 +37,13 @@ def check_fit(config: NodeConfig, view: View) -> None:
     fields = {"cluster": config.cluster, "etcd": config.etcd, "key_file": config.key_file}
     driver = SocketDriver(build(ClientConfig, fields), Router())
     try:
-        said = [answer.body for answer in driver.run(_ping(seeds)) if isinstance(answer, Reply)]
+        bodies = [answer.body for answer in driver.run(_ping(seeds)) if isinstance(answer, Reply)]
     finally:
         driver.close()
-    if said and all(map(wire.is_about_key, said)):
-        raise ConfigError(f"cannot join cluster {config.cluster!r}: {said[0].message}", "key_file")
+    if bodies and all(map(wire.is_about_key, bodies)):
+        raise ConfigError(
+            f"cannot join cluster {config.cluster!r}: {bodies[0].message}", "key_file"
+        )
 
 
 def _ping(endpoints: list[str]) -> Operation[list[Answer]]:
@@ -48,7 +53,7 @@ def _ping(endpoints: list[str]) -> Operation[list[Answer]]:
 
 
 async def follow(file: KeyFile, listeners: Listeners, sessions: Sessions) -> None:
-    """Whoever came in by a key that has left the file must prove another."""
+    """Reloads the key file, and makes peers whose key was removed prove another one."""
     while file.path:
         await asyncio.sleep(RELOAD_S)
         before = file.keys

@@ -1,4 +1,7 @@
-"""What a node listens on. Bound before others are told of the node, served once it is composed."""
+"""The sockets that a node listens on.
+
+They are bound before the node registers, and served once all of its parts exist.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +23,16 @@ from p2pkv.transport.zmtp import ServerSocket
 from p2pkv.types import BootId, Member
 
 Heard = tuple[Mapping[bytes, Callable[[bytes], None]], Callable[[Member], object]]
-"""Who is given each kind of message, and who is told of peers whose connection broke."""
+"""The handler of each kind of message, and the callback for a peer whose connection broke."""
 
 
 class Listeners:
-    """Control and data connections, and two sockets for what nodes tell each
-    other: ``gossip`` (who is alive) and ``control_messages`` (of replicas).
+    """The listeners for control and data connections, and two sockets for messages of nodes.
 
-    Listens at once, on ``config.bind``. Raises ConfigError where it cannot. ``token`` tells the
-    messages of this cluster's nodes from others'.
+    ``gossip`` carries who is alive, and ``control_messages`` the messages of replicas.
+
+    The constructor binds them all on ``config.bind``, and raises ConfigError if it cannot.
+    ``token`` tells the messages of this cluster's nodes from those of others.
     """
 
     def __init__(
@@ -73,7 +77,10 @@ class Listeners:
         self.data_endpoint = self._listen(self.data.bind, "data_port")
 
     def _listen(self, bind: Callable[[str, int], int], field: str) -> str:
-        """On the port that a field asks for; an error names the settings that led to it."""
+        """Binds the port in the setting ``field``, and returns its endpoint.
+
+        An error names the settings that led to it.
+        """
         try:
             return self._endpoint(bind(self._config.bind, getattr(self._config, field)))
         except ConfigError as e:
@@ -85,7 +92,7 @@ class Listeners:
         return endpoint_of(self._config.advertised, port)
 
     def record(self) -> NodeRecord:
-        """What etcd is told of this node; the boot is for the authority to give."""
+        """Returns this node's record for etcd. The authority fills in the boot."""
         config = self._config
         return NodeRecord(
             boot=BootId(0),
@@ -100,7 +107,7 @@ class Listeners:
         )
 
     def start(self, frontend: Frontend, handlers: Handlers) -> None:
-        """Serve what comes in from now on."""
+        """Starts to serve all sockets."""
         self.server.knows = frontend.knows
         self.server.on_close = handlers.sessions.disconnected
         self.server.start(frontend.on_message)
@@ -113,7 +120,7 @@ class Listeners:
         return self.server.transfers() + self.data.transfers()
 
     def close(self) -> None:
-        """What was said last on ``gossip`` and ``control_messages`` has a moment to leave."""
+        """Closes all sockets. The last gossip and control messages get a moment to leave."""
         self.guard.close()
         self.data.close()
         self.server.close()

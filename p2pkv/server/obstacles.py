@@ -1,4 +1,4 @@
-"""Tells a client, in words, why a value has found no room."""
+"""Explains to a client why there was no memory for a value."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pkv.store.store import Store
 
 
 class Obstacles:
-    """Answers OBSTACLE by the present state of the store."""
+    """Answers OBSTACLE requests from the present state of the store."""
 
     def __init__(self, store: Store, sharing: Sharing) -> None:
         self._store = store
@@ -49,14 +49,14 @@ class Obstacles:
             return f"{pins}; unpin or delete some, or {more}"
         if Obstacle.SCATTERED_PINS in found:
             return f"{pins}, too many to move aside for one put; unpin or delete some, or {more}"
-        causes, ways_out = zip(*(self._immovable(one, stats) for one in found), strict=True)
+        causes, remedies = zip(*(self._immovable(one, stats) for one in found), strict=True)
         return (
             f"no gap in {memory} is large enough between {' and '.join(causes)}, which cannot be "
-            f"moved; {' and '.join(ways_out)}, or {more}"
+            f"moved; {' and '.join(remedies)}, or {more}"
         )
 
     def _immovable(self, obstacle: Obstacle, stats: StoreStats) -> tuple[str, str]:
-        """Returns what it is, and what a user can do about it."""
+        """Returns a description of the obstacle, and what a user can do about it."""
         views, quarantine = self._sharing.views, self._sharing.quarantine.held_bytes
         if obstacle is Obstacle.RESERVATION:
             reserved = f"the {stats.reserved_bytes} bytes that clients on its host have reserved"

@@ -1,9 +1,8 @@
-"""UCX at a node: its arena for one-sided access, and the clients that may be written to.
+"""UCX at a node: registers the arena for one-sided access, and writes to clients' memory.
 
-Clients reach the arena by themselves; the node has nothing to do for that, but to be told of it
-over the control connection (ATTACH), which hands out the capabilities. Where one-sided reads are
-not done by hardware, the node writes what a client holds a token of into that client's memory
-(PUSH).
+Clients reach the arena by themselves. The node only hands out the capabilities, in answer to an
+ATTACH on the control connection. Where hardware does not do one-sided reads, a client sends a PUSH,
+and the node writes the values of its token into the client's memory.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ log = logging.getLogger("p2pkv.node")
 
 
 class Fabric:
-    """The engine of a node. Made by ``open``."""
+    """The UCX engine of a node, with the clients attached to it. ``open`` creates it."""
 
     def __init__(self, engine: UcxEngine, region: UcxRegion) -> None:
         self.engine = engine
@@ -47,9 +46,9 @@ class Fabric:
 
     @classmethod
     async def open(cls, wanted: str, arena: Arena) -> Fabric | None:
-        """An engine with the arena registered, which takes its time; None: there is to be none.
+        """Starts an engine and registers the arena, which is slow. Returns None without UCX.
 
-        ``wanted`` is ``NodeConfig.ucx``. Raises ConfigError if it is "on" and there can be none.
+        ``wanted`` is ``NodeConfig.ucx``. Raises ConfigError if it is "on" and UCX cannot be used.
         """
         if wanted == "off" or (wanted == "auto" and not ucx_library.rdma_devices()):
             return None
@@ -74,11 +73,11 @@ class Fabric:
 
     @property
     def clients(self) -> int:
-        """How many may be written to."""
+        """The number of attached clients, whose memory may be written to."""
         return len(self._clients)
 
     def attach(self, session: Session, body: wire.Attach, hold_ms: int) -> wire.Attached:
-        """Know a client's engine, in the place of its former one. Raises ProtocolError."""
+        """Connects to a client's engine, replacing its former one. Raises ProtocolError."""
         self.forget(session)
         peer = self.engine.connect(body.address, f"client {session.id.hex()}")
         try:
@@ -92,7 +91,7 @@ class Fabric:
         )
 
     def forget(self, session: Session) -> None:
-        """The session has ended."""
+        """Disconnects from the client of a session that has ended."""
         known = self._clients.pop(session.id, None)
         if known is not None:
             known[0].close()
@@ -100,9 +99,9 @@ class Fabric:
     def push(
         self, session: Session, body: wire.Push, sessions: Sessions, store: Store, now: int
     ) -> Response | Deferred:
-        """Write what a token holds into the client's memory; answered when it is there.
+        """Writes a token's values into the client's memory, and answers once they are there.
 
-        Raises ProtocolError, Busy.
+        Raises ProtocolError for a malformed request, and Busy if the engine has too much to do.
         """
         known = self._clients.get(session.id)
         token = sessions.touch_token(session, body.token, now)
@@ -157,13 +156,13 @@ class Fabric:
         answer.complete(_statuses(Status.STALLED if failed else Status.OK))
 
     async def close(self) -> None:
-        """Unregister the arena, and end what is under way."""
+        """Unregisters the arena, and ends the transfers that are under way."""
         self._clients.clear()
         await self.engine.close()
 
 
 class OneSided:
-    """Requests that prepare one-sided access, or ask for it. ``fabric``: None if there is none."""
+    """Answers the requests for one-sided access. ``fabric`` is None if the node has no UCX."""
 
     def __init__(self, fabric: Fabric | None, sessions: Sessions, store: Store) -> None:
         self._fabric = fabric
@@ -172,7 +171,7 @@ class OneSided:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """What clients on other hosts ask."""
+        """The handlers of the requests that clients on other hosts send."""
         return {Kind.ATTACH: self._on_attach, Kind.PUSH: self._on_push}
 
     def _on_attach(self, session: Session, body: wire.Attach, frames: Frames, now: int) -> Response:

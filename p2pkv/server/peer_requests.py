@@ -1,8 +1,9 @@
-"""Operations from primaries that no native thread takes: the first of a connection, those that come
-by ZeroMQ, and very large values.
+"""Receives the operations from primaries that no native thread takes.
 
-A primary on this host only says where its values lie, and holds them until it has the answer.
-Should it have given up meanwhile, the header before each value tells.
+These are the first of a connection, those that come by ZeroMQ, and very large values.
+
+A primary on this host only says where its values lie, and keeps a reference to them until it has
+the answer. If it has given up meanwhile, the header before each value shows that.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from p2pkv.types import Member
 
 
 class Receiving:
-    """Receives values, from messages or from a neighbour's memory, and acknowledges."""
+    """Receives replicated values from messages or shared memory, and acknowledges them."""
 
     def __init__(self, admission: Admission, arrivals: Arrivals, journal: Journal) -> None:
         self._admission = admission
@@ -34,7 +35,7 @@ class Receiving:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """What primaries ask of copies."""
+        """The handlers of the requests that primaries send to their backups."""
         return {Kind.REPLICATE: self._replicate, Kind.STAGE: self._stage}
 
     def _stage(self, session: Session, body: wire.Stage, frames: Frames, now: int) -> Response:
@@ -43,7 +44,7 @@ class Receiving:
     def _replicate(
         self, session: Session, body: wire.Replicate, frames: Frames, now: int
     ) -> Response:
-        arrival = self._make_room(session, body, sum(memoryview(f).nbytes for f in frames), now)
+        arrival = self._allocate(session, body, sum(memoryview(f).nbytes for f in frames), now)
         try:
             arrival.fill(frames)
             if body.source and body.offsets:
@@ -57,7 +58,7 @@ class Receiving:
         finally:
             arrival.abort()
 
-    def _make_room(self, session: Session, body: wire.Replicate, size: int, now: int) -> Arrival:
+    def _allocate(self, session: Session, body: wire.Replicate, size: int, now: int) -> Arrival:
         journal, store, member = self._journal, self._journal.store, session.member
         if member is None:
             raise ProtocolError("only nodes replicate")
@@ -65,7 +66,7 @@ class Receiving:
             return self._claim(member, body, size, now)
         for_us = (p for p in body.prepares if journal.replicas.follows(member, p.bucket, p.epoch))
         needed, backed = sum(extent_bytes(op.size) for p in for_us for op in p.ops), 0
-        while True:  # threads may use up the pages that were taken for these
+        while True:  # The threads may use up the pages that were taken for these values.
             store.take_pages(needed)
             arrival = Arrival(journal.logs, member, body, size, now)
             if not arrival.stalled or backed == (backed := store.stats().backed_bytes):

@@ -1,4 +1,4 @@
-"""Memory that a client on another host may still write to. No network, no clock.
+"""Keeps memory unused that a client on another host may still write to. No network, no clock.
 
 A client that writes by one-sided access is given extents, and says when it is done. Where it does
 not, nothing that the node knows of its own stops a write that is under way: the adapter goes on
@@ -8,7 +8,7 @@ while the client is stopped, and a client that wakes may begin one. So such an e
   is dead, or has closed its engine before), no write begins and none is sent again. What is on its
   way in the network, or in the teardown of a dead process, ends within ``wait_ns``. Only time in
   which this node ran is counted: over TCP the last write may lie in our own receive queue.
-* A connection that ended in any other way (no answer, nonsense) proves nothing: the client may be
+* A connection that ended in any other way (silent or malformed) proves nothing: the client may be
   cut off and come back in an hour. Then the extent waits for the end of the node. Both are bounded,
   as ``full`` says that nobody may be given more.
 """
@@ -23,20 +23,20 @@ from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
 SHARE_MAX: Final = 8
-"""At most one part in so many of the arena, give or take a batch."""
+"""The quarantine holds at most one part in this many of the arena, give or take a batch."""
 TICK_MAX_NS: Final = 200_000_000
-"""What one look counts at most, so that time in which the node was stopped does not."""
+"""The most time that one call of ``reap`` counts, so that a pause of the node does not."""
 
 
 class Quarantine:
-    """Holds a token of each object in it, which keeps the extent from being used."""
+    """Keeps a reference to each object in quarantine, so that its extent is not reused."""
 
     def __init__(self, store: Store, wait_ns: int) -> None:
         self.remote: set[int] = set()
-        """Allocations that clients on other hosts may be writing to at the moment."""
+        """The ids of the allocations that clients on other hosts may be writing to now."""
         self.held_bytes = 0
         self.unproven_bytes = 0
-        """Of those the ones that wait for the end of the node."""
+        """The part of ``held_bytes`` that stays in quarantine until the node stops."""
         self._store = store
         self._wait_ns = wait_ns
         self._waiting: deque[tuple[int, Sequence[Object]]] = deque()
@@ -48,7 +48,11 @@ class Quarantine:
         return self.held_bytes > self._store.stats().size_bytes // SHARE_MAX
 
     def add(self, items: Sequence[Object], proven: bool) -> None:
-        """Take over the tokens of these. ``proven``: no write to them can begin any more."""
+        """Takes over the references to these objects.
+
+        ``proven`` is True if no write to them can begin any more. Otherwise they are never
+        released.
+        """
         size = sum(item.extent_bytes for item in items)
         self.held_bytes += size
         if proven:
@@ -57,7 +61,10 @@ class Quarantine:
             self.unproven_bytes += size
 
     def reap(self, now: int) -> int:
-        """Give back what has waited long enough; how many bytes. To be called often."""
+        """Releases the objects that have waited long enough, and returns their bytes.
+
+        Call it often, since the time between two calls counts only up to ``TICK_MAX_NS``.
+        """
         if self._looked_ns:
             self._ran_ns += min(now - self._looked_ns, TICK_MAX_NS)
         self._looked_ns = now

@@ -1,4 +1,4 @@
-"""SCAN and DELETE_RANGE, in turns: an answer says how far it came, and its client goes on."""
+"""Runs SCAN and DELETE_RANGE in chunks. An answer says how far it got, and the client goes on."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from p2pkv.store.objects import Object
 
 BUCKETS_PER_CHUNK = 256
 KEYS_PER_CHUNK = 8192
-"""So many may have to be sorted in one turn: a few milliseconds."""
+"""The most keys that one chunk may have to sort, which takes a few milliseconds."""
 
 
 class Ranges:
-    """Requests that go through buckets, by a prefix."""
+    """Answers the requests that go through buckets by a prefix of the keys."""
 
     def __init__(self, admission: Admission, journal: Journal) -> None:
         self._admission = admission
@@ -36,8 +36,8 @@ class Ranges:
     def handlers(self) -> Mapping[Kind, Handler]:
         return {Kind.SCAN: self._scan, Kind.DELETE_RANGE: self.delete}
 
-    def in_turn(self, buckets: Sequence[int]) -> Iterator[int]:
-        """The first bucket, and those behind it that are little work."""
+    def next_chunk(self, buckets: Sequence[int]) -> Iterator[int]:
+        """Yields the buckets of one chunk: the first, and as many more as are little work."""
         keys, tier = 0, self._store.tier
         for i, bucket in enumerate(buckets[:BUCKETS_PER_CHUNK]):
             if summary := self._store.summary(bucket):
@@ -57,8 +57,11 @@ class Ranges:
         return answer
 
     def _sort_on(self, body: wire.Scan, answer: Deferred, steps: int) -> None:
-        """A page must make progress, so it waits for its first bucket. Turns grow until they outrun
-        the keys that are put meanwhile."""
+        """Goes on sorting the first bucket in later loop iterations, and then answers the page.
+
+        A page must make progress, so it waits for that bucket. The steps grow until they outrun the
+        keys that are put meanwhile.
+        """
         if not self._store.address:
             return
         if self._store.sort(body.buckets[0], steps):
@@ -70,7 +73,7 @@ class Ranges:
         found: list[Object] = []
         finished, after, limit = 0, body.after, min(body.limit, self._keys_max)
         status = Status.OK
-        for bucket in self.in_turn(body.buckets):
+        for bucket in self.next_chunk(body.buckets):
             status = self._admission.bucket_status(bucket, now)
             if status or len(found) >= limit:
                 break
@@ -84,20 +87,20 @@ class Ranges:
         return Kind.PAGE, wire.Page(keys, sizes, finished, status), ()
 
     def buckets_of(self, body: wire.Scan, page: wire.Page) -> list[int]:
-        """Those that a page of the memory has looked at."""
+        """Returns the buckets that a page of keys in memory has looked at."""
         full = len(page.keys) >= min(body.limit, self._keys_max)
         return body.buckets[: page.finished + (full and not page.status)]
 
     def merge(self, body: wire.Scan, page: wire.Page, blocks: Sequence[Block]) -> Response:
-        """A page of the memory with the blocks that ``buckets_of`` have on disk."""
-        turn = {bucket: i for i, bucket in enumerate(self.buckets_of(body, page))}
+        """Merges a page of keys in memory with the disk blocks of its ``buckets_of``."""
+        order = {bucket: i for i, bucket in enumerate(self.buckets_of(body, page))}
         buckets = ring.buckets_of(page.keys, self._store.bucket_count)
         if refused := self._admission.refusals(
             [*body.buckets[: page.finished], *buckets[-1:]], monotonic()
         ):
             return Kind.PAGE, wire.Page([], [], 0, max(refused)), ()
-        sizes = {(turn[block.bucket], block.key): block.size for block in blocks}
-        sizes |= {(turn[b], k): n for b, k, n in zip(buckets, page.keys, page.sizes, strict=True)}
+        sizes = {(order[block.bucket], block.key): block.size for block in blocks}
+        sizes |= {(order[b], k): n for b, k, n in zip(buckets, page.keys, page.sizes, strict=True)}
         found, limit = (
             sorted(at for at in sizes if at > (0, body.after)),
             min(body.limit, self._keys_max),
@@ -114,17 +117,21 @@ class Ranges:
         now: int,
         stored: Mapping[int, list[bytes]] | None = None,
     ) -> Response | Deferred:
-        """``stored``: this turn's buckets, with the keys of the range that they have on disk."""
+        """Deletes one chunk of a range, and answers how far it got.
+
+        If given, ``stored`` has the chunk's buckets, each with the keys of the range that it has on
+        disk.
+        """
         _check_distinct(body.buckets)
         count, finished, limit = 0, 0, min(body.limit, self._keys_max)
         status = Status.OK
 
-        def told(outcome: RequestOutcome) -> Response:
+        def answer(outcome: RequestOutcome) -> Response:
             ended = Status(outcome.statuses[0]) or status
             return Kind.DELETED, wire.Deleted(count, finished, ended), ()
 
-        outcome = RequestOutcome(1, told)
-        for bucket in stored or self.in_turn(body.buckets):
+        outcome = RequestOutcome(1, answer)
+        for bucket in stored or self.next_chunk(body.buckets):
             status = self._admission.bucket_status(bucket, now)
             if status or count >= limit:
                 break

@@ -1,4 +1,4 @@
-"""Takes what clients say of nodes that they cannot connect to, and acts by ``client_reach``."""
+"""Takes clients' reports of nodes that they cannot reach, and applies ``client_reach``."""
 
 from __future__ import annotations
 
@@ -26,11 +26,14 @@ log = logging.getLogger("p2pkv.node")
 INTERVAL_S = 0.5
 PASS_ON_NS = clock.SECOND_NS
 FOR_KEYS = wire.MUTATING | {Kind.GET, Kind.EXISTS, Kind.MATCH, Kind.ALLOC, Kind.RESERVE, Kind.OPEN}
-"""Requests that only users send: no node, health check or ``p2pkv status``."""
+"""The requests that only users send, and no node, health check or ``p2pkv status``."""
 
 
 class ReachReports:
-    """``requests`` counts by kind the requests that come to Python's handlers."""
+    """Passes on reports about other nodes, and lowers this node's weight if it is unreachable.
+
+    ``requests`` counts by kind the requests that come to Python's handlers.
+    """
 
     def __init__(
         self,
@@ -41,7 +44,7 @@ class ReachReports:
         requests: Mapping[int, int],
     ) -> None:
         self.hidden = False
-        """Whether this node gives its buckets back because clients do not reach it."""
+        """True while this node gives its buckets back because clients do not reach it."""
         self._authority = authority
         self._cluster_view = cluster_view
         self._driver = driver
@@ -54,7 +57,7 @@ class ReachReports:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """What clients report, and nodes pass on."""
+        """The handler of the reports that clients send and nodes pass on."""
         return {Kind.UNREACHED: self._on_report}
 
     def _on_report(
@@ -67,14 +70,14 @@ class ReachReports:
         return Kind.PONG, wire.Empty(), ()
 
     async def run(self, pause: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
-        """Pass reports on, and keep our weight in etcd as it should be, until cancelled."""
+        """Passes reports on, and keeps this node's weight in etcd up to date, until cancelled."""
         while True:
             await pause(INTERVAL_S)
             if self._of_others:
                 await self._pass_on()
             if self.hidden != is_hidden(self._reported_ns, clock.monotonic(), used=self._used):
                 self.hidden, self._published = not self.hidden, False
-                self._tell_log()
+                self._log_change()
             if not self._published:
                 await self._publish()
 
@@ -84,7 +87,7 @@ class ReachReports:
         return asked or any(counter.kind in FOR_KEYS for counter in self._data.request_counters())
 
     async def _pass_on(self) -> None:
-        """Once: clients repeat their reports."""
+        """Sends each report to the node that it is about, only once, as clients repeat them."""
         members, self._of_others = self._of_others, set()
         requests = [
             Request(record.control[0], Kind.UNREACHED, wire.Unreached(member))
@@ -103,7 +106,7 @@ class ReachReports:
         except (AuthorityUnavailable, Conflict) as e:
             log.debug("this node's weight waits for etcd: %s", e)
 
-    def _tell_log(self) -> None:
+    def _log_change(self) -> None:
         if self.hidden:
             log.warning(
                 "clients cannot connect to this node at %s, and none has used it yet: it gives "

@@ -1,4 +1,4 @@
-"""Requests that read: values whole, in part, in pieces or by their place, and what there is."""
+"""Answers the requests that read values, whole, in part or by location, and that look up keys."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from p2pkv.store.payload import FRAME_JOIN_MAX, STREAM_JOIN_MAX, Span, payload_o
 
 
 class ReadHandlers:
-    """Answers by what the store holds."""
+    """The handlers of the requests that only read the store."""
 
     def __init__(
         self, admission: Admission, sharing: Sharing, core: ServerCore, sessions: Sessions
     ) -> None:
         self.held_total = 0
-        """Values that were located for clients on other hosts."""
+        """The number of values that were located for clients on other hosts."""
         self._admission = admission
         self._limits = admission.limits
         self._sharing = sharing
@@ -39,7 +39,7 @@ class ReadHandlers:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """The kinds of requests that read."""
+        """The handler of each kind of request that reads."""
         return {
             Kind.GET: self._get,
             Kind.EXISTS: self._exists,
@@ -99,7 +99,7 @@ class ReadHandlers:
 
     def _open(self, session: Session, body: wire.Open, frames: Frames, now: int) -> Response:
         if body.view:
-            if session.shared is None:  # the memory is not: it gets them sent
+            if session.shared is None:  # Without shared memory the client is sent the values.
                 return self._get(session, wire.Get(body.keys), (), now)
             return self._sharing.view(session, body, now)
         if len(session.tokens) + len(body.keys) > TOKENS_MAX:
@@ -155,7 +155,7 @@ class ReadHandlers:
         return Kind.CHECKED, wire.Checked(statuses.statuses, offsets), ()
 
     def _statuses_of_first(self, found: Sequence[Object | None]) -> list[Status]:
-        """So much as one message may hold is looked at; the rest is to be asked for again."""
+        """Returns OK for as many values as fit one message, DEFERRED for the rest, or MISS."""
         statuses: list[Status] = []
         total = 0
         for item in found:

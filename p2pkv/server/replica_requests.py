@@ -1,4 +1,4 @@
-"""What other nodes ask in order to make, compare and mend copies, and which part answers it."""
+"""Routes the requests by which other nodes make, compare and repair copies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pkv.types import Member
 
 
 def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Handler]:
-    """A handler for each of these kinds of request."""
+    """Returns the handler of each of these kinds of request."""
 
     def snapshot(session: Session, body: wire.Snapshot, frames: Frames, now: int) -> Response:
         return Kind.SNAPSHOT_ACK, learning.take(body, session.member, frames, now), ()
@@ -45,7 +45,7 @@ def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Han
 
 
 def _member_of(session: Session) -> Member:
-    """Raises ProtocolError if it is not another node that asks."""
+    """Returns the session's member. Raises ProtocolError if the session is a client's."""
     if session.member is None:
-        raise ProtocolError("only nodes ask for this")
+        raise ProtocolError("only nodes may send this request")
     return session.member

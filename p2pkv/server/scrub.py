@@ -1,9 +1,9 @@
-"""Checking all objects of a node, slowly: what no longer is what its checksum says is dropped.
+"""Checks all objects of a node slowly, and drops those that no longer match their checksums.
 
-An object that has no checksum is given one, to be compared with the next time.
+An object that has no checksum is given one, to be compared the next time.
 
-Objects are summed on a thread, without the GIL, some MiB at a time, and held meanwhile;
-the rest happens on the event loop, between requests.
+Checksums are computed on a thread, without the GIL, a few MiB at a time, while the objects are
+referenced. The rest happens on the event loop, between requests.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.store import Store
 
 SLICE_BYTES = 4 << 20
-"""Summed at a time, if one object is not more."""
+"""A slice of objects, whose checksums are computed together, ends once it has this many bytes."""
 SLICE_OBJECTS = 1024
 
 
 class Scrubber:
-    """The scrub of a node: one at a time, started by ``ask``, carried out by ``run``.
+    """Runs one scrub at a time. ``ask`` starts it, and ``run`` carries it out.
 
-    ``give``: whether objects without a checksum are given one.
+    If ``give`` is set, objects without a checksum are given one.
     """
 
     def __init__(self, store: Store, give: bool) -> None:
@@ -51,14 +51,14 @@ class Scrubber:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """What administrators ask."""
+        """The handler of the request that administrators send."""
         return {Kind.SCRUB: self._on_scrub}
 
     def _on_scrub(self, session: Session, body: wire.Scrub, frames: Frames, now: int) -> Response:
         return Kind.SCRUBBED, self.ask(body.bytes_per_s), ()
 
     def ask(self, bytes_per_s: int) -> wire.Scrubbed:
-        """Start one, unless one is under way; 0 bytes/s: only tell how far it is."""
+        """Starts a scrub unless one is under way or ``bytes_per_s`` is 0. Returns the progress."""
         if bytes_per_s and not self.running:
             self._bytes_per_s = bytes_per_s
             self._clear()
@@ -76,7 +76,7 @@ class Scrubber:
         )
 
     async def run(self) -> None:
-        """Carry out what is asked for, until cancelled."""
+        """Carries out each scrub that is asked for, until cancelled."""
         with ThreadPoolExecutor(1, thread_name_prefix="p2pkv-scrub") as thread:
             while True:
                 await self._wanted.wait()
@@ -97,7 +97,7 @@ class Scrubber:
             await asyncio.sleep(max(0, due - clock.monotonic()) / 1e9)
 
     def _objects(self) -> Iterator[Object]:
-        """All that are there when their turn comes."""
+        """Yields the objects of all buckets, listing each page only when it is needed."""
         for bucket in list(self._store.buckets):
             after = b""
             while page := self._store.objects(bucket, 0, after=after, limit=SLICE_OBJECTS):
@@ -130,7 +130,10 @@ def _slice(objects: Iterator[Object]) -> list[Object]:
 
 
 async def _on(thread: ThreadPoolExecutor, job: Callable[[], list[int]]) -> list[int]:
-    """Its result; even if cancelled it waits for the thread, which uses the arena."""
+    """Runs ``job`` on the thread and returns its result.
+
+    Even when cancelled it waits for the thread, which uses the arena.
+    """
     future = asyncio.get_running_loop().run_in_executor(thread, job)
     try:
         return await asyncio.shield(future)

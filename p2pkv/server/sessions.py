@@ -1,7 +1,8 @@
-"""What a node remembers of those who talk to it: allocations, tokens, answers, pins.
+"""Keeps the state of each peer's session: allocations, tokens, answers and pins.
 
-All of it is bounded, and goes when the session falls silent. No network, no clock. What native
-threads must know too is kept in ``_native/server/sessions.h``, and only there.
+All of it is bounded, and is dropped when the session falls silent. This module uses no network and
+no clock. What native threads must know too is kept in ``_native/server/sessions.h``, and only
+there.
 """
 
 from __future__ import annotations
@@ -28,21 +29,21 @@ from p2pkv.transport.cluster_key import Key, Keys, Purpose
 from p2pkv.types import Member
 
 OWNER_BYTES = 9
-"""Sessions of one client begin with the same bytes, its id; pins belong to the client."""
+"""The length of a client's id, with which its sessions' ids begin. Pins belong to the client."""
 
 ALLOCS_MAX = 65536
 TOKENS_MAX = 4096
 HELD_MAX = 65536
-"""Objects that the tokens of one session hold."""
+"""The most objects that the tokens of one session may reference."""
 GAPS_MAX = 1024
-"""Separate pieces of one allocation that may be written before those between them."""
+"""The most separate pieces of one allocation that may be written with gaps between them."""
 TOKEN_BYTES = 16
 LONG_MESSAGE_PARTS = 8
-"""A message is long once it has been under way for one part in so many of the shortest deadline."""
+"""A message counts as long after the shortest deadline divided by this."""
 
 
 CANCELLED: Response = (Kind.ERROR, Error(Fault.FORGOTTEN, "this write was cancelled"), ())
-"""The answer of a write that is not to be run any more."""
+"""The answer to a write that was cancelled before it began."""
 FORGOTTEN: Response = (
     Kind.ERROR,
     Error(Fault.FORGOTTEN, "the answer of this write is no longer kept"),
@@ -50,13 +51,13 @@ FORGOTTEN: Response = (
 )
 
 Shared = dict[int, Object]
-"""By id, the held objects that the client of one data connection may touch in the arena."""
+"""The referenced objects that the client of one data connection may access in the arena, by id."""
 
 _bindings: Final = Bindings("sessions")
 
 
 class ReplyState(IntEnum):
-    """What is known of a write."""
+    """The state of a write in the reply cache."""
 
     NEW = 0
     UNDER_WAY = 1
@@ -91,10 +92,10 @@ class Allocation:
     def __init__(self, item: Object, deadline: int, min_replicas: int = 0) -> None:
         self.item = item
         self.connection: object = None
-        """The ``Session.connection`` by which it was last used, and with which it ends."""
+        """The ``Session.connection`` that last used the allocation. It ends when that closes."""
         self.min_replicas = min_replicas
         self.pieces: list[tuple[int, int]] = []
-        """What is written, as (start, end), in order; what touches is one piece."""
+        """The written ranges as (start, end), in order. Adjacent ranges are merged."""
         self.deadline = deadline
 
     @property
@@ -102,7 +103,7 @@ class Allocation:
         return not self.item.size or self.pieces == [(0, self.item.size)]
 
     def wrote(self, start: int, end: int) -> None:
-        """Note that these bytes are there, maybe again. Raises ProtocolError: too many gaps."""
+        """Notes that a range was written, maybe again. Raises ProtocolError on too many gaps."""
         pieces = self.pieces
         first = bisect_left(pieces, start, key=itemgetter(1))
         last = bisect_right(pieces, end, key=itemgetter(0))
@@ -114,9 +115,10 @@ class Allocation:
 
 
 class Token:
-    """Objects that stay where they are: one that is read in pieces, or those of a located answer.
+    """References that keep objects in place: one read in pieces, or those of a located answer.
 
-    Not renewed by use where the client reckons with its time (``hold``).
+    A client that reads located values by itself does not renew their token. It relies on
+    ``Sessions.hold_ns`` instead.
     """
 
     __slots__ = ("connection", "deadline", "items")
@@ -124,32 +126,32 @@ class Token:
     def __init__(self, items: Sequence[Object], deadline: int) -> None:
         self.items = items
         self.connection: object = None
-        """As of an ``Allocation``. A ``hold`` has none, since it outlasts its connection."""
+        """The connection with which the token ends, or None if it is from ``hold``."""
         self.deadline = deadline
 
     @property
     def item(self) -> Object:
-        """The only one."""
+        """The object of a token that has only one."""
         return self.items[0]
 
 
 class Session:
-    """One peer's conversation. Once it has ended, it remembers nothing."""
+    """The state of one client or node that sends requests. Once ended, it remembers nothing."""
 
     def __init__(self, table: _Table, id: bytes, used: int, answers_max: int) -> None:
         self.id = id
         self.member: Member | None = None
         self.token = secrets.token_bytes(TOKEN_BYTES)
-        """Admits the session's data connection."""
+        """The random bytes that admit the session's data connections."""
         self.proved: Keys = ()
-        """The key by which it last said HELLO, if it came by the network."""
+        """The key with which the peer last said HELLO, if it came over the network."""
         self.suspended = False
         self.shared: Shared | None = None
-        """Of the data connection by which its present request came, if it came by one."""
+        """The shared objects of the data connection that the present request came by, or None."""
         self.allocations: dict[int, Allocation] = {}
         self.tokens: dict[int, Token] = {}
         self.held = 0
-        """Objects that the tokens hold."""
+        """The number of objects that the tokens reference."""
         self._under_way: dict[int, Deferred] = {}
         self._repeats: dict[int, Deferred] = {}
         self._table = table
@@ -172,7 +174,7 @@ class Session:
 
     @property
     def secret(self) -> bytes:
-        """What its client is given, to open data connections with."""
+        """The secret with which the session's client opens data connections."""
         key = next(iter(self.proved), None)
         return key.derive(Purpose.DATA, self.token) if key else self.token
 
@@ -192,8 +194,11 @@ class Session:
         self._call("heard", now)
 
     def claim(self, request: int) -> Response | Deferred | None:
-        """The answer of a write that is not to be run. None: it is new, and the caller's alone to
-        run; ``remember`` or ``disclaim`` it then."""
+        """Returns None for a new write, which the caller alone may then run.
+
+        The caller must ``remember`` or ``disclaim`` it afterwards. For a write that is known
+        already, it returns the answer to give instead.
+        """
         known = self._call("claim", request, ReplyState.UNDER_WAY)
         if not known:
             return None
@@ -205,17 +210,17 @@ class Session:
         return CANCELLED if reply_state == ReplyState.CANCELLED else FORGOTTEN
 
     def answer_repeats(self) -> None:
-        """Those of writes that a thread had under way, as far as they have finished."""
+        """Answers the repeats of those writes that a native thread has finished meanwhile."""
         for request in list(self._repeats):
             if not isinstance(answer := self.claim(request), Deferred):
                 self._repeats.pop(request).complete(answer or FORGOTTEN)
 
     def disclaim(self, request: int) -> None:
-        """It was refused as a whole, and may come again."""
+        """Forgets a claimed write that was refused as a whole, so that it may come again."""
         self._call("remember", request, ReplyState.NEW, 0, b"")
 
     def remember(self, request: int, answer: Response | Deferred) -> None:
-        """Keep a write's answer for a repeated request."""
+        """Keeps a write's answer, for the case that the request is repeated."""
         if isinstance(answer, Deferred):
             self._under_way[request] = answer
             answer.then(partial(self.remember, request))
@@ -224,18 +229,18 @@ class Session:
             self._call("remember", request, ReplyState.ANSWERED, answer[0], encode(answer[1]))
 
     def cancel(self, requests: Iterable[int]) -> None:
-        """Run none of these writes that has not been begun, on whatever connection it comes."""
+        """Cancels those of the writes that have not begun, on whichever connection they come."""
         for request in requests:
             self._call("claim", request, ReplyState.CANCELLED)
 
     def close(self) -> None:
-        """Native threads know it no more."""
+        """Removes the session from the table of the native threads."""
         self._call("end")
         self._place = None
 
 
 class Sessions:
-    """All sessions of a node. ``on_end`` is told of each that ends."""
+    """All sessions of a node. ``on_end`` is called with each session that ends."""
 
     def __init__(
         self,
@@ -258,8 +263,9 @@ class Sessions:
         self._answers_max = answers_max
         self._by_id: dict[bytes, Session] = {}
         self._unborn: OrderedDict[bytes, tuple[list[int], int]] = OrderedDict()
-        """Cancelled writes of sessions that are not known, and since when: a greeting, and those
-        writes behind it, may still wait in a socket."""
+        """The cancelled writes of unknown sessions, with the time of the cancellation. A HELLO, and
+        these writes behind it, may still be waiting in a socket.
+        """
         self._next_id = 0
         self.pins = KeyPins(store)
         self.reaped = 0
@@ -276,17 +282,20 @@ class Sessions:
         return None if session is None or session.suspended else session
 
     def suspend_retired(self, accepted: Keys) -> None:
-        """Sessions of other keys seem to be gone until their next HELLO. They keep their answers
-        and allocations, so that a client which has a new key goes on where it was."""
+        """Hides the sessions whose key is no longer accepted, until their next HELLO.
+
+        They keep their answers and allocations, so that a client with a new key goes on where it
+        was.
+        """
         for session in self:
             if not set(session.proved) <= set(accepted):
                 session.suspend()
 
     def begin(self, id: bytes, member: Member | None, now: int, used: int = 0) -> Session | None:
-        """The session of this id, new or known. None: there are too many.
+        """Returns the session of this id, new or known, or None if there are too many.
 
-        ``used``: the client may have had writes up to this number answered in a session of this id
-        that is no longer known.
+        The client may have had writes up to the number ``used`` answered in an earlier session of
+        this id, which is no longer known.
         """
         session = self._by_id.get(id)
         if session is None:
@@ -301,7 +310,7 @@ class Sessions:
         return session
 
     def cancel(self, id: bytes, requests: Sequence[int], now: int) -> None:
-        """Run none of these writes of a session, known or not, that has not been begun."""
+        """Cancels those of the writes that have not begun, even if the session is unknown."""
         session = self._by_id.get(id)
         if session is not None:
             session.cancel(requests)
@@ -313,11 +322,11 @@ class Sessions:
 
     @property
     def asked_ns(self) -> int:
-        """When a client asked for anything last; other nodes do not count."""
+        """When a client last sent a request. Other nodes do not count."""
         return max((s.last_seen for s in self._by_id.values() if s.member is None), default=0)
 
     def end(self, session: Session) -> None:
-        """Take back everything that the session holds."""
+        """Ends a session, and frees its allocations and tokens."""
         self._by_id.pop(session.id, None)
         session.close()
         self._store.abort_batch([a.item for a in session.allocations.values()])
@@ -326,7 +335,7 @@ class Sessions:
         self._on_end(session)
 
     def numbers(self, count: int) -> range:
-        """Ids that nothing else has."""
+        """Returns ``count`` ids that no allocation, token or view has."""
         first = self._next_id + 1
         self._next_id += count
         return range(first, first + count)
@@ -336,7 +345,7 @@ class Sessions:
     def allocate(
         self, session: Session, items: Sequence[Object], now: int, min_replicas: int = 0
     ) -> list[int]:
-        """Ids under which the session fills and commits the objects."""
+        """Returns the ids under which the session fills and commits the objects."""
         ids: list[int] = []
         for item in items:
             self._next_id += 1
@@ -356,14 +365,17 @@ class Sessions:
     # -- tokens
 
     def open(self, session: Session, items: Sequence[Object], now: int) -> list[int]:
-        """Tokens under which the session reads the objects, whatever happens to their keys."""
+        """Returns a token for each object, which keeps it readable whatever happens to its key."""
         ids = [self.hold(session, (item,), now) for item in items]
         for id in ids:
             session.tokens[id].connection = session.connection
         return ids
 
     def hold(self, session: Session, items: Sequence[Object], now: int) -> int:
-        """One token for objects held already. Raises ProtocolError if the session has too many."""
+        """Returns one token for objects that the caller has references to.
+
+        Raises ProtocolError if the session has too many tokens or objects.
+        """
         if len(session.tokens) >= TOKENS_MAX or session.held + len(items) > HELD_MAX:
             raise ProtocolError(f"{TOKENS_MAX} tokens, or {HELD_MAX} objects, in one session")
         self._store.acquire_batch(items)
@@ -374,7 +386,7 @@ class Sessions:
 
     @property
     def hold_ns(self) -> int:
-        """How long a token holds at least that is not used again."""
+        """The shortest time for which a token stays valid without being used."""
         return min(self._read_ns, self._ttl)
 
     def touch_token(self, session: Session, id: int, now: int) -> Token | None:
@@ -395,9 +407,11 @@ class Sessions:
     # -- deadlines
 
     def disconnected(self, id: bytes, shared: Shared | None = None) -> None:
-        """Takes back the values that were going in pieces over a connection that has been closed:
-        the data connection of ``shared``, or else the control connection. A client that lives
-        begins them again anyway."""
+        """Frees the values that were going in pieces over a connection that has been closed.
+
+        That is the data connection of ``shared``, or else the control connection. A client that is
+        alive begins these transfers again anyway.
+        """
         session = self._by_id.get(id)
         if session is None:
             return
@@ -409,8 +423,8 @@ class Sessions:
     def note_transfers(self, transfers: Iterable[tuple[bytes, int]]) -> None:
         """Renews the deadlines of sessions whose bytes have moved in the middle of a long message.
 
-        Short messages renew only what they name. Else a busy client would keep the allocations of
-        its abandoned calls for ever.
+        Short messages renew only what they name. Otherwise a busy client would keep the
+        allocations of its abandoned calls for ever.
         """
         long_ns = min(self._ttl, self._alloc_ns, self._read_ns) // LONG_MESSAGE_PARTS
         for id, moved_ns in transfers:
@@ -424,7 +438,7 @@ class Sessions:
                 token.deadline = moved_ns + self._read_ns
 
     def reap(self, now: int) -> None:
-        """End silent sessions, and take back what passed its deadline in the others."""
+        """Ends silent sessions, and frees what has passed its deadline in the others."""
         for session in list(self._by_id.values()):
             if now - session.last_seen > self._ttl:
                 self.reaped += 1

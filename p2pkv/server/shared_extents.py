@@ -1,7 +1,7 @@
-"""Memory of the arena that clients fill or look at themselves, without the node's help.
+"""Tracks the memory of the arena that clients fill or read themselves, without the node's help.
 
-What a client may touch is held (a token each) until it says that it has ended, or its connection
-does: ``shared``, by id, belongs to the connection that asked.
+Each object that a client may access keeps a reference until the client is done with it, or its
+connection ends. ``shared`` has these objects by id, and belongs to the connection that asked.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from p2pkv.store.store import Store
 
 
 class Sharing:
-    """``view_quota_bytes``: what one client may look at (0: a quarter of the arena)."""
+    """Shares extents with clients.
+
+    ``view_quota_bytes`` limits the views of one client; 0 means a quarter of the arena.
+    """
 
     def __init__(
         self,
@@ -32,21 +35,21 @@ class Sharing:
     ) -> None:
         self.quarantine = quarantine
         self.views = 0
-        """How many views all clients have."""
+        """The number of views that all clients have."""
         self._admission = admission
         self._store = store
         self._sessions = sessions
         self._view_quota_bytes = view_quota_bytes
 
-    # -- to be filled
+    # -- extents that clients fill
 
     def share(self, shared: Shared, items: dict[int, Object]) -> None:
-        """Hold the extents for as long as the client may write to them."""
+        """Keeps a reference to each extent for as long as the client may write to it."""
         self._store.acquire_batch(list(items.values()))
         shared.update(items)
 
     def unshare(self, shared: Shared, ids: Iterable[int]) -> None:
-        """The client writes to these no more."""
+        """Releases the extents that the client no longer accesses."""
         ids = {id for id in ids if id in shared}
         self.quarantine.remote.difference_update(ids)
         if ids:
@@ -55,42 +58,46 @@ class Sharing:
             self._store.release_batch(items)
 
     def unshare_late(self, shared: Shared, ids: Iterable[int], proven: bool) -> None:
-        """As ``unshare``, where writes from another host may still arrive."""
+        """Moves into quarantine those extents to which writes from another host may arrive."""
         late = {id for id in ids if id in shared and id in self.quarantine.remote}
         self.quarantine.remote.difference_update(late)
         if late:
             self.quarantine.add([shared.pop(id) for id in late], proven)
 
     def unshare_all(self, shared: Shared, proven: bool = True) -> None:
-        """Its connection is closed: what the client has not committed it never will.
+        """Aborts and releases all that a closed connection shared, as it commits no more.
 
-        ``proven``: by the client's side.
+        ``proven`` is True if the client's side closed the connection.
         """
         self._store.abort_batch(list(shared.values()))
         self.unshare_late(shared, list(shared), proven)
         self.unshare(shared, list(shared))
 
-    # -- to be looked at
+    # -- values that clients view
 
     def view(self, session: Session, body: wire.Open, now: int) -> Response:
-        """Values that a client on this host looks at in the arena, until it releases them, or its
-        connection is gone."""
+        """Answers with the places of values that a client on this host reads in the arena.
+
+        They stay there until the client releases them, or its connection is gone.
+        """
         shared = session.shared
         assert shared is not None
         count = len(body.keys)
         tokens, sizes, offsets = [0] * count, [0] * count, [0] * count
         quota = self._view_quota_bytes or self._store.stats().size_bytes // 4
-        room = quota - sum([o.extent_bytes for o in shared.values() if _is_view(o)])
+        quota_left = quota - sum([o.extent_bytes for o in shared.values() if _is_view(o)])
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
-            nonlocal room
+            nonlocal quota_left
             found = self._store.find_batch(buckets, keys, now, use=True, hold=True)
             statuses = bytearray()
             viewed: list[tuple[int, Object]] = []
             for i, item in zip(items, found, strict=True):
-                fits = item is not None and item.extent_bytes <= room and len(shared) < VIEWS_MAX
+                fits = (
+                    item is not None and item.extent_bytes <= quota_left and len(shared) < VIEWS_MAX
+                )
                 if item is not None and fits:
-                    room -= item.extent_bytes
+                    quota_left -= item.extent_bytes
                     viewed.append((i, item))
                 statuses.append(
                     Status.MISS if item is None else Status.OK if fits else Status.QUOTA
@@ -107,7 +114,7 @@ class Sharing:
         return Kind.OPENED, wire.Opened(answer.statuses, tokens, sizes, offsets=offsets), ()
 
     def release_views(self, shared: Shared, ids: Iterable[int]) -> bool:
-        """Whether there were views among these."""
+        """Releases the views among ``ids``, and returns True if there were any."""
         items = [(id, shared.get(id)) for id in ids]
         views = [id for id, o in items if o is not None and _is_view(o)]
         if views:
@@ -116,5 +123,5 @@ class Sharing:
 
 
 def _is_view(item: Object) -> bool:
-    """Whether it was committed when it was shared: only that has a stamp."""
+    """Returns True if the object was committed when it was shared, as its stamp shows."""
     return item.stamp != 0

@@ -1,6 +1,7 @@
-"""Requests, keys, bytes and durations, by operation and transport.
+"""Counts requests, keys, bytes and durations, by operation and transport.
 
-Three count them: native threads, readers in shared memory, and this module for Python's handlers.
+The counts have three sources: the native threads, the readers of shared memory, and this module for
+Python's handlers.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from p2pkv.store.objects import Object, ReaderCounts
 
 DURATIONS = 36
 TRANSPORTS = {Transport.TCP: "tcp", Transport.LOOPBACK: "tcp", Transport.UNIX: "shm"}
-"""Only clients that have mapped the arena take the Unix socket."""
+"""The metric label of each transport. Only clients that map the arena use the Unix socket."""
 _OPERATIONS: dict[int, str] = {
     **dict.fromkeys((Kind.GET, Kind.OPEN), "get"),
     **dict.fromkeys((Kind.PUT, Kind.FILLED, Kind.ALLOC), "put"),
@@ -36,11 +37,11 @@ class TrafficFlow(msgspec.Struct):
     bytes: int = 0
     duration_ns: int = 0
     durations: list[int] = []
-    """As those of a Tally. Empty: nobody has timed them."""
+    """A histogram like ``RequestCounters.durations``. It is empty if nothing was timed."""
 
 
 Flows = dict[tuple[str, str], TrafficFlow]
-"""By operation and transport."""
+"""The counts by operation and transport."""
 
 
 class Traffic:
@@ -50,7 +51,7 @@ class Traffic:
     def count(
         self, kind: int, body: Any, over: str, began: int, answer: Response | Deferred
     ) -> None:
-        """One request, once it is answered."""
+        """Counts one request, once it is answered."""
         operation = _OPERATIONS.get(kind)
         if operation is None:
             return
@@ -70,7 +71,10 @@ class Traffic:
                 flow.bytes += _moved(body if operation == "put" else answer[1], answer[1])
 
     def flows(self, request_counters: Iterable[RequestCounters], readers: ReaderCounts) -> Flows:
-        """Copies of all counts. Readers do not tell gets from lookups: theirs are ``read``."""
+        """Returns the counts of all three sources, added up.
+
+        Readers of shared memory do not tell gets from lookups, so their operation is ``read``.
+        """
         flows = {
             name: msgspec.structs.replace(flow, durations=flow.durations[:])
             for name, flow in self._flows.items()
@@ -84,7 +88,10 @@ class Traffic:
 
 
 def _moved(values: Any, answer: Any) -> int:
-    """A repeated number gets the answer of its first time, which may be of any kind."""
+    """Returns the bytes of the values whose status is OK.
+
+    A repeated request gets its first answer, which may be of a kind that has no statuses.
+    """
     outcomes = zip_longest(values.sizes, getattr(answer, "statuses", b""), fillvalue=0)
     return sum([size for size, failed in outcomes if not failed])
 
@@ -98,7 +105,7 @@ def _add(flow: TrafficFlow, counter: RequestCounters) -> None:
 
 
 def _transport(kind: int, body: Any, over: str) -> str:
-    """How the values travel, which need not be the way of their request."""
+    """Returns the transport of the values, which need not be that of their request."""
     if kind == Kind.ALLOC and body and body.shared:
         return "ucx" if body.remote else "shm"
     if kind == Kind.GET and body and body.locate:

@@ -1,7 +1,7 @@
-"""Requests that change what keys hold: puts, deletes, pins and expiry.
+"""Answers the requests that change keys: puts, deletes, pins and expiry.
 
-What a write does, and when it is done, is for the journal to say; here are the ways that writes
-come, and the statuses that they get.
+The journal decides what a write does, and when it is done. This module handles the ways in which
+writes arrive, and the statuses that they get.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from p2pkv.store.store import Store
 
 
 class Writing:
-    """Puts that no native thread has committed, and changes by key."""
+    """Handles the puts that no native thread has committed, and the other changes by key."""
 
     def __init__(
         self, admission: Admission, core: ServerCore, journal: Journal, sessions: Sessions
@@ -42,7 +42,7 @@ class Writing:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        """The kinds of requests that change keys."""
+        """The handler of each kind of request that changes keys."""
         return {
             Kind.PUT: self._put,
             Kind.RESERVE: self._refuse_reserved,
@@ -59,10 +59,10 @@ class Writing:
         now: int,
         act: Callable[[Sequence[int], Sequence[bytes], Sequence[int], RequestOutcome], None],
     ) -> Response | Deferred:
-        """``act(buckets, keys, at, outcome)`` for the keys that may be written; the statuses."""
+        """Calls ``act(buckets, keys, at, outcome)`` for the writable keys, and answers all."""
         buckets, refused = self._admission.admit(keys, now)
         refused = refused or self._journal.refused(buckets, 1)
-        outcome = RequestOutcome(len(keys), answers.told)
+        outcome = RequestOutcome(len(keys), answers.of_write)
         if not refused:
             act(buckets, keys, range(len(keys)), outcome)
         else:
@@ -84,11 +84,11 @@ class Writing:
     def _refuse_reserved(
         self, session: Session, body: wire.Reserve | wire.Filled, frames: Frames, now: int
     ) -> NoReturn:
-        """Reservations are the native connections'. This says what is wrong with the rest."""
+        """Raises the ProtocolError for a RESERVE or FILLED that native code has not accepted."""
         if session.shared is None or isinstance(body, wire.Reserve):
             raise ProtocolError("memory is shared over data connections only")
         self._check(body, now)
-        raise ProtocolError(f"start = {body.start}: this connection has no such room there")
+        raise ProtocolError(f"start = {body.start}: this connection has no reservation there")
 
     def _put(
         self, session: Session, body: wire.Put, frames: Frames, now: int
@@ -96,7 +96,7 @@ class Writing:
         buckets, refused = self._check(body, now)
         values = payloads.gathered(frames, body.sizes)
         refused = refused or self._journal.refused(buckets, body.options.min_replicas)
-        outcome = RequestOutcome(len(buckets), answers.told, body.options.min_replicas)
+        outcome = RequestOutcome(len(buckets), answers.of_write, body.options.min_replicas)
         for part in self._parts(body.sizes):
             put = wire.Put(body.keys[part], body.sizes[part], body.options, body.checksums[part])
             made = self._core.stage(put, flat(values[part]), refused[part], now)
@@ -105,8 +105,11 @@ class Writing:
         return result
 
     def _parts(self, sizes: Sequence[int]) -> Iterator[slice]:
-        """What has no room as a whole goes in quarters of the arena: so a batch larger than the
-        arena evicts its own beginning instead of being refused."""
+        """Yields the slices in which a batch is stored: one, unless it does not fit as a whole.
+
+        It then goes in quarters of the arena, so that a batch larger than the arena evicts its own
+        beginning instead of being refused.
+        """
         needed = sum(map(extent_bytes, sizes))
         self._store.take_pages(needed)
         start = length = 0
@@ -120,8 +123,8 @@ class Writing:
         yield slice(start, len(sizes))
 
     def commit_sealed(self, put: Sealed, now: int) -> Response | Deferred:
-        """The answer of a put that a thread has received."""
-        outcome = RequestOutcome(len(put.made), answers.told, put.min_replicas)
+        """Commits a put that a native thread has received, and returns its answer."""
+        outcome = RequestOutcome(len(put.made), answers.of_write, put.min_replicas)
         self._commit(put.made, put.buckets, range(len(put.made)), outcome, now)
         result: Response | Deferred = outcome.result
         return result
@@ -134,7 +137,7 @@ class Writing:
         outcome: RequestOutcome,
         now: int,
     ) -> None:
-        """Commit what is sealed, as far as this node may still serve it."""
+        """Commits the sealed objects whose buckets are still served here, and aborts the rest."""
         statuses = self._admission.refusals(buckets, now) or bytes(len(made))
         ready: list[Object] = []
         places: list[int] = []
@@ -192,7 +195,7 @@ class Writing:
         now: int,
         act: Callable[[Object], Status],
     ) -> Response | Deferred:
-        """Pin or unpin what is here, and tell the copies."""
+        """Pins or unpins the keys that exist, and replicates that to the other copies."""
 
         def repin(
             buckets: Sequence[int],
@@ -203,7 +206,8 @@ class Writing:
             for i, bucket, key in zip(at, buckets, keys, strict=True):
                 status = Status.MISS
                 while status is Status.MISS and (item := self._store.find(bucket, key, now)):
-                    status = act(item)  # MISS: a thread has replaced it meanwhile
+                    # MISS means that a thread has replaced the object meanwhile.
+                    status = act(item)
                 outcome.statuses[i] = status
                 if not status:
                     self._journal.pin(session.owner, bucket, key, ttl_ms, outcome, i)

@@ -329,7 +329,7 @@ def test_part_of_several_values_is_refused(cluster: Compared) -> None:
         tuple[Any, Any, Any], cluster[B].ask(Kind.FETCH, body, [], cluster._links[B, A])
     )
     assert kind == Kind.ERROR
-    assert "2 values" in told.message
+    assert "one value, not 2" in told.message
 
 
 def test_no_more_is_remembered_of_what_was_given_up_than_so_much(

@@ -366,5 +366,5 @@ def test_what_is_not_there_as_a_whole_is_not_prepared(cluster: Cluster, filled: 
 def test_what_was_staged_is_prepared_by_itself(cluster: Cluster) -> None:
     _, batch = put_of(cluster[A])
     several = [batch.body.prepares[0], batch.body.prepares[0]]
-    with pytest.raises(ProtocolError, match="by itself"):
+    with pytest.raises(ProtocolError, match="prepared alone"):
         cluster[B].journal.oversized.claim(A, several)
