@@ -45,7 +45,7 @@ class LinkVerdict(Enum):
     OPEN = "open"
     """It is too early to say."""
     SILENT = "silent"
-    """It does not answer in etcd either."""
+    """The peer does not answer in etcd either."""
     WEAKER = "weaker"
     EQUAL = "equal"
     STRONGER = "stronger"
@@ -56,7 +56,10 @@ ALL_WELL: Verdicts = MappingProxyType({})
 
 
 def goes_on_without(verdict: LinkVerdict | None, *, primary: bool, overdue: bool) -> bool:
-    """The rule. ``overdue``: the replica itself has waited long enough for the peer."""
+    """Returns True if this node goes on without the peer, by the module's rule.
+
+    ``overdue`` says that the replica itself has waited long enough for the peer.
+    """
     if verdict is None or verdict is LinkVerdict.SILENT:
         return overdue
     return verdict is LinkVerdict.WEAKER or (primary and verdict is LinkVerdict.EQUAL)
@@ -82,19 +85,19 @@ class Links:
 
     @property
     def broken(self) -> list[tuple[NodeId, NodeId]]:
-        """Each broken link once, in the order of the names."""
+        """Returns each broken link once, in the order of the names."""
         return sorted((a, b) for a, others in self._apart.items() for b in others if a < b)
 
     def apart_from(self, node: NodeId) -> Set[NodeId]:
-        """The nodes that it does not reach, or that do not reach it."""
+        """Returns the nodes that this node does not reach, or that do not reach it."""
         return self._apart.get(node, frozenset())
 
     def is_cut_off(self, node: NodeId) -> bool:
-        """Whether it is apart from more than half of all nodes."""
+        """Returns True if the node is apart from more than half of all nodes."""
         return 2 * len(self.apart_from(node)) > self._count
 
     def compare(self, me: NodeId, peer: NodeId) -> LinkVerdict:
-        """How the peer ranks beside us."""
+        """Returns how the peer ranks beside ``me``."""
         ours, theirs = self._rank(me), self._rank(peer)
         if theirs == ours:
             return LinkVerdict.EQUAL

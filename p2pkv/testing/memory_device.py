@@ -11,7 +11,7 @@ from p2pkv._native.library import ffi
 from p2pkv.disk.blocks import Disk, Shape
 
 Fault = Literal["short", "eio", "enospc", "broken", "kill"]
-"""``broken``: the drive takes nothing more, up to the next opening."""
+"""The faults of a drive. A ``broken`` one takes nothing more until the next opening."""
 
 MARKS, WITNESS, SEGMENTS = 0, 1, (2, 3)
 SECTOR: Final = 512
@@ -45,7 +45,7 @@ class MemoryDevice:
         self._device = ffi.new("struct p2pkv_device *", self._calls)
 
     def open(self, buckets: int, now: int, wall: int, **budgets: int) -> Disk:
-        """The last one must be closed."""
+        """Opens a Disk on these files. The previous one must be closed."""
         self.killed = self._broken = False
         options = {
             "files": SEGMENTS,
@@ -66,7 +66,7 @@ class MemoryDevice:
         self._fault = self.steps + after, fault
 
     def kill(self) -> None:
-        """Nothing that the open disk does from now on reaches the files."""
+        """Simulates a kill: nothing that the open disk does from now on reaches the files."""
         self.killed = True
         self._digests = ffi.new("uint64_t[2]", list(self._digests))
 
@@ -82,7 +82,7 @@ class MemoryDevice:
             self._lose(file, kept)
 
     def _closed(self) -> None:
-        """By this the disk holds the device, and so its callbacks."""
+        """Does nothing. The disk holds this method, and thereby the device with its callbacks."""
 
     def _lose(self, file: int, kept: float) -> None:
         content = self.files[file]

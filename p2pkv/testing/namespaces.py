@@ -18,7 +18,7 @@ from p2pkv.testing import isolation
 from p2pkv.testing.isolation import SCRATCH, why_not
 
 NET = "198.18.0"
-"""Of the addresses set aside for tests of networks (RFC 2544)."""
+"""This network is among the addresses that RFC 2544 sets aside for tests."""
 MACHINES_MAX = 200
 _FIRST_MACHINE = 10
 _COMMAND_TIMEOUT_S = 20.0
@@ -47,9 +47,9 @@ class Namespaces:
     """
 
     client_address = f"{NET}.1"
-    """Of this process, in general."""
+    """The address from which this process's clients connect."""
     etcd_address = f"{NET}.2"
-    """Of this process, for etcd to listen on."""
+    """The address of this process on which etcd listens."""
 
     def __init__(self) -> None:
         self._hosts: dict[str, int] = {}
@@ -75,11 +75,11 @@ class Namespaces:
         self.close()
 
     def close(self) -> None:
-        """Take everything away. What still runs on the hosts loses its network."""
+        """Removes all namespaces. What still runs on the hosts loses its network."""
         self._stack.close()
 
     def add(self, name: str) -> str:
-        """A new host; its address."""
+        """Makes a new host, and returns its address."""
         if len(self._hosts) >= MACHINES_MAX:
             raise ConfigError(f"machines = {len(self._hosts) + 1}: must be at most {MACHINES_MAX}")
         self._hosts[name] = self._hold()
@@ -90,30 +90,32 @@ class Namespaces:
         return f"{NET}.{_FIRST_MACHINE + list(self._hosts).index(name)}"
 
     def prefix(self, name: str) -> tuple[str, ...]:
-        """What to put before a command so that it runs on this host."""
+        """Returns what to put before a command so that it runs on this host."""
         return ("nsenter", f"--target={self._hosts[name]}", "--net", "--mount", "--wd=.")
 
     # -- faults
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Drop all packets from one address to another, silently."""
+        """Silently drops all packets from one address to another."""
         self.drop([(sender, receiver)])
 
     def drop(self, links: Iterable[Link]) -> None:
-        """Cut all these links in the same instant."""
+        """Cuts all these links in the same instant."""
         self._filter(links, "drop")
 
     def reset(self, links: Iterable[Link]) -> None:
-        """Answer their packets as if nobody listened: connections break, new ones are refused."""
+        """Rejects the packets of these links, so that connections break and new ones are
+        refused.
+        """
         self._filter(links, "ip protocol tcp reject with tcp reset", "reject")
 
     def slow(self, name: str, bits_per_s: int) -> None:
-        """Let no more go to a host, and from it. Packets queue for 0.2 s; the rest is dropped."""
+        """Limits a host's rate in both directions. Packets queue for 0.2 s; the rest is dropped."""
         self._slow.add(name)
         self._shape(name, "replace", f"tbf rate {bits_per_s}bit burst 16k latency 200ms")
 
     def heal(self) -> None:
-        """End all faults."""
+        """Ends all faults."""
         _run(self._router, f"nft flush chain {_CHAIN}")
         while self._slow:
             self._shape(self._slow.pop(), "del")
@@ -143,7 +145,7 @@ class Namespaces:
         self._stack.callback(_run, os.getpid(), "ip link del eth0")
 
     def _hold(self) -> int:
-        """New namespaces; the process that keeps them."""
+        """Makes new namespaces, and returns the id of the process that keeps them."""
         holder = subprocess.Popen(
             ["unshare", "--net", "--mount", "sh", "-ec", _HOLD],
             stdin=subprocess.PIPE,
@@ -160,7 +162,7 @@ class Namespaces:
         return holder.pid
 
     def _plug(self, pid: int, *addresses: str) -> None:
-        """Link the network of a process to the router."""
+        """Links the network of a process to the router."""
         _run(
             self._router,
             f"ip link add to{pid} up type veth peer name eth0 netns {pid}",
@@ -176,7 +178,7 @@ class Namespaces:
 
 
 def _run(pid: int, *commands: str) -> None:
-    """Run them in the network of a process."""
+    """Runs shell commands in the network of a process."""
     script = "; ".join(commands)
     done = subprocess.run(
         ["nsenter", f"--target={pid}", "--net", "sh", "-ec", script],

@@ -29,7 +29,7 @@ WITNESS_TIMEOUT_S = 0.25
 
 
 def inject(this: Round) -> None:
-    """Let the links fail and heal them; start again who was ended meanwhile."""
+    """Lets the links fail, heals them, and restarts the node that was ended meanwhile."""
     hosts = this.scene.target
     assert isinstance(hosts, OwnCluster), "other targets refuse these faults"
     # A witness would reach the hidden node, which then rightly keeps its share.
@@ -44,7 +44,7 @@ def inject(this: Round) -> None:
 
 @contextmanager
 def _witness(this: Round, hosts: OwnCluster) -> Iterator[None]:
-    """A client on the victim's host, at work on the keys that are probed from outside.
+    """Runs a client on the victim's host, on the keys that are probed from outside.
 
     Nobody else reaches a node that is cut off, so nobody else would see it serve an old value, or
     acknowledge a write that it alone has.
@@ -154,7 +154,9 @@ def _join_hidden(this: Round, hosts: OwnCluster) -> None:
 
 @contextmanager
 def _joined(this: Round, hosts: OwnCluster, apart_from: list[str]) -> Iterator[str]:
-    """The name of a new node, which leaves in order afterwards."""
+    """Starts a node that is cut off from ``apart_from``, yields its name, and drains it
+    afterwards.
+    """
     name = f"new{this.number}"
     this.begin(name)
     hosts.network.add(name)
@@ -167,7 +169,7 @@ def _joined(this: Round, hosts: OwnCluster, apart_from: list[str]) -> Iterator[s
 
 
 def _data_links(this: Round) -> list[tuple[str, str]]:
-    """All of the victim's links but that to etcd."""
+    """Returns all of the victim's links except that to etcd."""
     return both_ways(this.victim, [*this.scene.target.nodes(), CLIENTS])
 
 

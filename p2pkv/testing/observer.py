@@ -20,11 +20,11 @@ OPEN_TIMEOUT_S = 30.0
 
 
 def lacking(view: View, dead: Collection[Member] = ()) -> dict[int, str]:
-    """The buckets that lack copies, or have a dead member or none of the registered as primary.
+    """Returns the buckets that lack copies or name a dead member, each with what etcd says of it.
 
-    With each what etcd says of it. A bucket should have as many copies as the cluster's
-    replication factor, or as there are live nodes if those are fewer. ``dead``: members known to
-    have been killed, whose sessions may not have run out yet.
+    A bucket should have as many copies as the cluster's replication factor, or as there are live
+    nodes if those are fewer. ``dead`` has the members that were killed, whose sessions may not have
+    run out yet.
     """
     if view.meta is None:
         return {0: "the cluster does not exist"}
@@ -76,27 +76,29 @@ class EtcdObserver:
             return lacking(self._view, dead)
 
     def members(self) -> dict[str, Member]:
-        """The registered nodes, by name."""
+        """Returns the registered members by node name."""
         with self._changed:
             return {str(n): Member(n, r.boot) for n, r in self._view.nodes.items()}
 
     def hosts(self) -> dict[str, str]:
-        """The host of each registered node."""
+        """Returns the host of each registered node."""
         with self._changed:
             return {str(n): r.host for n, r in self._view.nodes.items()}
 
     def primaries(self) -> dict[BucketId, Member]:
-        """The primary of each bucket."""
+        """Returns the primary of each bucket."""
         with self._changed:
             return {b: v.record.primary for b, v in self._view.buckets.items()}
 
     def generations(self) -> dict[BucketId, int]:
-        """Of each bucket; another one whenever it has started again empty."""
+        """Returns each bucket's generation, which changes whenever the bucket starts
+        again empty.
+        """
         with self._changed:
             return {b: v.record.generation for b, v in self._view.buckets.items()}
 
     def assigned(self) -> set[str]:
-        """The nodes that are to hold any bucket."""
+        """Returns the nodes to which any bucket is assigned."""
         with self._changed:
             return {node for v in self._view.buckets.values() for node in v.record.assigned}
 
@@ -109,7 +111,7 @@ class EtcdObserver:
             return self._view.replication_factor
 
     def wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until ``condition`` holds; it is looked at whenever the records change."""
+        """Waits until ``condition`` holds, checking it whenever the records change."""
         with self._changed:
             return self._changed.wait_for(condition, timeout_s)
 

@@ -19,9 +19,9 @@ from p2pkv.testing.workload import BLOCK, REGISTER
 FILLER = "f/"
 FILLER_VALUE = bytes(64 << 10)
 BATCH = 16
-"""So many filler values are put at once."""
+"""This many filler values are put at once."""
 PORTIONS = 16
-"""So many portions of filler turn the memory over."""
+"""This many portions of filler turn the memory over."""
 PAUSE_S = 1.0
 """The time between two portions."""
 FILL_TIMEOUT_S = 60.0

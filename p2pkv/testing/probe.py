@@ -20,7 +20,7 @@ RETRY_S = 0.02
 
 
 def keys_of_buckets(bucket_count: int, series: int = 0) -> dict[BucketId, str]:
-    """One key in each bucket; other keys in each series."""
+    """Returns one key in each bucket. Each series has other keys."""
     found: dict[BucketId, str] = {}
     number = 0
     while len(found) < bucket_count:
@@ -53,7 +53,10 @@ class Probe:
             thread.start()
 
     def join(self, timeout_s: float = GIVE_UP_S + 30) -> bool:
-        """Wait until each bucket has answered, or was given up; whether all have answered."""
+        """Waits until each bucket has answered or was given up.
+
+        Returns True if all have answered.
+        """
         deadline = time.monotonic() + timeout_s
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
@@ -85,7 +88,7 @@ class Probe:
 
 
 def quantiles(times_s: Collection[float]) -> dict[str, Any]:
-    """The median, the 99th percentile (nearest rank) and the largest; and of how many."""
+    """Returns the median, the 99th percentile by nearest rank, the maximum and the count."""
     ordered = sorted(times_s)
     if not ordered:
         return {"p50": None, "p99": None, "max": None, "count": 0}

@@ -109,7 +109,7 @@ class LoopThread:
         self._thread.start()
 
     def run(self, coroutine: Coroutine[Any, Any, T], timeout_s: float = 120.0) -> T:
-        """Run it there; its result. Raises TimeoutError."""
+        """Runs the coroutine on the loop's thread, and returns its result. Raises TimeoutError."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(timeout_s)
 
     def close(self) -> None:

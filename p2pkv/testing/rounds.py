@@ -29,7 +29,7 @@ class Injected(msgspec.Struct, kw_only=True):
     victim: str
     duration_s: float
     buckets: list[int] = []
-    """Those of which the victim was primary, if they were probed."""
+    """The buckets of which the victim was primary, if they were probed."""
     first_ack_s: list[float] = []
     first_read_s: list[float] = []
     unanswered: int = 0
@@ -48,7 +48,7 @@ class Scene(NamedTuple):
     target: Target
     observer: EtcdObserver
     client: RecordedClient
-    """Of the probes."""
+    """The client that the probes use."""
     job: WorkloadJob
     """What further processes of clients are made from."""
     dead: set[Member]
@@ -57,15 +57,18 @@ class Scene(NamedTuple):
     say: Callable[[str], None]
 
     def lacking(self) -> dict[int, str]:
-        """The buckets that are not whole, with what etcd says of each."""
+        """Returns the buckets that lack copies, with what etcd says of each."""
         return self.observer.lacking(self.dead)
 
     def whole(self, timeout_s: float | None = None) -> bool:
-        """Wait until every bucket has its copies, on live members."""
+        """Waits until every bucket has its copies on live members.
+
+        Returns False after the timeout.
+        """
         return self.observer.wait(lambda: not self.lacking(), timeout_s or self.repair_timeout_s)
 
     def registered(self, *nodes: str) -> bool:
-        """Wait until these nodes are registered, and alive."""
+        """Waits until these nodes are registered and alive. Returns False after the timeout."""
 
         def living() -> set[str]:
             return {n for n, member in self.observer.members().items() if member not in self.dead}
@@ -85,7 +88,7 @@ class Round:
         self.victim = fault.pick_primary({name: counts[name] for name in scene.target.nodes()})
         self._buckets = [b for b, member in primaries.items() if member.node == self.victim]
         self.keys = self.keys_of_victim(series=number)
-        """Those that are probed."""
+        """The keys that are probed."""
         self._members = scene.observer.members()
         self._generations = scene.observer.generations()
         self._probe: Probe | None = None
@@ -95,7 +98,7 @@ class Round:
         self._at_ns = 0
 
     def keys_of_victim(self, series: int) -> list[str]:
-        """One each in some of its buckets."""
+        """Returns one key in each of some of the victim's buckets."""
         keys = keys_of_buckets(self.scene.observer.bucket_count(), series)
         step = max(1, len(self._buckets) // PROBED_BUCKETS_MAX)
         return [keys[b] for b in self._buckets[::step][:PROBED_BUCKETS_MAX]]
@@ -110,11 +113,11 @@ class Round:
         return round((clock.monotonic() - self._at_ns) / 1e9, 4)
 
     def last(self, part: float = 1.0) -> None:
-        """Wait until this part of the fault's time is over."""
+        """Waits until this part of the fault's time is over."""
         time.sleep(max(0.0, part * self.fault.duration_s - self.elapsed_s()))
 
     def repaired(self, timeout_s: float | None = None) -> bool:
-        """Wait until the cluster is whole; the first time that it is counts as the repair."""
+        """Waits until the cluster is whole. The first time that it is counts as the repair."""
         whole = self.scene.whole(timeout_s)
         if whole and self._repair_s is None:
             self._repair_s = self.elapsed_s()
@@ -125,17 +128,17 @@ class Round:
         self.scene.dead.add(self._members[node])
 
     def probe(self) -> Probe:
-        """Begin to ask for the victim's buckets."""
+        """Starts probing the victim's buckets."""
         self._probe = Probe(self.scene.client, self.keys, self._at_ns, f"probe-{self.number}")
         return self._probe
 
     def expect(self, holds: bool, otherwise: str) -> None:
-        """Fail the run unless it holds."""
+        """Fails the run with the message ``otherwise`` unless ``holds`` is true."""
         if not holds:
             self._broken.append(otherwise)
 
     def end(self) -> Injected:
-        """The fault is over; wait until its traces are, too."""
+        """Waits for the repair and the probes after a fault, and returns what was measured."""
         done = Injected(
             kind=self.fault.kind,
             at_ns=self._at_ns,

@@ -31,7 +31,7 @@ class DecodedValue(NamedTuple):
 
 
 def make(key: str, tag: str, size: int) -> bytes:
-    """A value of ``size`` bytes, or of a few more where the names do not fit in."""
+    """Returns a value of ``size`` bytes, or of a few more if key and tag need them."""
     head = f"{tag}|{size}|{key}|".encode()
     pattern = xxh3_128_digest(head)
     missing = max(0, size - len(head))
@@ -39,7 +39,7 @@ def make(key: str, tag: str, size: int) -> bytes:
 
 
 def read(key: str, value: bytes) -> DecodedValue:
-    """Which write made ``value``, found under ``key``."""
+    """Returns the tag of the write that made a value, and any damage to it."""
     names = value[:_NAMES_BYTES_MAX].split(b"|", 3)[:3]
     tag, size, owner = (name.decode(errors="replace") for name in (*names, b"", b"", b"")[:3])
     if not _is_size(size, len(value)) or make(owner, tag, int(size)) != value:
@@ -48,7 +48,7 @@ def read(key: str, value: bytes) -> DecodedValue:
 
 
 def _is_size(text: str, size_max: int) -> bool:
-    """Nothing larger than the value itself is made because its bytes say so."""
+    """Returns True for a size up to ``size_max``, so that a damaged value cannot ask for more."""
     return text.isascii() and text.isdigit() and len(text) < 12 and int(text) <= size_max
 
 

@@ -29,41 +29,41 @@ class Target(Protocol):
     """A cluster that can be hurt."""
 
     def nodes(self) -> list[str]:
-        """The names of the nodes that may be hurt."""
+        """Returns the names of the nodes that may be hurt."""
         ...
 
     def etcd_config(self) -> EtcdConfig:
-        """How to follow its records."""
+        """Returns the configuration for following the cluster's records."""
         ...
 
     def client_config(self, **changes: Any) -> ClientConfig:
-        """How a client reaches it."""
+        """Returns the configuration of a client of the cluster."""
         ...
 
     def refuses(self, kind: FaultKind) -> str:
-        """Why this kind of fault cannot be had; empty if it can."""
+        """Returns why this kind of fault cannot be injected, or "" if it can."""
         ...
 
     def kill(self, node: str) -> None:
-        """SIGKILL."""
+        """Sends the node SIGKILL."""
 
     def start_node(self, node: str) -> None:
-        """Start a killed node again."""
+        """Starts a killed node again."""
 
     def pause(self, node: str) -> None:
-        """SIGSTOP."""
+        """Sends the node SIGSTOP."""
 
     def resume(self, node: str) -> None:
-        """SIGCONT."""
+        """Sends the node SIGCONT."""
 
     def etcd_down(self, kind: FaultKind) -> None:
-        """Kill or stop all of etcd."""
+        """Kills or stops all members of etcd."""
 
     def etcd_up(self, kind: FaultKind) -> None:
-        """Start or wake it again."""
+        """Starts or resumes etcd again."""
 
     def ended(self) -> dict[str, str]:
-        """The nodes that do not run although they should, and the end of what each printed."""
+        """Returns the nodes that have ended by themselves, each with the end of its output."""
         ...
 
 
@@ -113,7 +113,7 @@ class OwnCluster:
         self._stack.__exit__(kind, error, trace)
 
     def join(self, name: str) -> None:
-        """Start a new node; with namespaces, on the host of this name."""
+        """Starts a new node. With namespaces it runs on the host of this name."""
         changes: dict[str, Any] = {"host": f"machine-{name}"}
         if not self._fast:
             changes["etcd"] = {"endpoints": self._etcd.endpoints}
@@ -175,7 +175,7 @@ class OwnCluster:
                 member.resume()
 
     def terminate(self, node: str, grace_s: float) -> None:
-        """SIGTERM, and SIGKILL if it has not ended in time, as service managers do."""
+        """Sends SIGTERM, and SIGKILL after ``grace_s``, as service managers do."""
         with suppress(TimeoutError):
             self._cluster[node].terminate(grace_s)
         self.kill(node)
@@ -185,7 +185,7 @@ class OwnCluster:
         return {node.name: node.log() for node in nodes if not node.running}
 
     def keep_logs(self, directory: Path) -> None:
-        """Write there what each node has printed."""
+        """Writes each node's output into the directory."""
         for node in self._cluster:
             (directory / f"{node.name}.log").write_text(node.log(sys.maxsize))
 
@@ -197,11 +197,11 @@ class OwnCluster:
         return self._network
 
     def drop(self, links: Iterable[Link]) -> None:
-        """Drop the packets of these links, whose ends are nodes, CLIENTS or ETCD."""
+        """Drops the packets of these links, whose ends are nodes, CLIENTS or ETCD."""
         self.network.drop((self._address(a), self._address(b)) for a, b in links)
 
     def reset(self, links: Iterable[Link]) -> None:
-        """Refuse them."""
+        """Rejects the packets of these links."""
         self.network.reset((self._address(a), self._address(b)) for a, b in links)
 
     def _address(self, name: str) -> str:
@@ -210,7 +210,7 @@ class OwnCluster:
 
 
 def _defaults() -> dict[str, Any]:
-    """The timings that NodeConfig has by itself, against those of tests."""
+    """Returns NodeConfig's own timings, in place of the short ones of tests."""
     default = NodeConfig()
     names = ("heartbeat_s", "peer_contact_s", "fence_after_s", "reset_after_s", "swim")
     return {name: getattr(default, name) for name in names}
@@ -301,7 +301,10 @@ class OperatedCluster:
         self._run("etcd_start" if kind is FaultKind.ETCD_KILL else "etcd_resume")
 
     def ended(self) -> dict[str, str]:
-        """Nothing is known of processes on other hosts; the probes show who does not answer."""
+        """Returns nothing, since processes on other hosts are unknown.
+
+        The probes show who is silent.
+        """
         return {}
 
     def _run(self, name: str, node: str = "") -> None:

@@ -47,12 +47,12 @@ class WorkerProcess:
         return self._process.poll() is None
 
     def finish(self) -> None:
-        """Ask it to end, wait for nothing."""
+        """Asks the process to end, and does not wait."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
     def wait(self) -> list[str]:
-        """Wait for its end; what went wrong in it."""
+        """Waits for the process to end, and returns what went wrong in it."""
         try:
             code = self._process.wait(END_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -66,7 +66,7 @@ class WorkerProcess:
         return self.failures
 
     def kill(self) -> None:
-        """End it at once, whatever its state."""
+        """Kills the process, whatever its state."""
         if self.running:
             self._process.kill()
             self._process.wait()
@@ -110,11 +110,11 @@ class ClientProcesses:
 
     @property
     def all_at_work(self) -> bool:
-        """Whether each has done something, or has ended."""
+        """Returns True once each process has done an operation, or has ended."""
         return all(p.operations or not p.running for p in self._processes)
 
     def finish(self) -> list[str]:
-        """Let each end what it has begun; what went wrong in them."""
+        """Lets each process finish its operations, and returns what went wrong in them."""
         for process in self._processes:
             process.finish()
         return [failure for process in self._processes for failure in process.wait()]

@@ -40,7 +40,7 @@ class WorkloadJob(msgspec.Struct, frozen=True, kw_only=True):
     """What one process is to do."""
 
     name: str
-    """Of the process; part of the names of its threads, of its blocks and of its files."""
+    """The process's name, which is part of the names of its threads, blocks and files."""
     directory: str
     """Where the history files go."""
     client: ClientConfig
@@ -75,14 +75,14 @@ class Worker:
         self._kv = RecordedClient(kv, self.recorder, job.client.timeout_s)
         self._random = random.Random(f"{job.seed}/{name}")
         self._blocks = blocks
-        """Of all threads: those that were acknowledged and not yet chosen to be deleted."""
+        """The blocks of all threads that were acknowledged and not yet chosen to be deleted."""
         self._own: deque[str] = deque()
         self._stopped = stopped
         self._number = 0
         self._index = index
 
     def _acts(self) -> list[tuple[Callable[[], object], int]]:
-        """What it does, and how often."""
+        """Returns the worker's actions, each with its weight."""
         if self._job.keys:
             return [(self._get if self._index else self._put, 1)]
         return [
@@ -121,7 +121,7 @@ class Worker:
         return f"{self.name}-{self._number}"
 
     def _size(self) -> int:
-        """Anything from a few bytes to the largest, small ones as likely as large ones."""
+        """Returns a random size up to the largest, with small ones as likely as large ones."""
         return int(2 ** self._random.uniform(6, self._job.value_bytes_max.bit_length() - 1))
 
     def _get(self) -> None:
@@ -170,7 +170,7 @@ class Worker:
 
 
 def make_client(config: ClientConfig, asynchronous: bool) -> Any:
-    """A client with calls that block, and ``close``."""
+    """Returns a client with blocking calls, which may wrap an AsyncClient."""
     if asynchronous:
         return Blocking(lambda: AsyncClient.from_config(config))
     return Client.from_config(config)
@@ -179,7 +179,7 @@ def make_client(config: ClientConfig, asynchronous: bool) -> Any:
 def work(
     job: WorkloadJob, ended: Callable[[float], bool], tell: Callable[[dict[str, Any]], None]
 ) -> bool:
-    """Let the threads work until ``ended`` (which waits so many seconds); whether all went well."""
+    """Runs the threads until ``ended``, which waits some seconds. Returns True if all went well."""
     stopped = threading.Event()
     kv = make_client(job.client, job.asynchronous)
     blocks: deque[str] = deque()
