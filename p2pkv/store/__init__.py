@@ -1,1 +1,1 @@
-"""The objects of one node: memory, index, eviction. No network."""
+"""Stores one node's objects: its memory, index and eviction. Nothing here uses the network."""

@@ -1,9 +1,9 @@
-"""The memory of a node: one file in shared memory, mapped whole.
+"""The arena is a node's memory: one file in shared memory that is mapped whole.
 
-The file is named ``p2pkv-<hint>-<pid>-<start time>-<number>`` so that local processes of the same
-user can map it, and so that the remains of a killed node can be told from the arena of a running
-one: its process is gone *and* nobody holds the lock on the file. The second test is for processes
-in other PID namespaces that share /dev/shm.
+The file is named ``p2pkv-<hint>-<pid>-<start time>-<number>``, so that local processes of the same
+user can map it, and so that the file of a killed node can be told from that of a running one. A
+file is stale if its process is gone *and* nobody holds the lock on it. The second test is for
+processes in other PID namespaces that share /dev/shm.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ log = logging.getLogger(__name__)
 
 THP_SWITCH = "/sys/kernel/mm/transparent_hugepage/shmem_enabled"
 BULK_BYTES: Final = 256 << 10
-"""From this size on a write lets other threads run: below, handing over the GIL costs more."""
+"""Writes of this size or more release the GIL. For smaller ones that would cost more than the
+copy."""
 
 _NAME = re.compile(r"p2pkv-[A-Za-z0-9._-]*-(\d+)-(\d+)-\d+")
 _HINT = re.compile(r"[A-Za-z0-9._-]{0,64}")
@@ -42,7 +43,7 @@ _numbers = itertools.count()
 
 
 class Arena:
-    """``size`` bytes of shared memory. Made by ``create``; a context manager that closes it."""
+    """Maps ``size`` bytes of shared memory. Use ``create`` to make one; ``with`` closes it."""
 
     def __init__(
         self,
@@ -58,16 +59,17 @@ class Arena:
         self._prefault = prefault
         self.path = path
         self.proof = os.urandom(PROOF_BYTES)
-        """Stands in the file behind the memory: who reads it there has the same file before him."""
+        """These random bytes are stored behind the memory. A process that reads them there knows
+        that it has opened the same file."""
         self.size = len(mapping)
         self.index_place = (_index_offset(self.size), index_bytes)
-        """Offset and bytes of the part of the file where the index is."""
+        """The index occupies this part of the file, given as offset and length in bytes."""
         os.pwrite(fd, self.proof, self.size)
         self.view = memoryview(mapping)
         self.address = address_of(self.view)
-        """Where byte 0 is mapped in this process. Not to be used after ``close``."""
+        """Byte 0 is mapped at this address in this process. It is invalid after ``close``."""
         self.reserve = Reserve(fd, self.address, self.size, huge_pages)
-        """What of the memory is there. Nobody may touch more."""
+        """The reserve tracks which part of the memory has pages. Nobody may touch the rest."""
         self.closed = False
 
     @classmethod
@@ -81,24 +83,27 @@ class Arena:
         directory: str | Path = SHM_DIRECTORY,
         index_bytes: int = 0,
     ) -> Arena:
-        """Makes the file (mode 0600) and maps it; removes those of dead processes first.
+        """Removes the arenas of dead processes, then creates the file (mode 0600) and maps it.
 
         ``index_bytes`` more are set aside for the index; see ``map_index``.
 
-        The index and a beginning of the memory are taken at once, the rest ahead of use by
-        ``reserve``, or at once with ``prefault``. Raises ConfigError if the file system or a memory
-        cgroup has no room for that, or could never hold everything; if the size is not positive; or
-        if the hint is not up to 64 of ``a-z A-Z 0-9 . _ -``. Where huge pages are asked for and the
-        kernel has them off, a warning says what to do, and small ones are taken.
+        The pages of the index and of the start of the memory are allocated at once. ``reserve``
+        allocates the rest ahead of use, unless ``prefault`` asks for all of them now. If huge pages
+        are asked for and the kernel has them off, a warning says what to do, and small pages are
+        used.
 
-        Prefaulting takes seconds for each 10 GiB, on several threads and without the GIL; from an
-        event loop call this by ``asyncio.to_thread``.
+        Raises ConfigError if the file system or a memory cgroup has no space for those pages, or
+        could never hold the whole arena; if the size is not positive; or if the hint is not up to
+        64 of ``a-z A-Z 0-9 . _ -``.
+
+        Prefaulting takes seconds for each 10 GiB, on several threads and without the GIL. From an
+        event loop, call this through ``asyncio.to_thread``.
         """
         root = Path(directory)
         _check(size_bytes, name_hint)
         huge_pages = huge_pages and _huge_pages_given()
         remove_stale(root)
-        fits = _check_room(size_bytes, index_bytes, root, prefault)
+        fits = _check_space(size_bytes, index_bytes, root, prefault)
         path, fd = _create_file(root, name_hint)
         try:
             end = (
@@ -109,29 +114,30 @@ class Arena:
             if huge_pages:
                 mapping.madvise(mmap.MADV_HUGEPAGE)
             arena = cls(mapping, path, fd, index_bytes, prefault, huge_pages)
-            arena._begin(told=not fits)
+            arena._begin(warned=not fits)
             return arena
         except BaseException as e:
             path.unlink(missing_ok=True)
             os.close(fd)
             if isinstance(e, OSError):
-                raise _no_room(size_bytes, index_bytes, root, f"{e}: {WAY_OUT}") from e
+                raise _no_space(size_bytes, index_bytes, root, f"{e}: {WAY_OUT}") from e
             raise
 
-    def _begin(self, told: bool) -> None:
-        """Take what has to be there from the start. Raises OSError if it cannot be had."""
+    def _begin(self, warned: bool) -> None:
+        """Allocates the pages that are needed from the start. Raises OSError if that fails."""
         offset, size = self.index_place
         if size:
             allocate(self.fd, offset, size)
         if self._prefault:
             self.reserve.take_all()
         else:
-            self.reserve.begin(told)
+            self.reserve.begin(warned)
 
     def write(self, offset: int, source: bytes | bytearray | memoryview) -> None:
-        """Copies a contiguous buffer to ``offset``; from BULK_BYTES on without the GIL.
+        """Copies a contiguous buffer to ``offset``, without the GIL if it has BULK_BYTES or more.
 
-        Raises ValueError if it does not fit there, is not contiguous, or the arena is closed.
+        Raises ValueError if the buffer does not fit or is not contiguous, or if the arena is
+        closed.
         """
         view = memoryview(source)
         size = view.nbytes
@@ -142,19 +148,22 @@ class Arena:
         if not view.c_contiguous:
             raise ValueError("the source buffer is not contiguous")
         if size >= BULK_BYTES:
-            with self.view[offset : offset + size] as target:  # a close meanwhile waits for it
+            # A concurrent close leaves the memory mapped for as long as this view exists.
+            with self.view[offset : offset + size] as target:
                 ctypes.memmove(address_of(target), address_of(view), size)
         elif size:
             self.view[offset : offset + size] = view.cast("B")
 
     def tell_taken(self, taken: int) -> None:
-        """Note behind the proof how many bytes have pages: a client registers no more for a GPU."""
+        """Records behind the proof how many bytes have pages. A client registers no more than that
+        with a GPU."""
         os.pwrite(self.fd, TAKEN.pack(taken), self.size + PROOF_BYTES)
 
     def map_index(self, size: int) -> mmap.mmap:
-        """So many bytes behind the arena, all zero and without pages.
+        """Maps ``size`` bytes behind the arena, which are all zero and have no pages yet.
 
-        The pages that were set aside for the index are given back, for it to take at once.
+        The pages that were set aside for the index are freed, so that the index can take them at
+        once.
         """
         offset, _ = self.index_place
         os.ftruncate(self.fd, offset)
@@ -163,7 +172,7 @@ class Arena:
         return mmap.mmap(self.fd, size, offset=offset)
 
     def close(self) -> None:
-        """Removes the file. The memory itself goes with the last view of it that is still held."""
+        """Removes the file. The memory itself is freed when the last view of it is released."""
         if self.closed:
             return
         self.closed = True
@@ -182,7 +191,7 @@ class Arena:
 
 
 def remove_stale(directory: str | Path = SHM_DIRECTORY) -> list[Path]:
-    """Removes arenas whose process is dead, as far as permissions allow; answers which."""
+    """Removes the arenas of dead processes, as permissions allow, and returns their paths."""
     removed = []
     for path in Path(directory).iterdir():
         match = _NAME.fullmatch(path.name)
@@ -192,7 +201,7 @@ def remove_stale(directory: str | Path = SHM_DIRECTORY) -> list[Path]:
 
 
 def huge_pages_enabled(switch: str | Path = THP_SWITCH) -> bool:
-    """Whether the kernel gives huge pages to shared memory on request."""
+    """Returns True if the kernel gives huge pages to shared memory on request."""
     try:
         chosen = re.search(r"\[(\w+)\]", Path(switch).read_text())
     except OSError:
@@ -201,13 +210,13 @@ def huge_pages_enabled(switch: str | Path = THP_SWITCH) -> bool:
 
 
 def _index_offset(size: int) -> int:
-    """Behind memory and proof, where a mapping may begin."""
+    """Returns the first offset behind the memory and the proof at which a mapping may begin."""
     unit = mmap.ALLOCATIONGRANULARITY
     return -(-(size + PROOF_BYTES + TAKEN.size) // unit) * unit
 
 
 def _huge_pages_given() -> bool:
-    """Whether the kernel gives them; a warning if not."""
+    """Returns True if shared memory can get huge pages, and logs a warning otherwise."""
     given = huge_pages_enabled()
     if not given:
         log.warning(
@@ -225,36 +234,41 @@ def _check(size_bytes: int, name_hint: str) -> None:
         raise ConfigError(f"name_hint = {name_hint!r}: must be up to 64 of a-z A-Z 0-9 . _ -")
 
 
-def _check_room(size_bytes: int, index_bytes: int, root: Path, at_once: bool) -> bool:
-    """Whether there is room for all of it now.
+def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool) -> bool:
+    """Returns True if the file system has space for the arena and the index now.
 
-    Raises ConfigError if there never can be, or if it is to be taken at once.
+    Otherwise it logs a warning and returns False. It raises ConfigError instead if the file system
+    can never hold them, or if ``at_once`` asks for all pages now.
     """
-    figures = os.statvfs(root)
+    usage = os.statvfs(root)
     needed = size_bytes + index_bytes
-    if not figures.f_blocks or needed <= figures.f_bavail * figures.f_frsize:  # 0: has no limit
+    # A file system that reports 0 blocks has no limit.
+    if not usage.f_blocks or needed <= usage.f_bavail * usage.f_frsize:
         return True
-    if at_once or needed > figures.f_blocks * figures.f_frsize:
-        raise _no_room(size_bytes, index_bytes, root, WAY_OUT)
+    if at_once or needed > usage.f_blocks * usage.f_frsize:
+        raise _no_space(size_bytes, index_bytes, root, WAY_OUT)
     log.warning(
         "%s: the node begins with what it gets, evicts sooner, and takes more when it is there",
-        _no_room(size_bytes, index_bytes, root),
+        _no_space(size_bytes, index_bytes, root),
     )
     return False
 
 
-def _no_room(size_bytes: int, index_bytes: int, root: Path, more: str = "") -> ConfigError:
-    figures = os.statvfs(root)
+def _no_space(size_bytes: int, index_bytes: int, root: Path, more: str = "") -> ConfigError:
+    usage = os.statvfs(root)
     beside = f" and an index of {index_bytes}" if index_bytes else ""
     return ConfigError(
         f"memory_limit_bytes = {size_bytes}{beside}: {root} has "
-        f"{figures.f_bavail * figures.f_frsize} bytes free of "
-        f"{figures.f_blocks * figures.f_frsize}{more and '; '}{more}"
+        f"{usage.f_bavail * usage.f_frsize} bytes free of "
+        f"{usage.f_blocks * usage.f_frsize}{more and '; '}{more}"
     )
 
 
 def _create_file(root: Path, hint: str) -> tuple[Path, int]:
-    """A new file, locked. Made anew if another process takes it for a dead one's before that."""
+    """Creates and locks a new file, and returns its path and descriptor.
+
+    It tries again if another process removes the file as stale before it is locked.
+    """
     pid = os.getpid()
     for _ in range(16):
         path = root / f"p2pkv-{hint}-{pid}-{start_time(pid)}-{next(_numbers)}"
@@ -269,7 +283,7 @@ def _create_file(root: Path, hint: str) -> tuple[Path, int]:
 def _remove_unlocked(path: Path) -> bool:
     try:
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
-    except OSError:  # another user's, or just removed
+    except OSError:  # The file is another user's, or was just removed.
         return False
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

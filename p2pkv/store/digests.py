@@ -1,16 +1,16 @@
-"""Whether copies of a bucket are the same: stamps, digests, slices, differences. Pure.
+"""Compares the copies of a bucket by stamps, digests and slices. Pure.
 
-Every write has a *stamp*, the same on all copies: its place in the bucket's log, or, where nobody
-else had to have it, the epoch and a number of its primary. A bucket's *digest* is the sum of a hash
-of key and stamp over its objects, so it changes with each object in constant time and does not
-depend on their order (an incremental hash: M. Bellare, D. Micciancio, "A new paradigm for
-collision-free hashing", EUROCRYPT 1997). It finds mistakes, not forgeries.
+Every write has a *stamp* that is the same on all copies. It is the write's position in the bucket's
+log or, if no other node needed the write, the epoch and a number chosen by the primary. A bucket's
+*digest* is the sum of a hash of key and stamp over its objects. So it is updated in constant time
+and does not depend on their order (an incremental hash: M. Bellare, D. Micciancio, "A new paradigm
+for collision-free hashing", EUROCRYPT 1997). It finds mistakes, not forgeries.
 
-Objects that expire are in no digest: each node lets them go by its own clock.
+Objects that expire are in no digest, because each node expires them by its own clock.
 
-Copies are compared as of one operation of the log. Each *notes* its digest when that is carried
-out. Where digests differ, notes are taken of *slices*: hash of the key and stamp of each object
-whose hash begins with given bits.
+Copies are compared as of one operation in the log. Each copy *notes* its digest when it applies
+that operation. If the digests differ, the copies take notes of *slices*. Such a note has the key
+hash and stamp of each object whose hash begins with given bits.
 """
 
 from __future__ import annotations
@@ -25,20 +25,21 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.types import Member
 
 SLICE_OBJECTS = 2048
-"""So many objects a slice has, about."""
+"""A slice has about this many objects."""
 SLICE_BITS_MAX = 16
+"""A bucket is divided into slices by at most this many bits of the key hash."""
 NOTES_MAX = 64
-"""Notes that a node keeps."""
+"""A node keeps at most this many notes."""
 
 _SLICE = Struct(">BH")
 
 key_hash = xxh3_64_intdigest
 mark = xxh3_64_intdigest
-"""What an object adds to the digest: ``mark(key, stamp)``."""
+"""``mark(key, stamp)`` returns what an object adds to its bucket's digest."""
 
 
 class Slice(NamedTuple):
-    """The objects whose key hash begins with the ``bits`` bits of ``number``."""
+    """A slice has the objects whose key hash begins with the ``bits`` bits of ``number``."""
 
     bits: int
     number: int
@@ -48,26 +49,27 @@ class Slice(NamedTuple):
 
 
 def slices(objects: int) -> Iterator[Slice]:
-    """All slices of a bucket with so many objects."""
+    """Returns all slices of a bucket that has this many objects."""
     bits = min((max(0, objects - 1) // SLICE_OBJECTS).bit_length(), SLICE_BITS_MAX)
     return (Slice(bits, number) for number in range(1 << bits))
 
 
 class DigestNote(NamedTuple):
-    """What a copy held when an operation was carried out."""
+    """Records what a copy of a bucket held when it applied a COMPARE operation."""
 
     position: int
-    """The stamp of that operation."""
+    """The position is the stamp of that operation."""
     objects: int
     digest: int
     stamps: Mapping[int, int] | None
-    """Of a slice: by key hash the stamp of each object in it."""
+    """In the note of a slice, this maps each object's key hash to its stamp. Otherwise it is
+    None."""
     unsettled: Collection[int] = ()
-    """Key hashes of which this node is ahead of its log; nothing is to be concluded of them."""
+    """For these key hashes this node may be ahead of its log, so comparisons skip them."""
 
 
 class Notes:
-    """The last note of each bucket; the oldest goes when there are too many."""
+    """Keeps the latest note of each bucket, and drops the oldest note beyond NOTES_MAX."""
 
     def __init__(self) -> None:
         self._notes: dict[int, DigestNote] = {}
@@ -85,13 +87,13 @@ class Notes:
         return self._notes.get(bucket)
 
     def at(self, bucket: int, position: int) -> DigestNote | None:
-        """The note that was taken there, if it still is the last one."""
+        """Returns the bucket's latest note if it was taken at ``position``, and None otherwise."""
         note = self._notes.get(bucket)
         return note if note is not None and note.position == position else None
 
 
 def pack(stamps: Mapping[int, int]) -> bytes:
-    """Pairs of key hash and stamp, 16 bytes each."""
+    """Encodes pairs of key hash and stamp in 16 bytes each."""
     pairs = array("Q")
     for pair in stamps.items():
         pairs.extend(pair)
@@ -99,54 +101,55 @@ def pack(stamps: Mapping[int, int]) -> bytes:
 
 
 def unpack(data: bytes) -> dict[int, int]:
-    """Raises ValueError if they are no pairs."""
+    """Decodes the result of ``pack``. Raises ValueError if ``data`` ends within a pair."""
     pairs = array("Q")
     pairs.frombytes(data)
     if len(pairs) % 2:
-        raise ValueError(f"{len(pairs)} numbers are no pairs")
+        raise ValueError(f"{len(pairs)} numbers cannot form pairs of key hash and stamp")
     return dict(zip(pairs[::2], pairs[1::2], strict=True))
 
 
 class Difference(NamedTuple):
-    """Key hashes of which a copy differs from the primary's."""
+    """Lists the key hashes in which a copy differs from the primary."""
 
     missing: list[int]
-    """The copy lacks them, as it may when it has no room."""
+    """The copy lacks these keys, which is allowed when its memory is full."""
     stale: list[int]
-    """The copy has another write: it must not."""
+    """The copy has a different write of these keys, which is never allowed."""
     extra: list[int]
-    """The primary lacks them."""
+    """The copy has these keys, and the primary lacks them."""
 
 
 def difference(primary: DigestNote, copy: Mapping[int, int]) -> Difference:
-    """How a copy's slice differs from the primary's, both as of the same operation."""
+    """Returns how a copy's slice differs from the primary's. Both must be as of the same
+    operation."""
     ours = primary.stamps or {}
-    sure = primary.unsettled
+    skipped = primary.unsettled
     return Difference(
-        [h for h in ours if h not in copy and h not in sure],
-        [h for h, stamp in ours.items() if copy.get(h, stamp) != stamp and h not in sure],
-        [h for h in copy if h not in ours and h not in sure],
+        [h for h in ours if h not in copy and h not in skipped],
+        [h for h, stamp in ours.items() if copy.get(h, stamp) != stamp and h not in skipped],
+        [h for h in copy if h not in ours and h not in skipped],
     )
 
 
 class MissingCopies:
-    """How many objects members in sync have no copy of, as far as their primary, this node, knows.
+    """Counts, on the primary, how many objects each in-sync member has no copy of.
 
-    A member tells how many it gave up; comparing tells how many it lacks.
+    A member reports how many objects it has evicted, and a comparison finds how many it lacks.
     """
 
     def __init__(self) -> None:
         self._missing: dict[int, dict[Member, int]] = {}
         self._found: dict[int, dict[Member, int]] = {}
-        """The same as of each bucket's last comparison."""
+        """These are the counts as of each bucket's last comparison."""
 
     def add(self, bucket: int, member: Member, count: int) -> None:
-        """It gave up so many more."""
+        """Records that the member has lost ``count`` more objects of the bucket."""
         here = self._missing.setdefault(bucket, {})
         here[member] = here.get(member, 0) + count
 
     def set(self, bucket: int, counts: Mapping[Member, int]) -> None:
-        """So many each member lacks; others are none of this bucket's any more."""
+        """Sets how many objects each member lacks, and forgets the bucket's other members."""
         kept = {member: count for member, count in counts.items() if count}
         if kept:
             self._missing[bucket], self._found[bucket] = kept, dict(kept)
@@ -155,15 +158,15 @@ class MissingCopies:
             self._found.pop(bucket, None)
 
     def members(self, bucket: int) -> Collection[Member]:
-        """Those that lack something."""
+        """Returns the members that lack some object of the bucket."""
         return self._missing.get(bucket, {}).keys()
 
     def buckets(self, member: Member) -> list[int]:
-        """Where this one lacks something."""
+        """Returns the buckets of which the member lacks some object."""
         return [bucket for bucket, here in self._missing.items() if member in here]
 
     def retain(self, members: Mapping[int, Collection[Member]]) -> None:
-        """Forget all but these buckets of ours and their members."""
+        """Forgets the counts of all buckets and members that are not in ``members``."""
         for counts in (self._missing, self._found):
             for bucket, here in list(counts.items()):
                 counts[bucket] = {
@@ -178,17 +181,21 @@ class MissingCopies:
 
     @property
     def found(self) -> int:
-        """The number that comparing has found. In a full cache ``total`` runs ahead of it, as the
-        primary soon evicts most of what a member gives up, and that is not subtracted."""
+        """Returns the number of missing copies that comparisons have found.
+
+        In a full cache ``total`` is higher. The primary soon evicts most of what a member has
+        evicted, and that is not subtracted.
+        """
         return sum(sum(here.values()) for here in self._found.values())
 
 
 DOUBTS = 3
-"""So many buckets in doubt are compared for each other one."""
+"""Up to this many suspect buckets are compared between two routine comparisons."""
 
 
 class Turns:
-    """Which bucket is compared next: those in doubt, and between them all in turn."""
+    """Chooses the bucket to compare next: suspect ones first, and all others round-robin between
+    them."""
 
     def __init__(self, doubts_between: int = DOUBTS) -> None:
         self._doubtful: dict[int, None] = {}
@@ -202,13 +209,15 @@ class Turns:
         return bool(self._doubtful)
 
     def doubt(self, bucket: int) -> None:
-        """Compare it soon."""
+        """Marks the bucket as suspect, so that it is compared soon."""
         self._doubtful[bucket] = None
 
     def next(self, buckets: Mapping[int, object]) -> int | None:
-        """One of ``buckets``, whose values say who is in step; a change of these is a doubt.
+        """Returns the bucket to compare next.
 
-        None: the next turn is one of those that are for doubts, and there are none.
+        ``buckets`` maps each candidate to its in-sync members. A bucket becomes suspect when they
+        change. Returns None if there is no bucket, or if this time slot is for suspect buckets and
+        there are none.
         """
         for bucket, members in buckets.items():
             if self._members.get(bucket) != members:

@@ -1,4 +1,5 @@
-"""Blocks on their way from disk into memory: each is read once, however many wait for it."""
+"""Loads blocks from disk into memory. Each block is read once, however many requests wait for
+it."""
 
 from __future__ import annotations
 
@@ -15,23 +16,28 @@ from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import extent_bytes
 
 LOADS_MAX: Final = 256
-"""Under way; their addresses fit into the smallest pipe."""
+"""At most this many loads are under way, so that their addresses fit into the smallest pipe."""
 WAITING_MAX: Final = 4096
+"""At most this many requests wait for their load to begin, and as many prefetches."""
 SHARE: Final = 8
-"""A load takes one part in so many of the memory, and none begins while two parts are taken."""
+"""One load takes at most 1/SHARE of the memory, and none begins while twice that is loading."""
 LOAD_BYTES_MAX: Final = 256 << 20
+"""One load takes at most this many bytes, unless a single block is larger."""
 LOADING_BYTES_MAX: Final = 1 << 30
-"""Keeps drives busy. More would only stand before the next get, which cannot pass it there."""
+"""This many bytes under way keep the drives busy. More would only delay the next get, which cannot
+overtake them in the disk's queue."""
 
 Place = tuple[int, bytes]
-"""Bucket and key."""
+"""A place is a bucket and a key."""
 Then = Callable[[list[bytes]], object]
 
 
-class _Wish(msgspec.Struct):
+class _LoadRequest(msgspec.Struct):
+    """Describes the blocks that one caller waits for, and counts the loads that bring them."""
+
     sizes: dict[Place, int]
     then: Then | None
-    no_room: list[bytes] = []
+    no_memory: list[bytes] = []
     loads: int = 0
 
     @property
@@ -41,25 +47,25 @@ class _Wish(msgspec.Struct):
 
 class _Load(msgspec.Struct):
     sizes: dict[Place, int]
-    wishes: list[_Wish] = []
+    requests: list[_LoadRequest] = []
 
 
 class Loads:
-    """Call ``finish`` when ``fd`` is readable."""
+    """Schedules the loads of one store. Its owner calls ``finish`` when ``fd`` is readable."""
 
     def __init__(self, call: Callable[..., Any], disk: Disk, memory_bytes: int) -> None:
         self.joined = 0
-        """Blocks that were on their way already when they were asked for."""
+        """This counts the blocks that were already loading when they were asked for."""
         self.finished = 0
-        """Loads that have ended."""
+        """This counts the loads that have ended."""
         self.watchers: set[Callable[[Iterable[Place]], object]] = set()
-        """Are told the places of each load that ends."""
+        """Each watcher is called with the places of every load that ends."""
         self.fd, self._done = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._call = call
         self._disk = disk
         self._share = memory_bytes // SHARE
-        self._waiting: dict[Then, _Wish] = {}
-        self._prefetches: deque[_Wish] = deque()
+        self._waiting: dict[Then, _LoadRequest] = {}
+        self._prefetches: deque[_LoadRequest] = deque()
         self._loads: dict[int, _Load] = {}
         self._load_of: dict[Place, int] = {}
         self._waiting_bytes = self._prefetch_bytes = self._loading_bytes = 0
@@ -69,7 +75,8 @@ class Loads:
         return not self._loads
 
     def late(self, sizes: Mapping[Place, int], within_ns: int) -> list[Place]:
-        """Those that would not be there in time, if they are read in their order."""
+        """Returns the places that would not be loaded within ``within_ns`` if read in this
+        order."""
         late, ahead = [], self._waiting_bytes
         for place, size in sizes.items():
             begun = place in self._load_of
@@ -79,65 +86,71 @@ class Loads:
         return late
 
     def ask(self, sizes: Mapping[Place, int], then: Then | None, now: int) -> None:
-        """Load the first of these, as far as one load goes, or none if too many wait.
+        """Loads as many of the first blocks as fit into one load, or none if too many requests
+        wait.
 
-        ``then`` is called while they are held, with the keys for which no room can be made.
-        Without it this is a prefetch, which waits for all others.
+        ``then`` is called while the loaded values are still referenced. Its argument lists the keys
+        for which no memory could be freed. Without ``then`` this is a prefetch, which waits behind
+        all other requests.
         """
         if then and len(self._waiting) >= WAITING_MAX:
             then([])
             return
-        wish, room = _Wish({}, then), min(self._share, LOAD_BYTES_MAX)
+        request, capacity = _LoadRequest({}, then), min(self._share, LOAD_BYTES_MAX)
         for place, size in sizes.items():
-            room -= (extent := extent_bytes(size))
-            if room < 0 and wish.sizes:
+            capacity -= (extent := extent_bytes(size))
+            if capacity < 0 and request.sizes:
                 break
-            wish.sizes[place] = extent
-        if wish.sizes.keys() <= self._load_of.keys():
-            self._begin(wish, now)
+            request.sizes[place] = extent
+        if request.sizes.keys() <= self._load_of.keys():
+            self._begin(request, now)
         elif then:
-            self._waiting[then] = wish
-            self._waiting_bytes += wish.size
+            self._waiting[then] = request
+            self._waiting_bytes += request.size
         elif self._prefetch_bytes < 2 * self._share and len(self._prefetches) < WAITING_MAX:
-            self._prefetches.append(wish)  # more would evict each other
-            self._prefetch_bytes += wish.size
+            # The limit keeps prefetched blocks from evicting each other.
+            self._prefetches.append(request)
+            self._prefetch_bytes += request.size
         self._begin_waiting(now)
 
     def withdraw(self, then: Then) -> None:
-        """Unless it has begun. Else a busy disk would read only what nobody waits for any more."""
-        if wish := self._waiting.pop(then, None):
-            self._waiting_bytes -= wish.size
+        """Cancels the request with this callback, unless its load has begun.
+
+        Without this, a busy disk would read only blocks that nobody waits for any more.
+        """
+        if request := self._waiting.pop(then, None):
+            self._waiting_bytes -= request.size
 
     def _begin_waiting(self, now: int) -> None:
         most = min(2 * self._share, LOADING_BYTES_MAX)
         while self._loading_bytes < most and len(self._loads) < LOADS_MAX:
             if self._waiting:
-                wish = self._waiting.pop(next(iter(self._waiting)))
-                self._waiting_bytes -= wish.size
+                request = self._waiting.pop(next(iter(self._waiting)))
+                self._waiting_bytes -= request.size
             elif self._prefetches:
-                wish = self._prefetches.popleft()
-                self._prefetch_bytes -= wish.size
+                request = self._prefetches.popleft()
+                self._prefetch_bytes -= request.size
             else:
                 return
-            self._begin(wish, now)
+            self._begin(request, now)
 
-    def _begin(self, wish: _Wish, now: int) -> None:
-        new = {place: size for place, size in wish.sizes.items() if place not in self._load_of}
-        self.joined += len(wish.sizes) - len(new)
+    def _begin(self, request: _LoadRequest, now: int) -> None:
+        new = {place: size for place, size in request.sizes.items() if place not in self._load_of}
+        self.joined += len(request.sizes) - len(new)
         if new:
             address, statuses = self._call("load", now, self._done, list(new))
             for (_, key), status in zip(new, statuses, strict=True):
                 if status in (Status.OUT_OF_MEMORY, Status.TOO_LARGE):
-                    wish.no_room.append(key)
+                    request.no_memory.append(key)
             self._loads[address] = _Load(new)
             self._load_of.update(dict.fromkeys(new, address))
             self._loading_bytes += sum(new.values())
-        for address in {self._load_of[place] for place in wish.sizes}:
-            self._loads[address].wishes.append(wish)
-            wish.loads += 1
+        for address in {self._load_of[place] for place in request.sizes}:
+            self._loads[address].requests.append(request)
+            request.loads += 1
 
     def finish(self, now: int) -> None:
-        """Commit what has been read, and tell who waits for it."""
+        """Commits the blocks that have been read, and calls back those who wait for them."""
         for address in self._read_done():
             load = self._loads.pop(address)
             self.finished += 1
@@ -146,12 +159,12 @@ class Loads:
                 del self._load_of[place]
             self._call("commit_load", address, now)
             try:
-                for tell in self.watchers:
-                    tell(load.sizes)
-                for wish in load.wishes:
-                    wish.loads -= 1
-                    if wish.then and not wish.loads:
-                        wish.then(wish.no_room)
+                for watcher in self.watchers:
+                    watcher(load.sizes)
+                for request in load.requests:
+                    request.loads -= 1
+                    if request.then and not request.loads:
+                        request.then(request.no_memory)
             finally:
                 self._call("end_load", address)
         self._begin_waiting(now)
@@ -164,7 +177,7 @@ class Loads:
                 return
 
     def close(self) -> None:
-        """Waits until the disk writes to the arena no more."""
+        """Waits until the disk no longer writes to the arena, and closes the pipe."""
         os.set_blocking(self.fd, True)
         for address in self._read_done():
             del self._loads[address]

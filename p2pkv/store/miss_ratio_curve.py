@@ -1,6 +1,6 @@
-"""What a node would have found with another size of memory. Pure.
+"""Estimates how much a node would have found with a different amount of memory. Pure.
 
-``_native/store/miss_ratio_curve.c`` gathers the figures.
+``_native/store/miss_ratio_curve.c`` collects the samples.
 """
 
 from __future__ import annotations
@@ -12,32 +12,35 @@ from typing import Final, Self
 import msgspec
 
 PRESENT: Final = 16
-"""A curve goes in steps of memory, of which the node has so many."""
+"""A curve divides memory into steps. The node's present memory is this many steps."""
 STEPS: Final = 4 * PRESENT
+"""A curve extends to this many steps, which is four times the present memory."""
 HALF_LIFE_S: Final = 3600
+"""A request counts half as much after this many seconds."""
 
 
 class MissRatioCurve(msgspec.Struct, frozen=True):
-    """In bytes of values, which count half after each HALF_LIFE_S."""
+    """Counts requested and found bytes of values. The counts halve every HALF_LIFE_S."""
 
     asked: float
     found: list[float]
-    """With 0 to STEPS steps of memory."""
+    """``found[i]`` is what would have been found with ``i`` steps of memory, from 0 to STEPS."""
     sampled: float
+    """This is the sum of the bytes that each sampled request stands for."""
     squares: float
-    """The sums of what each sampled request stands for, and of its square."""
+    """This is the sum of the squares of those bytes."""
     loaded: float = 0.0
-    """What was asked, not found in memory, and came from disk."""
+    """These bytes were asked for, were not in memory, and came from disk."""
 
     @classmethod
     def of(cls, demand: Sequence[float]) -> Self:
-        """From a ``struct demand``.
+        """Builds the curve from the fields of a ``struct demand``.
 
         It starts from the bytes that were really read, and takes only differences from the sample.
-        So it does not matter whether a very hot key is in that (SHARDS-adj).
+        So it does not matter whether a very hot key is in the sample (SHARDS-adj).
         """
         read, loaded, put, sampled, squares, *by_step = demand
-        loaded = min(loaded, read)  # a prefetch may be in vain
+        loaded = min(loaded, read)  # A prefetched block may never be read.
         read -= loaded
         reads, puts = by_step[: STEPS + 1], by_step[STEPS + 1 :]
         lru = list(accumulate(map(float.__add__, reads, puts), initial=read - sum(reads)))
@@ -47,7 +50,7 @@ class MissRatioCurve(msgspec.Struct, frozen=True):
 
     @classmethod
     def together(cls, curves: Sequence[MissRatioCurve]) -> Self:
-        """Of nodes whose memories change by the same factor."""
+        """Returns the combined curve of nodes whose memories all change by the same factor."""
         return cls(
             sum(curve.asked for curve in curves),
             [sum(curve.found[step] for curve in curves) for step in range(STEPS + 1)],
@@ -58,5 +61,6 @@ class MissRatioCurve(msgspec.Struct, frozen=True):
 
     @property
     def samples(self) -> float:
-        """So many requests of one size would tell as much."""
+        """Returns the effective sample size: this many requests of equal size would be as
+        precise."""
         return self.sampled**2 / self.squares if self.squares else 0.0

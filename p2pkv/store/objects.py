@@ -1,6 +1,7 @@
-"""What the store tells of itself: objects, reservations, figures. Pure.
+"""Defines the records that the store returns: objects, reservations and metrics. Pure.
 
-They are copies of one moment, with their fields in the order of ``_native/store/python.c``.
+Each is a snapshot of one moment. Its fields are in the order that ``_native/store/python.c``
+writes.
 """
 
 from __future__ import annotations
@@ -14,19 +15,19 @@ from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 
 METADATA_BYTES: Final = 128
-"""What an object is charged beside its key and its extent."""
+"""Each object is charged this many bytes of metadata, in addition to its key and its extent."""
 
 CLIENT_PIN, IF_ABSENT, DECIDED, COLD = 8, 16, 32, 256
-"""Flags beside those that are replicated; ``_native/store/store.h`` explains them."""
+"""These flags exist beside the replicated ones. ``_native/store/store.h`` explains them."""
 
 
 def extent_bytes(size: int) -> int:
-    """Bytes of the arena that a value of ``size`` bytes takes, header included."""
+    """Returns the bytes of the arena that a value of ``size`` bytes takes, header included."""
     return (size + HEADER_BYTES + GRANULE - 1) & -GRANULE
 
 
 class Obstacle(Flag):
-    """What keeps a put from finding room. Only the last three come together."""
+    """Names what keeps a put from getting memory. Only the last three can be combined."""
 
     FULL_INDEX = 1
     """The metadata limit is reached, and too few keys can be evicted."""
@@ -37,12 +38,15 @@ class Obstacle(Flag):
     SCATTERED_PINS = 8
     """Hard pins leave enough bytes, but joining these would move too many."""
     HELD_VALUE = 16
+    """A value in the way is still referenced, as by a reader."""
     UNFINISHED_WRITE = 32
+    """A value in the way is allocated but not yet committed."""
     RESERVATION = 64
+    """A client's reservation is in the way."""
 
 
 class RemovalReason(IntEnum):
-    """Why an object left."""
+    """Says why an object left the store."""
 
     EVICTED = 0
     EXPIRED = 1
@@ -55,25 +59,27 @@ class RemovalReason(IntEnum):
 
 
 class Object(msgspec.Struct, array_like=True, eq=False, gc=False):
-    """One value. ``offset`` and ``version`` stay true while it is allocated or held."""
+    """Describes one value. ``offset`` and ``version`` stay valid while the object is allocated or
+    the caller holds a reference to it."""
 
     key: bytes
     bucket: int
     ref: int
-    """Its name in the store, which no other object gets."""
+    """The ref identifies the object in the store. No other object gets the same one."""
     offset: int
     size: int
     version: int
-    """What the header before the value says as long as it lies there."""
+    """The header before the value shows this version for as long as the value lies there."""
     flags: int
     ttl_ms: int
-    """Until the commit; 0: for ever."""
+    """This is the time to live, with 0 for no expiry. It is valid only before the commit."""
     expires_at: int
-    """From the commit on, in monotonic nanoseconds; 0: never."""
+    """After the commit, this is the expiry time in monotonic nanoseconds, or 0 for never."""
     stamp: int
-    """Names the write, the same on all copies. Set it before the commit if a log has decided."""
+    """The stamp identifies the write on all copies. Set it before the commit if a log has ordered
+    the write."""
     checksum: int
-    """XXH3 of the value; 0: none. Set it before it is sealed or committed."""
+    """This is the value's XXH3, or 0 for none. Set it before the object is sealed or committed."""
 
     @property
     def extent_bytes(self) -> int:
@@ -85,47 +91,51 @@ class Object(msgspec.Struct, array_like=True, eq=False, gc=False):
 
 
 class Presence(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A key's value, wherever it lies."""
+    """Describes a key's value, whether it lies in memory or on disk."""
 
     size: int
     stamp: int
     on_disk: int
-    """And not in memory."""
+    """This is 1 if the value is on disk and not in memory, and 0 otherwise."""
 
 
 class Reservation(msgspec.Struct, array_like=True, gc=False):
-    """Memory that a client fills from its start with values that are not named yet."""
+    """A reservation is memory that a client fills from its start with values that have no keys
+    yet."""
 
     ref: int = 0
     start: int = 0
     size: int = 0
-    """Bytes that are left; 0: it is used up, or there was none."""
+    """This many bytes are left. It is 0 if the reservation is used up or was refused."""
 
 
 class Summary(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The committed objects of a bucket."""
+    """Summarizes the committed objects of a bucket."""
 
     objects: int
     value_bytes: int
     digest: int
-    """The sum of ``digests.mark`` of those that do not expire, in 64 bits."""
+    """The digest is the 64-bit sum of ``digests.mark`` over the objects that do not expire."""
 
 
 class Carried(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a bucket has cost the node for a while. Readers in shared memory cost it nothing."""
+    """Counts the load that a bucket has put on the node in one interval.
+
+    Reads through shared memory cost the node nothing, and are not counted.
+    """
 
     size: int
-    """Bytes that a move would copy now."""
+    """A move of the bucket would copy this many bytes now."""
     reads: int = 0
     read_bytes: int = 0
     puts: int = 0
     put_bytes: int = 0
     evicted_bytes: int = 0
-    """By which ``size`` fell for want of room."""
+    """Eviction has reduced ``size`` by this many bytes."""
 
 
 class Loss(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An object that nobody wanted to go."""
+    """Describes an object that was evicted or found corrupt, rather than removed on request."""
 
     bucket: int
     key: bytes
@@ -135,17 +145,18 @@ class Loss(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class KeyAges(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How many seconds ago what happened to a key."""
+    """Says how many seconds ago a key was written, was read, and left the store."""
 
     written_s: int
     read_s: int | None = None
-    """None: not since eviction last passed it. It starts again from 0 after 18 hours."""
+    """This is None if the key was not read since eviction last passed it. It wraps around to 0
+    after 18 hours."""
     left_s: int | None = None
     reason: RemovalReason | None = None
 
 
 class Counters(msgspec.Struct, frozen=True):
-    """What happened since the start."""
+    """Counts what has happened in the store since it was opened."""
 
     hits: int
     misses: int
@@ -153,75 +164,76 @@ class Counters(msgspec.Struct, frozen=True):
     put_bytes: int
     aborts: int
     moved_bytes: int
-    """Of values that were moved to join free memory."""
+    """This counts the bytes of values that compaction has moved to join free memory."""
     refused_memory: int
     refused_quota: int
     refused_size: int
     lost: list[int]
-    """Committed objects that left, by Reason."""
+    """This counts the committed objects that have left, indexed by RemovalReason."""
     lost_bytes: list[int]
     age_sums: list[int]
-    """Their ages together, in whole seconds."""
+    """This is the sum of their ages in whole seconds, indexed by RemovalReason."""
     ages: list[list[int]]
-    """How many of them were below 1, 2, 4, ... seconds old; the last also has all older ones."""
+    """For each reason, this histogram counts those that were less than 1, 2, 4, ... seconds old.
+    Its last bin also counts all older ones."""
 
 
 class TierCounts(msgspec.Struct, frozen=True):
-    """Values between memory and disk, since the start."""
+    """Counts the values that have passed between memory and disk since the store was opened."""
 
     queued: int
     taken: int
-    """Of those that were queued to be written."""
+    """This many of the queued values have left the write queue."""
     over_budget: int
-    """Whether the next one waits for the budget."""
+    """This is 1 if the next value waits for the write budget, and 0 otherwise."""
     skipped: int
-    """Evicted before the disk took them."""
+    """This many values were evicted before the disk could take them."""
     loaded: int
     loaded_bytes: int
     moves_queued: int
-    """Values that came with their bucket. They have a queue of their own."""
+    """This many values came with their bucket from another node. They have their own queue."""
     moves_taken: int
 
 
 class ReaderCounts(msgspec.Struct, frozen=True):
-    """What clients on this host found in the index, without asking the node."""
+    """Counts what clients on this host have looked up in the index without asking the node."""
 
     calls: int
     bytes: int
     hits: int
     misses: int
     present: int
-    """Keys that were seen to be there, and not read."""
+    """This many keys were found to exist, but were not read."""
     absent: int
     torn: int
-    """Values that changed while they were copied."""
+    """This many values changed while they were being copied."""
 
 
 class StoreStats(msgspec.Struct, frozen=True):
-    """The store at one moment. Bytes are those of extents unless they are called value bytes."""
+    """Describes the store at one moment. Sizes count whole extents, except for ``value_bytes``."""
 
     buckets: int
     objects: int
     allocated: int
-    """Objects that are not committed yet."""
+    """This many objects are not committed yet."""
     value_bytes: int
     evictable_bytes: int
     hole_bytes: int
     holes: int
     retiring: int
-    """Objects that have left and are still held."""
+    """This many objects have left the index but are still referenced."""
     retiring_bytes: int
     reserved_bytes: int
     hard_pinned: int
     hard_pinned_bytes: int
     metadata_bytes: int
     timed: int
-    """Objects that will expire."""
+    """This many objects have an expiry time."""
     batch_bytes: int
     size_bytes: int
-    """Less than the arena while the host gives no more memory."""
+    """This is the arena's size, or less while the host gives no more memory."""
     backed_bytes: int
-    """Of those, what has its pages already."""
+    """This much of ``size_bytes`` already has its pages."""
     hard_pin_quota_bytes: int
     large_hole_bytes: int
     index_entries: int
@@ -238,10 +250,10 @@ class StoreStats(msgspec.Struct, frozen=True):
 
     @property
     def largest_free_bytes(self) -> int:
-        """About what a single value could get without anything being moved."""
+        """Returns about how much a single value could get without anything being moved."""
         return self.large_hole_bytes + self.size_bytes - self.backed_bytes
 
     @property
     def fragmentation(self) -> float:
-        """Share of the free bytes outside the largest free extent."""
+        """Returns the fraction of the free bytes that lie outside the largest free extent."""
         return 1 - self.largest_free_bytes / self.free_bytes if self.free_bytes else 0.0

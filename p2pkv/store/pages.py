@@ -1,8 +1,8 @@
-"""The pages of a node's memory, taken by the node before anybody uses them.
+"""Allocates the pages of a node's memory before anybody uses them.
 
-A page of shared memory is taken by who touches it first: it is charged to him, and where there is
-none left he is ended (SIGBUS). So the node takes them itself, by calls that fail instead: from the
-start of the memory on, in steps, on a thread that stays ahead of use.
+A page of shared memory is charged to the process that touches it first, and that process is killed
+by SIGBUS if no page is left. So the node allocates the pages itself, with calls that return an
+error instead. A thread does this in steps from the start of the memory, and stays ahead of use.
 """
 
 from __future__ import annotations
@@ -21,68 +21,73 @@ from p2pkv.host.free_memory import headroom
 log = logging.getLogger(__name__)
 
 STEP_BYTES: Final = 4 << 20
-"""Who waits for memory waits for so much at least: a few milliseconds."""
+"""Pages are allocated in steps of this size. A caller that waits for memory waits for at least one
+step, which takes a few milliseconds."""
 AHEAD_SHARE: Final = 4
-"""One part of the memory in so many is taken ahead of use,"""
+"""The thread stays ahead of use by 1/AHEAD_SHARE of the memory."""
 AHEAD_MAX: Final = 256 << 20
-"""and no more than that."""
+"""The thread stays ahead of use by at most this many bytes."""
 SOON_BYTES: Final = 64 << 20
-"""To take so much is a matter of some ten milliseconds."""
+"""Allocating this many bytes takes some ten milliseconds, which a caller may block for."""
 WAIT_MAX_S: Final = 2.0
-"""Nobody waits longer for memory: the host may be busy making some free."""
+"""No caller waits longer than this for memory, since the host may be busy reclaiming some."""
 RETRY_S: Final = 1.0
-"""From one attempt to the next where there was none."""
+"""After an allocation has failed, the next attempt waits this long."""
 
 PREFAULT_PART_BYTES: Final = 256 << 20
 PREFAULT_THREADS_MAX: Final = 8
 _ZEROS: Final = bytes(1 << 20)
 _UNSUPPORTED: Final = {errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EPERM}
-_MADV_POPULATE_WRITE = 23  # not in the mmap module, whose madvise keeps the GIL, too
+# The mmap module lacks this constant, and its madvise does not release the GIL.
+_MADV_POPULATE_WRITE = 23
 _madvise: Any = ctypes.CDLL(None, use_errno=True).madvise
 _madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
 class Reserve:
-    """``size`` bytes from the start of a file, mapped at ``address``, as far as they are taken.
+    """Allocates the pages of the first ``size`` bytes of a file that is mapped at ``address``.
 
-    ``huge_pages``: the mapping asks for them. To be closed before the file and the mapping are.
+    ``huge_pages`` says that the mapping asks for huge pages. Close the reserve before the file and
+    the mapping.
     """
 
     def __init__(self, fd: int, address: int, size: int, huge_pages: bool = False) -> None:
         self.size = size
         self.taken = 0
-        """Bytes from the start whose pages are there. Only rises."""
+        """This many bytes from the start have their pages. The number only rises."""
         self.short = False
-        """Whether there was no more memory when it was tried last, or not in time."""
-        self._told = False
+        """This is True if the last attempt got no more memory, or did not get it in time."""
+        self._warned = False
         self._fd = fd
         self._address = address
         self._huge_pages = huge_pages
         self._ahead = min(AHEAD_MAX, max(STEP_BYTES, size // AHEAD_SHARE))
         self._mapped = 0
-        """So many bytes are mapped, too: whoever writes there from this process has no page faults,
-        and the memory is seen to be its own."""
+        """This many bytes are also mapped. This process writes there without page faults, and the
+        memory shows as its own."""
         self._wanted = 0
-        """How far the thread goes,"""
+        """The thread allocates pages up to this offset."""
         self._needed = 0
-        """and how far somebody waits for it."""
+        """A caller waits for the pages up to this offset."""
         self._changed = threading.Condition()
         self._running = False
         self._closed = False
         self._retry_at = 0.0
 
-    def begin(self, told: bool = False) -> None:
-        """Take the first step, and have more taken. Raises OSError if there is no memory for it.
+    def begin(self, warned: bool = False) -> None:
+        """Allocates the first step, and starts the thread. Raises OSError if there is no memory.
 
-        ``told``: the log says already that there may be less than ``size``.
+        ``warned`` says that the log already warns that there may be less than ``size``.
         """
-        self._told = told
+        self._warned = warned
         self._take()
         self.reach(0)
 
     def take_all(self) -> None:
-        """Take everything, on several threads, as zeroing is what takes the time. Raises OSError if
-        there is not as much."""
+        """Allocates all pages, on several threads because zeroing them is what takes the time.
+
+        Raises OSError if there is not enough memory.
+        """
         _check_headroom(self.size)
         starts = range(0, self.size, PREFAULT_PART_BYTES)
         threads = min(PREFAULT_THREADS_MAX, os.cpu_count() or 1)
@@ -91,13 +96,16 @@ class Reserve:
             return populate(self._address + start, min(PREFAULT_PART_BYTES, self.size - start))
 
         with ThreadPoolExecutor(threads, thread_name_prefix="p2pkv-prefault") as pool:
-            if any(list(pool.map(take, starts))):  # an older kernel, or there is no room: this says
+            # Either the kernel is too old, or memory is short. In the second case fallocate raises.
+            if any(list(pool.map(take, starts))):
                 _allocate(self._fd, 0, self.size)
         self.taken = self._mapped = self.size
 
     def reach(self, end: int) -> bool:
-        """Whether the pages up to ``end`` are there. Waits for them as long as they come, and has
-        more taken ahead of use."""
+        """Returns True if the pages up to ``end`` are allocated, and starts allocating beyond them.
+
+        It waits for those pages until an allocation fails or WAIT_MAX_S has passed.
+        """
         if self.taken < min(self.size, end + self._ahead // 2):
             with self._changed:
                 self._ask(end)
@@ -105,12 +113,13 @@ class Reserve:
                 while end > self.taken and self._running and time.monotonic() < until:
                     self._needed = max(self._needed, end)
                     self._changed.wait(until - time.monotonic())
-                self.short = self.short or end > self.taken  # or he would wait again at once
+                # A timeout counts as a shortage, or the caller would wait again at once.
+                self.short = self.short or end > self.taken
         return end <= self.taken
 
     def awaits(self, end: int) -> bool:
-        """Whether the pages up to ``end`` are being taken, and so many that nobody should stand
-        still for them."""
+        """Returns True if the pages up to ``end`` are being allocated, and so many are missing that
+        the caller should not block for them."""
         if self.short or min(end, self.size) <= self.taken + SOON_BYTES:
             return False
         with self._changed:
@@ -120,25 +129,25 @@ class Reserve:
             return self._running
 
     def retry(self) -> None:
-        """Look on the thread whether there is memory again, if that was not done just now."""
+        """Lets the thread try to get memory again, unless an attempt has just failed."""
         with self._changed:
             self._ask(self.taken + STEP_BYTES - self._ahead)
 
     def close(self) -> None:
-        """Take nothing from here on. Waits for the step that is under way."""
+        """Stops allocating, and waits for the step that is under way."""
         with self._changed:
             self._closed = True
             self._changed.wait_for(lambda: not self._running, WAIT_MAX_S)
 
     def _ask(self, end: int) -> None:
-        """Have the thread take what is ahead of ``end``, unless there was no memory just now."""
+        """Lets the thread allocate ahead of ``end``, unless an attempt has just failed."""
         self._wanted = max(self._wanted, min(self.size, end + self._ahead))
         if self._running or self._closed or time.monotonic() < self._retry_at:
             return
         self._running = True
         try:
             threading.Thread(target=self._run, name="p2pkv-reserve", daemon=True).start()
-        except RuntimeError as e:  # as many threads as this process may have
+        except RuntimeError as e:  # The process has reached its limit of threads.
             self._stop(e)
 
     def _run(self) -> None:
@@ -150,7 +159,7 @@ class Reserve:
                 self._stop(e)
 
     def _step(self) -> bool:
-        """Take some pages, or map some that are taken; False: there is nothing to do."""
+        """Allocates some pages, or maps allocated ones. Returns False if there is nothing to do."""
         with self._changed:
             waited_for = self.taken < min(self.size, self._needed)
             if self._closed or (not waited_for and self._mapped == self.taken >= self._wanted):
@@ -165,18 +174,18 @@ class Reserve:
         return True
 
     def _stop(self, why: Exception | None = None) -> None:
-        """The thread ends, or did not begin; ``why``: there was no memory."""
+        """Records that the thread has ended or could not start. ``why`` is the error, if any."""
         self._running = False
         if why is not None:
             self.short = True
             self._wanted = self._needed = 0
             self._retry_at = time.monotonic() + RETRY_S
-            self._tell(why)
+            self._warn(why)
         self._changed.notify_all()
 
-    def _tell(self, why: Exception) -> None:
-        if not self._told:
-            self._told = True
+    def _warn(self, why: Exception) -> None:
+        if not self._warned:
+            self._warned = True
             log.warning(
                 "memory_limit_bytes = %d: only %d bytes could be taken so far (%s); the node goes "
                 "on with those, evicts sooner, and tries again now and then",
@@ -184,11 +193,12 @@ class Reserve:
             )  # fmt: skip
 
     def _take(self) -> None:
-        """Take the next step. Raises OSError if there is no memory for it."""
+        """Allocates the pages of the next step. Raises OSError if there is no memory for them."""
         start = self.taken
         size = min(STEP_BYTES, self.size - start)
         _check_headroom(size)
-        # Only a mapping that asks for huge pages gets them, so there they are taken through it.
+        # Only a mapping that asks for huge pages gets them, so they are allocated through the
+        # mapping.
         if not self._huge_pages or populate(self._address + start, size):
             _allocate(self._fd, start, size)
         with self._changed:
@@ -198,7 +208,8 @@ class Reserve:
 
 
 def allocate(fd: int, start: int, size: int) -> None:
-    """Take pages of a file, whose bytes there are zero. Raises OSError if there is no room."""
+    """Allocates pages for a range of a file that is all zero. Raises OSError if there is no
+    space."""
     _check_headroom(size)
     _allocate(fd, start, size)
 
@@ -215,7 +226,7 @@ def _allocate(fd: int, start: int, size: int) -> None:
 
 
 def populate(address: int, size: int) -> int:
-    """Map pages, taking those that are not there; the error number if that cannot be, else 0."""
+    """Maps pages, and allocates those that are missing. Returns 0, or the errno of a failure."""
     while _madvise(address, size, _MADV_POPULATE_WRITE):
         error = ctypes.get_errno()
         if error != errno.EINTR:

@@ -1,4 +1,5 @@
-"""Values on their way out of the arena, back to back: small ones are joined, large ones lent."""
+"""Builds a payload from values in the arena. Small values are copied and joined, and large ones are
+sent as borrowed buffers."""
 
 from __future__ import annotations
 
@@ -12,15 +13,16 @@ from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
 FRAME_JOIN_MAX: Final = 256 << 10
-"""To send a frame of ZeroMQ without a copy costs about as much as to copy so many bytes."""
+"""Sending a ZeroMQ frame without a copy costs about as much as copying this many bytes."""
 STREAM_JOIN_MAX: Final = 32 << 10
-"""On a data connection a piece costs only its hold."""
+"""On a data connection the limit is lower, because a borrowed buffer costs only its reference."""
 JOINED_MAX: Final = 4 << 20
-"""A receiver's allocator faults in fresh memory for every larger frame, which halves the rate."""
+"""A joined frame has at most this size. For every larger frame the receiver's allocator faults in
+fresh memory, which halves the rate."""
 
 
 class Span(NamedTuple):
-    """Bytes of a value."""
+    """A span is a range of bytes within one value."""
 
     item: Object
     start: int
@@ -28,12 +30,16 @@ class Span(NamedTuple):
 
 
 def payload_of(store: Store, spans: Sequence[Span], join_max: int) -> list[bytes | ArenaRun]:
-    """The caller holds the objects meanwhile; a ``ArenaRun`` holds its own until it is done."""
+    """Returns the frames that carry the spans. Spans of ``join_max`` bytes or more are not copied.
+
+    The caller holds references to the objects during the call. Each ``ArenaRun`` holds a reference
+    of its own until it is done.
+    """
     store.acquire_batch([span.item for span in spans if span.size >= join_max])
     frames: list[bytes | ArenaRun] = []
-    for lent, group in groupby(spans, lambda span: span.size >= join_max):
+    for borrowed, group in groupby(spans, lambda span: span.size >= join_max):
         views = [(item, store.value(item)[at : at + size]) for item, at, size in group if size]
-        if lent:
+        if borrowed:
             frames += [ArenaRun(view, partial(store.release_batch, [item])) for item, view in views]
         else:
             frames += _joined([view for _, view in views])

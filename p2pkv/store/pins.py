@@ -1,4 +1,4 @@
-"""Which clients pin an object, and until when. The store only knows that somebody does."""
+"""Tracks which clients pin an object, and until when. The store only knows that somebody does."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ from p2pkv.store.objects import CLIENT_PIN, Object
 from p2pkv.store.store import ALL, Store
 
 PINS_SLACK = 1024
+"""Stale pins are swept when the pinned keys have doubled and grown by this many more."""
 
 
 class KeyPins:
-    """Pins by key and client. They belong to an object, and do not pass to its successor."""
+    """Keeps pins by key and client. A pin belongs to one object, and does not pass to the object
+    that overwrites it."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._pins: dict[bytes, tuple[Object, dict[bytes, int]]] = {}
         self._ending: dict[int, set[tuple[bytes, bytes]]] = {}
-        """Owner and key of each pin, by its end. The pins of a batch share theirs, so ``reap``
-        need not look at each of the many that sessions of engines keep."""
+        """This maps each end time to the owners and keys of its pins. The pins of a batch share one
+        end time, so ``reap`` need not look at each of the many pins that engines' sessions keep."""
         self._first_end = ALL
         self._sweep_at = PINS_SLACK
 
@@ -26,7 +28,7 @@ class KeyPins:
         return sum(len(owners) for _, owners in self._pins.values())
 
     def pin(self, owner: bytes, item: Object, until: int) -> Status:
-        """Pin an object, or prolong the pin of this owner. OK, MISS or QUOTA."""
+        """Pins an object, or prolongs this owner's pin. Returns OK, MISS or QUOTA."""
         status = self._store.repin(item, add=CLIENT_PIN)
         if status is Status.OK:
             pinned = self._pins.get(item.key)
@@ -66,7 +68,7 @@ class KeyPins:
             self._remove(owner, key, owners)
 
     def of_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
-        """Owner and key of each pin."""
+        """Returns the owner and key of each pin in the bucket."""
         return [
             (owner, key)
             for key, (item, owners) in self._pins.items()
@@ -75,14 +77,14 @@ class KeyPins:
         ]
 
     def end_of(self, owner: bytes, key: bytes) -> int:
-        """0: there is no such pin."""
+        """Returns when the owner's pin on the key ends, or 0 if there is no such pin."""
         if key not in self._pins:
             return 0
         item, owners = self._pins[key]
         return owners.get(owner, 0) if self._store.state_of(item) is ObjectState.COMMITTED else 0
 
     def _sweep(self) -> None:
-        """Drop pins whose object has left, so that they are never many more than the objects."""
+        """Drops the pins of objects that have left, so that pins never far outnumber objects."""
         if len(self._pins) > self._sweep_at:
             state_of = self._store.state_of
             for key in [
@@ -92,7 +94,7 @@ class KeyPins:
             self._sweep_at = 2 * len(self._pins) + PINS_SLACK
 
     def reap(self, now: int) -> None:
-        """End the pins whose time is over."""
+        """Ends the pins whose time is over."""
         if now < self._first_end:
             return
         for until in [end for end in self._ending if end <= now]:

@@ -1,7 +1,7 @@
-"""A node's replication logs, as Python reaches them. ``_native/replication`` has the rules.
+"""Gives Python access to a node's replication logs. The rules are in ``_native/replication``.
 
-Native threads use the same logs, so between two calls entries come and are committed, as far as the
-terms allow that were configured last.
+Native threads use the same logs. So entries are appended and committed between two calls, as far as
+the last configured terms allow.
 """
 
 from __future__ import annotations
@@ -30,17 +30,19 @@ from p2pkv.store.store import Bindings, Store
 from p2pkv.types import Member
 
 LAPSED_KEPT_NS: Final = 2 * SECOND_NS
-"""So long what has expired stays, seen by nobody, on a node that has copies: the primary may have
-prolonged its time to live just before, and the word of it is on its way."""
+"""A node with copies keeps an expired object this long, without showing it to anybody. The primary
+may have prolonged its time to live just before, and that message may still be on its way."""
 
 Results = list[tuple[int, int]]
-"""For each key of a write its status, and how many members in sync have what was done."""
+"""For each key of a write, this has the status and the number of in-sync members that have the
+write."""
 Row = tuple[int, bytes, int, int]
-"""Bucket and key; of a put its object's ref and checksum, else zeros."""
+"""A row has the bucket, the key, and the ref and checksum of a put's object. Other operations have
+zeros for the last two."""
 
 
 class LogOptions(NamedTuple):
-    """The rest of ``struct p2pkv_log_options``, which explains them."""
+    """Holds the remaining fields of ``struct p2pkv_log_options``, which explains them."""
 
     in_flight_max: int = LOG_ENTRIES_MAX // 2
     entries_max: int = 1024
@@ -53,36 +55,39 @@ class LogOptions(NamedTuple):
 
 
 class Batching(IntFlag):
-    """Which batches a sender takes."""
+    """Selects the kinds of batches that a sender takes."""
 
     MESSAGES = 1
+    """The values of such a batch fit into its message."""
     STAGED = 2
-    """One value that no message holds."""
+    """Such a batch has one value that is too large for a message, and is sent in pieces first."""
     ALL = 3
 
 
-class _Told(Struct, array_like=True, frozen=True, gc=False):
-    """What the native code tells, with the fields in its order."""
+class _NativeRecord(Struct, array_like=True, frozen=True, gc=False):
+    """This is the base of the records that the native code returns. Fields are in its order."""
 
 
-class LogEntry(_Told, frozen=True):
-    """An operation in a log; ``origin`` is the epoch in which it was first proposed."""
+class LogEntry(_NativeRecord, frozen=True):
+    """Describes an operation in a log. ``origin`` is the epoch in which it was first proposed."""
 
     seq: int
     origin: int
     op: Op
 
 
-class Progress(_Told, frozen=True):
-    """Up to where a follower has acknowledged and was ever sent, and when it last got on."""
+class Progress(_NativeRecord, frozen=True):
+    """Gives the last entry that a follower has acknowledged, the last one that it was ever sent,
+    and the time when it last made progress."""
 
     acked: int
     tried: int
     at_ns: int
 
 
-class LogCounters(_Told, frozen=True):
-    """Since the start: what was sent and acknowledged, and taken from neighbours' memory."""
+class LogCounters(_NativeRecord, frozen=True):
+    """Counts, since the start, what was sent and acknowledged, and what was copied from the memory
+    of nodes on this host."""
 
     batches: int
     batches_lost: int
@@ -91,13 +96,13 @@ class LogCounters(_Told, frozen=True):
     pulled_bytes: int
 
 
-class _Finished(_Told, frozen=True, tag=0):
+class _Finished(_NativeRecord, frozen=True, tag=0):
     token: int
     results: Results
 
 
-class LostCopy(_Told, frozen=True, tag=1):
-    """A primary found a value corrupt, or a backup lacks one for whatever reason."""
+class LostCopy(_NativeRecord, frozen=True, tag=1):
+    """Reports that a primary found a value corrupt, or that a backup lacks one for any reason."""
 
     bucket: int
     key_hash: int
@@ -106,16 +111,16 @@ class LostCopy(_Told, frozen=True, tag=1):
     as_primary: int
 
 
-class Pinned(_Told, frozen=True, tag=2):
-    """A PIN or UNPIN of another node was committed for this object."""
+class Pinned(_NativeRecord, frozen=True, tag=2):
+    """Reports that another node's PIN or UNPIN was committed for this object."""
 
     bucket: int
     ref: int
     op: Op
 
 
-class Noted(_Told, frozen=True, tag=3):
-    """A COMPARE was committed: see ``digests.Note``."""
+class Noted(_NativeRecord, frozen=True, tag=3):
+    """Reports that a COMPARE was committed. See ``digests.DigestNote``."""
 
     bucket: int
     position: int
@@ -124,14 +129,14 @@ class Noted(_Told, frozen=True, tag=3):
     unsettled: set[int]
 
 
-class Drained(_Told, frozen=True, tag=4):
-    """A primary that does not serve has committed its whole log."""
+class Drained(_NativeRecord, frozen=True, tag=4):
+    """Reports that a primary that no longer serves has committed its whole log."""
 
     bucket: int
 
 
-class Traced(_Told, frozen=True, tag=5):
-    """With ``traced``: an entry was committed or discarded."""
+class Traced(_NativeRecord, frozen=True, tag=5):
+    """Reports that an entry was committed or discarded. It needs the option ``traced``."""
 
     bucket: int
     entry: LogEntry
@@ -143,7 +148,7 @@ Event = LostCopy | Pinned | Noted | Drained | Traced
 
 
 class Batch(NamedTuple):
-    """A REPLICATE for one member. Its values are held until ``Logs.release``."""
+    """A batch is a REPLICATE for one member. Its values stay referenced until ``Logs.release``."""
 
     to: Member
     body: wire.Replicate
@@ -165,20 +170,20 @@ _bindings: Final = Bindings(
 
 @lru_cache(4096)
 def number_of(member: Member) -> int:
-    """Its ``p2pkv_member``."""
+    """Returns the ``p2pkv_member`` number by which the native code knows the member."""
     return xxh3_64_intdigest(encode(member)) or 1
 
 
 class Logs:
-    """One log for each of the store's buckets."""
+    """Holds one replication log for each of the store's buckets."""
 
     address = 0
-    """Of the ``struct p2pkv_logs``."""
+    """This is the address of the ``struct p2pkv_logs``."""
 
     def __init__(self, store: Store, min_in_sync: int, options: LogOptions) -> None:
         self.store = store
         self.source = encode((str(store.arena.path), store.arena.size, store.arena.proof))
-        """What a peer on this host needs to find this node's memory."""
+        """A peer on this host needs these bytes to find this node's memory."""
         self._waiting: dict[int, Callable[[Results], object]] = {}
         self._tokens = itertools.count(1)
         self._events: deque[_Finished | Event] = deque()
@@ -189,12 +194,15 @@ class Logs:
             self.call("close")
 
     def call(self, name: str, *arguments: object) -> Any:
-        """A function of ``_native/replication/python.c``."""
+        """Calls a function of ``_native/replication/python.c``, and returns its decoded result."""
         function, decode = _bindings[name]
         return decode(function(self.store.address, encode((self.address, *arguments))))
 
     def events(self) -> Iterator[Event]:
-        """What has happened, in its order. Tells writers on the way, who may write again."""
+        """Yields the pending events in order.
+
+        On the way it calls back the writers whose writes have finished, and they may write again.
+        """
         self._events += self.call("events") or ()
         while self._events:
             event = self._events.popleft()
@@ -208,19 +216,20 @@ class Logs:
         return counters
 
     def applied(self) -> list[int]:
-        """For each bucket up to where it is committed."""
+        """Returns the number of the last committed entry of each bucket."""
         return list(self.call("applied"))
 
     # -- writing
 
     def refusals(self, buckets: Sequence[int], min_replicas: int = 1) -> bytes:
-        """For each bucket why it takes no write now, or OK."""
+        """Returns a status for each bucket: OK, or the reason why it takes no write now."""
         return bytes(self.call("refusals", min_replicas, buckets))
 
     def settled(
         self, buckets: Sequence[int], keys: Sequence[bytes], now: int
     ) -> list[Object | None]:
-        """The object of each key that no operation is about to change. Eviction counts a use."""
+        """Returns the object of each key, or None if there is none or a prepared operation is about
+        to change it. Eviction counts this as a use."""
         return list(self.call("settled", now, list(zip(buckets, keys, strict=True))))
 
     def keep(self, places: Sequence[tuple[int, bytes]], now: int) -> bytes:
@@ -235,14 +244,17 @@ class Logs:
         now: int,
         min_replicas: int = 1,
     ) -> None:
-        """An operation like ``op`` for each row. ``then`` is called from ``events``."""
+        """Submits an operation like ``op`` for each row. ``events`` later calls ``then``."""
         token = self._token(then)
         self.call("submit", now, token, min_replicas, op.kind, op.ttl_ms, op.extra, rows)
 
     def submit_range(
         self, bucket: int, prefix: bytes, limit: int, then: Callable[[Results], object], now: int
     ) -> tuple[int, bool, Status]:
-        """Delete the first keys with a prefix: how many, whether there are more, and a refusal."""
+        """Deletes up to about ``limit`` keys that have the prefix.
+
+        Returns how many keys are deleted, whether more remain, and OK or the reason for a refusal.
+        """
         token = self._token(then)
         count, more, status = self.call("submit_range", now, token, limit, (bucket, prefix))
         return count, bool(more), Status(status)
@@ -253,20 +265,26 @@ class Logs:
         return token
 
     def repair(self, bucket: int, key: bytes, ref: int, now: int) -> bool:
-        """See ``p2pkv_repair``."""
+        """Makes all copies of the key have the object ``ref``, or no value if that is 0.
+
+        Returns False if that cannot be done now, or if the key has changed. See ``p2pkv_repair``.
+        """
         return bool(self.call("repair", now, (bucket, key, ref)))
 
     # -- sending
 
     def due(self, among: Iterable[Member]) -> list[Member]:
-        """Those that may have something to be sent."""
+        """Returns those of the given members that may have entries waiting to be sent."""
         due = self.call("due")
         return [member for member in among if number_of(member) in due] if due else []
 
     def next_batch(
         self, to: Member, now: int, *, located: bool = False, which: Batching = Batching.ALL
     ) -> Batch | None:
-        """``located``: it fetches large values from this node's memory by itself."""
+        """Returns the next batch for the member, or None if there is nothing to send.
+
+        With ``located``, the member copies large values from this node's memory by itself.
+        """
         made = self.call("next_batch", now, number_of(to), which, self.source if located else b"")
         if made is None:
             return None
@@ -282,16 +300,21 @@ class Logs:
         self.call("take_acks", now, number_of(sender), encode((acks,)))
 
     def not_delivered(self, to: Member) -> None:
-        """A batch got no answer: what it has not acknowledged is sent again."""
+        """Records that a batch got no answer, so all that the member has not acknowledged is
+        resent."""
         self.call("not_delivered", number_of(to))
 
     def resend(self, sent_until: int) -> list[int]:
-        """The same for what was sent up to then. Answers our buckets that have entries."""
+        """Resends to the followers that have owed an acknowledgement since ``sent_until`` or
+        longer.
+
+        Returns the buckets that this node leads and that have uncommitted entries.
+        """
         return self.call("resend", max(0, sent_until)) or []
 
 
 class Log:
-    """One bucket's, as its replica sees it; ``replication.h`` explains the calls."""
+    """Gives a replica access to its bucket's log. ``replication.h`` explains the calls."""
 
     def __init__(self, logs: Logs, bucket: int) -> None:
         self._logs = logs
@@ -316,11 +339,11 @@ class Log:
 
     @property
     def whole_copies(self) -> int:
-        """How many members in sync have all that is committed."""
+        """Returns how many in-sync members have everything that is committed."""
         return int(self._call("copies", self._bucket))
 
     def entries(self) -> list[LogEntry]:
-        """Those that are prepared and not committed."""
+        """Returns the entries that are prepared but not committed."""
         return list(self._call("entries", self._bucket))
 
     def progress(self, follower: Member) -> Progress:
@@ -328,7 +351,7 @@ class Log:
         return progress
 
     def configure(self, terms: Iterable[int], followers: Iterable[Iterable[int]], now: int) -> None:
-        """Once this returns, all threads go by these terms."""
+        """Sets the log's terms and followers. Once this returns, all threads obey them."""
         fields = [int(field) for follower in followers for field in follower]
         self._call("configure", self._bucket, now, list(map(int, terms)), fields)
 
@@ -345,12 +368,12 @@ class Log:
         self._call("reconcile", self._bucket, now, base, origins)
 
     def drop_bucket(self) -> None:
-        """Let go of entries and objects."""
+        """Discards the bucket's log entries and objects."""
         self.restart(0)
         self._logs.store.drop_bucket(self._bucket)
 
     def open_bucket(self, epoch: int = 0) -> None:
-        """Hold it: as it starts anew in this epoch, or else to learn it."""
+        """Opens the bucket, which starts anew in ``epoch`` or, if that is 0, will be learned."""
         self.drop_bucket()
         self._logs.store.open_bucket(self._bucket, epoch)
 
@@ -365,9 +388,10 @@ class Log:
 
 
 class Arrival:
-    """A REPLICATE with room for its values, to be accepted or aborted. Raises ProtocolError.
+    """Holds a received REPLICATE and the memory for its values, until it is accepted or aborted.
 
-    ``size`` bytes of payload go into ``views``. ``staged``: the ref of a value that came before.
+    The caller writes ``size`` bytes of payload into ``views``. ``staged`` is the ref of a value
+    that was sent ahead in pieces. Raises ProtocolError if the message is inconsistent.
     """
 
     def __init__(
@@ -379,32 +403,32 @@ class Arrival:
             raise ProtocolError(f"operations, origins, places and {size} bytes of payload disagree")
         self._address, stalled, places = made
         self.stalled = bool(stalled)
-        """Whether some value would find room in a moment."""
+        """This is True if some value got no memory, but would get it in a moment."""
         view = self._arena.view
         self.views = [view[at : at + n] if at else memoryview(bytearray(n)) for at, n in places]
 
     def fill(self, frames: Sequence[wire.Buffer]) -> None:
-        """Copy the whole payload."""
+        """Copies the whole payload into the values' memory."""
         values = payloads.gathered(frames, [len(view) for view in self.views])
         for view, value in zip(self.views, values, strict=True):
             view[:] = b"".join(value) if isinstance(value, tuple) else value
 
     def pull(self, source: memoryview) -> bool:
-        """Copy the values that lie in the sender's memory. False: they are no longer there."""
+        """Copies the values that lie in the sender's memory. Returns False if they are gone."""
         there = address_of(source), len(source)
         return not lib.p2pkv_arrival_pull(self._address, self._arena.address, *there)
 
     def verify(self) -> int:
-        """Go on without the values that are not what their checksums say; how many."""
+        """Drops the values that fail their checksums, and returns how many there were."""
         return int(lib.p2pkv_arrival_verify(self._address, self._arena.address))
 
     def accept(self) -> wire.Replicated:
-        """All bytes are there."""
+        """Appends the operations to the logs, and returns the answer. All bytes must be there."""
         answer: wire.Replicated = self._end(accept=True)
         return answer
 
     def abort(self) -> None:
-        """They will not come. Does nothing once it has ended."""
+        """Discards the operations and their values. It does nothing if the arrival has ended."""
         self._end(accept=False)
 
     def _end(self, accept: bool) -> Any:

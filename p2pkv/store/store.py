@@ -1,7 +1,8 @@
-"""The objects of one node, as Python reaches them. ``_native/store/store.h`` has the rules.
+"""Gives Python access to a node's objects. The rules are in ``_native/store/store.h``.
 
-Calls take batches, and ``now`` in monotonic nanoseconds. Native threads use the same store, so
-between two calls anything may be overwritten, evicted or moved: hold what you read.
+Calls take batches, and ``now`` in monotonic nanoseconds. Native threads use the same store, so any
+value may be overwritten, evicted or moved between two calls. Hold a reference to a value while you
+read it.
 """
 
 from __future__ import annotations
@@ -43,8 +44,9 @@ from p2pkv.store.objects import (
 from p2pkv.store.tier import Tier, TierOptions
 
 ALL: Final = 1 << 62
+"""This limit is so high that it means "no limit"."""
 TIDY_STEPS: Final = 8192
-"""Objects that one ``reap`` expires or passes: a few milliseconds."""
+"""One ``reap`` expires or passes at most this many objects, which takes a few milliseconds."""
 
 _RESULTS: Final[dict[str, Any]] = {
     "allocate": tuple[list[Object | Status], tuple[int, int, int]],
@@ -67,7 +69,8 @@ _RESULTS: Final[dict[str, Any]] = {
 
 
 class Bindings(dict[str, tuple[Callable[..., bytes], Callable[[bytes], Any]]]):
-    """By name, functions made by ``_native/store/binding.h``, and what reads their results."""
+    """Maps each name to a function made by ``_native/store/binding.h``, and to the decoder of its
+    results."""
 
     def __init__(self, part: str, **results: Any) -> None:
         self._part, self._results = part, results
@@ -83,7 +86,8 @@ _stores: Final[WeakSet[Store]] = WeakSet()
 
 
 def _disown_all() -> None:
-    """A forked process shares the index with the node, and must never write to it."""
+    """Detaches all stores in a forked process, which shares the node's index and must not write
+    it."""
     for store in _stores:
         store.address, store.inherited = 0, True
 
@@ -92,16 +96,17 @@ os.register_at_fork(after_in_child=_disown_all)
 
 
 class Store:
-    """Objects in an arena. Raises ConfigError for limits that cannot hold one.
+    """Keeps objects in an arena. Raises ConfigError if the limits cannot hold a single object.
 
-    ``metadata_limit_bytes`` bounds METADATA_BYTES and the key of all objects; ``index_bytes`` of
-    that are taken at once. ``hard_pin_quota`` is a share of the arena.
+    Each object is charged METADATA_BYTES and its key against ``metadata_limit_bytes``. The index
+    allocates ``index_bytes`` of that at once. ``hard_pin_quota`` is a fraction of the arena.
     """
 
     address = 0
-    """Of the ``struct p2pkv_store``; 0: closed."""
+    """This is the address of the ``struct p2pkv_store``, or 0 once the store is closed."""
     inherited = False
-    """Whether this is a forked process, in which a thread may have been stopped midway."""
+    """This is True in a forked process, where a thread may have been stopped in the middle of a
+    change."""
     tier: Tier | None = None
 
     def __init__(
@@ -124,9 +129,9 @@ class Store:
         self.arena = arena
         self.bucket_count = bucket_count
         self.hot_bucket = bucket_count
-        """Where hot copies of other nodes' values lie. It is never open."""
+        """This extra bucket has the hot copies of other nodes' values. It is never open."""
         self.buckets: set[int] = set()
-        """Those that are open."""
+        """These buckets are open."""
         self.metadata_limit_bytes = metadata_limit_bytes
         self._size = arena.size & -GRANULE
         self._backed = self._keeper = 0
@@ -145,7 +150,7 @@ class Store:
         place = arena.address, self._index, arena.fd, arena.index_place[0]
         self.address = self._call("open", options, *place)
         if not self.address:
-            raise ConfigError(f"{arena.path.parent} has no room for the node's index: {WAY_OUT}")
+            raise ConfigError(f"{arena.path.parent} has no space for the node's index: {WAY_OUT}")
         _stores.add(self)
 
     def _call(self, name: str, *arguments: object) -> Any:
@@ -153,19 +158,24 @@ class Store:
         return decode(function(self.address, encode(arguments)))
 
     def publish(self) -> None:
-        """Let other processes of this host read by the index, as far as gates are open."""
+        """Lets other processes of this host read through the index, until each bucket's serving
+        deadline."""
         self._keeper = self._keeper or lib.p2pkv_index_publish(self._index)
         if not self._keeper:
             raise ConfigError(f"published_index = true: {os.strerror(ffi.errno)}")
 
     def withdraw(self) -> None:
-        """They ask the node from here on."""
+        """Undoes ``publish``, so that other processes have to ask the node again."""
         keeper, self._keeper = self._keeper, 0
         if keeper and self.address:
             lib.p2pkv_index_withdraw(keeper)
 
     def close(self) -> None:
-        """Once no native thread uses it, and before the arena is closed. May be called again."""
+        """Closes the store. It may be called more than once.
+
+        Call it after all native threads have stopped using the store, and before the arena is
+        closed.
+        """
         if self.address:
             self.withdraw()
             if self.tier:
@@ -179,7 +189,8 @@ class Store:
     # -- housekeeping
 
     def take_pages(self, more_bytes: int = 0) -> None:
-        """Wait for the pages of so many bytes more, as long as the host gives any."""
+        """Waits until ``more_bytes`` beyond the used memory have pages, or the host gives no
+        more."""
         if self._backed < self._size:
             pages = self.arena.reserve
             if pages.short:
@@ -192,37 +203,42 @@ class Store:
             self._backed = self._call("extend", taken, int(taken < pages.size and not pages.short))
 
     def awaits(self, more_bytes: int) -> bool:
-        """Whether their pages are being taken, and so many that nobody should stand still."""
+        """Returns True if the pages for ``more_bytes`` are being allocated, and so many are missing
+        that the caller should not block for them."""
         pages = self.arena.reserve
         return self._backed < self._size and pages.awaits(self._call("tail") + more_bytes)
 
     def reap(self, now: int, kept_ns: int = 0) -> int:
-        """Work ahead of need. Removes what expired ``kept_ns`` ago, and answers how much."""
+        """Does housekeeping ahead of need, and returns how many expired objects it has removed.
+
+        An object is removed only when it has been expired for ``kept_ns``.
+        """
         self.take_pages()
         if self.tier:
-            self.tier.disk.metrics()  # logs it if the disk has failed
+            self.tier.disk.metrics()  # This call logs a failure of the disk.
         return int(self._call("tidy", TIDY_STEPS, max(0, now - kept_ns), now))
 
     def stats(self) -> StoreStats:
-        figures, derived, readers, counts, *lost = self._call("stats")
+        metrics, derived, readers, counts, *lost = self._call("stats")
         counts += [*lost[:3], lost[3:]]
-        fields: list[Any] = [*figures, *derived, Counters(*counts), ReaderCounts(*readers)]
+        fields: list[Any] = [*metrics, *derived, Counters(*counts), ReaderCounts(*readers)]
         return StoreStats(*fields)
 
     def curve(self, now: int) -> MissRatioCurve:
         return MissRatioCurve.of(array("d", self._call("demand", now)))
 
     def validate(self) -> None:
-        """Raises AssertionError if index, extents, rings and figures disagree. For tests."""
+        """Raises AssertionError if index, extents, rings and metrics disagree. It is for tests."""
         wrong = self._call("audit")
         assert wrong is None, f"does not hold: {wrong.decode()}"
 
     # -- buckets
 
     def open_bucket(self, bucket: int, epoch: int = 0) -> None:
-        """Not alone, with its gate closed, and empty but for what ``Tier.open_bucket`` keeps.
+        """Opens a bucket. Raises ValueError if it is open already.
 
-        Raises ValueError if it is open.
+        The bucket is not marked as the only copy and has no serving deadline. It is empty, except
+        for the blocks that ``Tier.open_bucket`` keeps.
         """
         if not self._call("open_bucket", bucket):
             raise ValueError(f"bucket {bucket} is open already, or there is no such bucket")
@@ -231,46 +247,61 @@ class Store:
             self.tier.open_bucket(bucket, epoch)
 
     def drop_bucket(self, bucket: int) -> int:
-        """Forget it, and abort its allocations; how many objects it had."""
+        """Forgets the bucket, aborts its allocations, and returns how many objects it had."""
         self.buckets.discard(bucket)
         return int(self._call("drop_bucket", bucket))
 
     def set_serving_deadlines(self, untils: array[int], first: int = 0) -> None:
-        """For each bucket from ``first`` on: nobody else serves it before (``array("Q")``)."""
+        """Sets the serving deadlines of the buckets from ``first`` on, from an ``array("Q")``.
+
+        No other node serves a bucket before its deadline.
+        """
         self._call("set_serving_deadlines", first, untils.tobytes())
 
     def clear_serving_deadline(self, bucket: int) -> None:
-        """Before anybody else may serve it. No thread commits to it once this returns."""
+        """Stops serving the bucket. No thread commits to it once this returns.
+
+        Call this before any other node may serve the bucket.
+        """
         self.set_serving_deadlines(array("Q", [0]), bucket)
 
     def set_alone(self, bucket: int, epoch: int) -> None:
-        """In which epoch threads may commit without a log, once this returns; 0: they may not."""
+        """Lets threads commit to the bucket without a log in ``epoch``, or forbids that if it is 0.
+
+        All threads obey the change once this returns.
+        """
         self._call("set_alone", bucket, int(epoch))
 
     def summary(self, bucket: int) -> Summary | None:
-        """None: it is not open."""
+        """Returns the summary of the bucket, or None if it is not open."""
         summary: Summary | None = self._call("summary", bucket)
         return summary
 
     def take_carried(self) -> dict[int, Carried]:
-        """By open bucket, since the last call."""
+        """Returns the load of each open bucket since the last call."""
         buckets = list(self.buckets)
         return dict(zip(buckets, self._call("take_carried", buckets), strict=True))
 
     def take_hot_carried(self) -> Carried:
-        """The same of keys with hot copies, ours and others'."""
+        """Returns the load since the last call of all keys with hot copies, ours and other
+        nodes'."""
         carried: Carried = self._call("take_carried", [self.hot_bucket])[0]
         return carried
 
     def take_reads(self) -> tuple[int, list[Object | None]]:
-        """How many values were sent since the last call, and a uniform sample; None: it is gone."""
+        """Returns how many values were sent since the last call, and a uniform sample of them.
+
+        The sample has None for each object that is gone.
+        """
         reads, sample = self._call("take_reads")
         return reads, sample
 
     def take_changes(self, bucket: int, *, watch: bool) -> list[bytes] | None:
-        """The keys that changed since the last call with ``watch``, some more than once.
+        """Returns the keys that have changed since the last call with ``watch``, maybe with
+        repeats.
 
-        An empty key: any that was on disk may have gone. None: too many to keep, or it is not open.
+        An empty key means that any key on disk may have gone. Returns None if there were too many
+        changes to keep, or if the bucket is not open.
         """
         keys: list[bytes] | None = self._call("take_changes", bucket, int(watch))
         return keys
@@ -295,42 +326,56 @@ class Store:
         return int(self._call("cold_bytes"))
 
     def take_losses(self) -> list[Loss]:
-        """What was evicted for room, or corrupt, in buckets that are not alone."""
+        """Returns the objects that were evicted or found corrupt since the last call.
+
+        Buckets of which this node has the only copy are left out.
+        """
         return self._call("take_losses") or []
 
     def removals(self, since: int | None, most: int) -> Removed:
-        """What left from a position on, but with its bucket. Kept from the first call on."""
+        """Returns the hashes of the keys that were removed from position ``since`` on.
+
+        Keys that were dropped with their bucket are left out. Recording begins with the first call.
+        """
         removed: Removed = self._call("removals", ALL if since is None else since, most)
         return removed
 
     def sort(self, bucket: int, steps: int) -> bool:
-        """Sort so many new keys ahead of ``objects``, which sorts all; whether none is left."""
+        """Sorts up to ``steps`` new keys, and returns True if no unsorted key is left.
+
+        This spreads the work of ``objects``, which sorts all keys at once.
+        """
         return bool(self._call("sort", bucket, steps))
 
     def objects(
         self, bucket: int, now: int, *, prefix: bytes = b"", after: bytes = b"", limit: int = ALL
     ) -> list[Object]:
-        """In the order of their keys."""
+        """Returns up to ``limit`` objects with the prefix, in key order, beginning behind
+        ``after``."""
         found: list[Object] = self._call("objects", bucket, prefix, b"", after, limit, now)
         return found
 
     def delete_range(
         self, bucket: int, prefix: bytes, now: int, *, last: bytes = b"", limit: int = ALL
     ) -> tuple[int, bool]:
-        """Delete keys with a prefix up to ``last``, in no order; how many, and if there is more."""
+        """Deletes up to ``limit`` keys that have the prefix and are not above ``last``, in no
+        order.
+
+        Returns how many were deleted, and whether more may remain.
+        """
         count, more = self._call("delete_range", bucket, prefix, last, limit, now)
         return count, bool(more)
 
     # -- putting
 
     def reserve(self, least: int, most: int, now: int, *, evict: bool = True) -> Reservation:
-        """Memory for values that are not named yet; of size 0 if there is none."""
+        """Reserves memory for values that have no keys yet. The size is 0 if none is available."""
         self.take_pages(min(most, self._size // 16))
         reservation: Reservation = self._call("reserve", least, most, int(evict), now)
         return reservation
 
     def unreserve(self, reservation: Reservation) -> None:
-        """Take back what is left of it. May be called again."""
+        """Frees what is left of the reservation. It may be called more than once."""
         self._call("unreserve", reservation)
         reservation.ref = reservation.start = reservation.size = 0
 
@@ -347,9 +392,10 @@ class Store:
         hold: bool = False,
         within: Reservation | None = None,
     ) -> list[Object | Status]:
-        """For each key an object, to be committed or aborted, or else the answer of its put.
+        """Returns for each key an object to commit or abort, or else the final status of its put.
 
-        ``within``: the values lie there one after the other, and it shrinks by them.
+        With ``within``, the values lie one after the other in that reservation, which shrinks by
+        them.
         """
         rows = list(zip(buckets, keys, sizes, strict=True))
         how = now, int(hold), int(within is not None), flags, ttl_ms, cost_us, within or (0, 0, 0)
@@ -383,28 +429,32 @@ class Store:
         return made
 
     def write(self, offset: int, value: Buffer | Parts) -> None:
-        """Copy a value, which may be in parts, into the arena."""
+        """Copies a value, which may be in parts, into the arena."""
         for part in value if isinstance(value, tuple) else (value,):
             self.arena.write(offset, part)
             offset += len(part)
 
     def seal_batch(self, items: Iterable[Object]) -> None:
-        """Their bytes are there and wait for other copies; or, committed, they get a checksum."""
+        """Declares that the objects' bytes are complete, while their commit waits for other copies.
+
+        For an object that is already committed, this only sets the checksum.
+        """
         self._call("seal", [(item.ref, item.checksum) for item in items])
 
     def commit_batch(
         self, items: Iterable[Object], now: int, *, copied: bool = False
     ) -> list[Status]:
-        """Make them visible, in order. CONFLICT: one is not, or no longer, allocated.
+        """Makes the objects visible in order, and returns a status for each.
 
-        ``copied``: they come with their bucket from another node, and keep their age.
+        The status is CONFLICT for an object that is not, or no longer, allocated. With ``copied``,
+        the objects come with their bucket from another node, and keep their age.
         """
         rows = [(item.ref, item.stamp, item.checksum) for item in items]
         statuses: list[Status] = self._call("commit", now, int(copied), rows)
         return statuses
 
     def abort_batch(self, items: Iterable[Object]) -> int:
-        """Take allocations back; how many. What is committed or gone is left alone."""
+        """Frees the objects that are still uncommitted, and returns how many there were."""
         return sum(self._call("abort", [item.ref for item in items]))
 
     # -- reading
@@ -418,7 +468,11 @@ class Store:
         use: bool = False,
         hold: bool = False,
     ) -> list[Object | None]:
-        """The object of each key. ``use``: as a read, for eviction and figures."""
+        """Returns the object of each key, or None for a miss.
+
+        With ``use``, eviction and the metrics count a read. With ``hold``, the caller gets a
+        reference to each object, and must release it.
+        """
         rows = list(zip(buckets, keys, strict=True))
         found: list[Object | None] = self._call("find", now, int(use), int(hold), rows)
         return found
@@ -429,13 +483,19 @@ class Store:
     def presence(
         self, buckets: Sequence[int], keys: Sequence[bytes], now: int, *, use: bool = False
     ) -> list[Presence | None]:
-        """In memory or on disk. ``use``: it is about to be read, so eviction should pass it."""
+        """Returns what is known of each key's value, in memory or on disk, or None for a miss.
+
+        ``use`` says that the value is about to be read, so eviction should spare it.
+        """
         rows = list(zip(buckets, keys, strict=True))
         found: list[Presence | None] = self._call("presence", now, int(use), rows)
         return found
 
     def history(self, bucket: int, key: bytes, now: int) -> KeyAges | None:
-        """None: it is not here, nor among the tens of thousands that left last."""
+        """Returns when the key was written, read and removed.
+
+        Returns None if the key is neither here nor among the tens of thousands that left last.
+        """
         history: KeyAges | None = self._call("history", now, (bucket, key))
         return history
 
@@ -443,21 +503,26 @@ class Store:
         return ObjectState(self._call("state", item.ref))
 
     def acquire_batch(self, items: Iterable[Object]) -> list[Object | None]:
-        """Hold those that are not gone; each as it is now."""
+        """Acquires a reference to each object, and returns its current state, or None if it is
+        gone."""
         held: list[Object | None] = self._call("hold", [item.ref for item in items])
         return held
 
     def release_batch(self, items: Iterable[Object]) -> None:
-        """From any thread, also after ``close``. Raises ValueError at last if one was not held."""
+        """Releases one reference to each object. Any thread may call this, even after ``close``.
+
+        If an object had no reference, it raises ValueError after releasing the others.
+        """
         if self.address and not all(self._call("release", [item.ref for item in items])):
             raise ValueError("an object was released that is not held")
 
     def value(self, item: Object) -> memoryview:
-        """The bytes of an allocated or held object, where they lie."""
+        """Returns a view of the bytes of an allocated or referenced object, without copying
+        them."""
         return self.arena.view[item.offset : item.offset + item.size]
 
     def corrupt_among(self, items: Iterable[Object]) -> list[Object]:
-        """The allocated or held objects whose bytes are not what their checksum says."""
+        """Returns those of the allocated or referenced objects whose bytes fail their checksums."""
         summed = [item for item in items if item.checksum]
         found = checksums_of([self.value(item) for item in summed])
         return [item for item, real in zip(summed, found, strict=True) if item.checksum != real]
@@ -465,40 +530,48 @@ class Store:
     # -- hot copies
 
     def hot_room(self) -> int:
-        """Bytes of the largest extent that one may take now."""
+        """Returns the size in bytes of the largest extent that a new hot copy may take now."""
         return int(self._call("hot_room"))
 
     def renew(self, ends: Mapping[Object, int]) -> list[int | None]:
-        """Let them be read until then. For each its reads since the last call; None: it is gone."""
+        """Extends the lease of each hot copy to the given time.
+
+        Returns for each copy its reads since the last call, or None if it is gone.
+        """
         return list(self._call("renew", [(item.ref, end) for item, end in ends.items()]))
 
     def set_hot_leased(self, keys: Iterable[bytes]) -> None:
-        """Once this returns, threads begin no write to these."""
+        """Sets the keys that have hot copies elsewhere. Once this returns, no native thread begins
+        a write to them."""
         self._call("set_hot_leased", [(0, key) for key in keys])
 
     # -- changing what is committed
 
     def delete_batch(self, buckets: Sequence[int], keys: Sequence[bytes], now: int) -> list[Status]:
-        """OK or MISS for each key."""
+        """Deletes the keys, and returns OK or MISS for each."""
         statuses: list[Status] = self._call("delete", now, list(zip(buckets, keys, strict=True)))
         return statuses
 
     def remove_batch(self, items: Iterable[Object], reason: RemovalReason) -> int:
-        """Remove those that are still there; how many. Only what is corrupt counts as a loss."""
+        """Removes the objects that are still there, and returns how many there were.
+
+        Only a removal for corruption is reported as a loss.
+        """
         return int(self._call("remove", reason, [item.ref for item in items]).count(Status.OK))
 
     def expire_batch(
         self, buckets: Sequence[int], keys: Sequence[bytes], ttl_ns: int, now: int
     ) -> list[Status]:
-        """Set the time to live, from now; 0: for ever. OK or MISS for each key."""
+        """Sets each key's time to live from now, with 0 for no expiry. Returns OK or MISS for
+        each."""
         rows = list(zip(buckets, keys, strict=True))
         statuses: list[Status] = self._call("expire", max(0, now), ttl_ns and now + ttl_ns, rows)
         return statuses
 
     def restamp(self, item: Object, stamp: int) -> None:
-        """It was written again as it is."""
+        """Gives the object a new stamp, because the same value was written again."""
         self._call("restamp", item.ref, stamp)
 
     def repin(self, item: Object, *, add: int = 0, remove: int = 0) -> Status:
-        """Change the flags of its pins. OK, MISS or QUOTA."""
+        """Adds and removes pin flags of the object. Returns OK, MISS or QUOTA."""
         return Status(self._call("repin", item.ref, add, remove))

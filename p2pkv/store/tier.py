@@ -1,4 +1,4 @@
-"""The disk below a store's memory, as Python reaches it. ``_native/store/tier.c`` has the rules."""
+"""Gives Python access to the disk tier of a store. The rules are in ``_native/store/tier.c``."""
 
 from __future__ import annotations
 
@@ -18,15 +18,18 @@ from p2pkv.store.objects import TierCounts
 log = logging.getLogger("p2pkv.node")
 
 GHOSTS_MAX: Final = 1 << 25
+"""Admission on second use remembers at most this many evicted keys."""
 LISTERS: Final = 4
+"""This many threads make the disk calls that block, such as listings."""
 LOG_EVERY_NS: Final = 5 * SECOND_NS
-"""The fate of dormant blocks is logged at most so often, as buckets open one by one."""
+"""The recovery of dormant blocks is logged at most this often, since buckets open one by one."""
 
 
 def disk_of(
     config: NodeConfig, fingerprint: str, buckets: int, testimony: Testimony | None, wipe: bool
 ) -> Disk | None:
-    """Waits. Raises ConfigError."""
+    """Opens the configured disk, or returns None if there is none. It blocks, and may raise
+    ConfigError."""
     if not config.disk_path:
         return None
     return open_disk(
@@ -45,22 +48,23 @@ def disk_of(
 
 class TierOptions(NamedTuple):
     disk: Disk
-    """To be closed after the store."""
+    """The owner closes the disk after the store."""
     lineage: Callable[[], recovery.Lineage]
     admission: str = default(NodeConfig, "disk_admission")
     threaded: bool = True
-    """Else nothing is written but by ``Tier.write`` and by eviction."""
+    """If this is False, only ``Tier.write`` and eviction write to the disk."""
 
 
 class Tier:
-    """Made by its store, whose functions ``call`` reaches. Raises MemoryError."""
+    """Connects a store to its disk. The store creates it, and ``call`` reaches the store's native
+    functions. Raises MemoryError if it gets no memory or no thread."""
 
     def __init__(self, call: Callable[..., Any], options: TierOptions, memory_bytes: int) -> None:
         self.disk = disk = options.disk
         self.recovered = 0
-        """Blocks that lay dormant and count again."""
+        """This counts the dormant blocks that are served again."""
         self.outdated = 0
-        """Blocks that lay dormant and were dropped, as their keys may have changed meanwhile."""
+        """This counts the dormant blocks that were dropped, because their keys may have changed."""
         self._logged = 0, 0
         self._log_at = 0
         self._call = call
@@ -69,22 +73,22 @@ class Tier:
         blocks = min(disk.shape.segments * disk.shape.segment_blocks, GHOSTS_MAX)
         ghosts = blocks if options.admission == "second_use" else 0
         if not call("open_tier", (disk.address, ghosts, int(options.threaded))):
-            raise MemoryError("the disk tier gets no memory or no thread")
+            raise MemoryError("the disk tier could not allocate its memory or start its thread")
         self.loads = Loads(call, disk, memory_bytes)
         self.threads = ThreadPoolExecutor(LISTERS, "p2pkv-disk")
-        """For calls of ``disk`` that wait."""
+        """These threads make the calls of ``disk`` that block."""
         self.settler = ThreadPoolExecutor(1, "p2pkv-settle") if options.threaded else None
-        """For ``disk.settle``, which must not wait behind those."""
+        """This thread calls ``disk.settle``, which must not wait behind other blocking calls."""
 
     def close(self) -> None:
-        """Waits for all that reads."""
+        """Stops the threads, and waits for all reads that are under way."""
         self.threads.shutdown(cancel_futures=True)
         if self.settler:
             self.settler.shutdown(cancel_futures=True)
         self.loads.close()
 
     def write(self, now: int) -> bool:
-        """One turn of the thread's work; whether it got on."""
+        """Does one iteration of the writer thread's work. Returns True if it made progress."""
         return bool(self._call("write", now))
 
     def take_moves(self, bucket: int, keys: Sequence[bytes], now: int) -> None:
@@ -98,12 +102,15 @@ class Tier:
     def counts(self) -> TierCounts:
         return TierCounts(*self._call("tier_counts"))
 
-    # -- a bucket's life; ``recovery`` says why
+    # -- opening and learning buckets; ``recovery`` explains the rules
 
     def open_bucket(self, bucket: int, epoch: int) -> None:
-        """It starts anew here in this epoch; 0: it will be learned."""
+        """Keeps, hides or drops the bucket's dormant blocks.
+
+        The bucket starts anew here in ``epoch`` or, if that is 0, will be learned from its primary.
+        """
         disk, lineage = self.disk, self._lineage()
-        # At first all, since the sign of a restore fades with time.
+        # The first call checks all buckets, because the sign of a restore of etcd fades with time.
         for closed in self._unseen or [bucket]:
             note = disk.note(closed)
             if (any(note) or disk.count(closed)) and not recovery.is_comparable(note, lineage):
@@ -118,11 +125,13 @@ class Tier:
         self.note_epoch(bucket, epoch)
 
     def note_epoch(self, bucket: int, epoch: int) -> None:
-        """This node is its primary, and has committed all that earlier ones did."""
+        """Notes on disk that this node is the bucket's primary in ``epoch``, and has committed all
+        that earlier primaries did."""
         self.disk.set_note(bucket, recovery.note_of(self._lineage(), epoch))
 
     def confirm(self, bucket: int, key: bytes, stamp: int) -> None:
-        """The primary has this write, without an end."""
+        """Serves the key's dormant block again if it has this stamp. The caller knows that the
+        primary has this write, and that it does not expire."""
         self.recovered += self.disk.confirm(bucket, key, stamp)
 
     def learned(self, bucket: int) -> None:
@@ -133,7 +142,7 @@ class Tier:
         self.disk.drop(bucket)
 
     def log_recovery(self, now: int) -> None:
-        """Says what has become of dormant blocks since it was last said."""
+        """Logs how many dormant blocks were recovered or dropped since the last such message."""
         recovered, outdated = self.recovered - self._logged[0], self.outdated - self._logged[1]
         if (recovered or outdated) and now >= self._log_at:
             self._logged, self._log_at = (self.recovered, self.outdated), now + LOG_EVERY_NS
