@@ -1,1 +1,1 @@
-"""The disk below a node's memory."""
+"""Implements the disk tier below a node's memory."""

@@ -1,4 +1,5 @@
-"""Python's view of the blocks on disk; ``_native/disk/disk_api.h`` says what each call promises.
+"""Gives Python access to the blocks on disk. ``_native/disk/disk_api.h`` has each call's
+guarantees.
 
 Times are nanoseconds of ``clock.monotonic``. Calls release the GIL, and any thread may make them.
 """
@@ -28,7 +29,7 @@ ANY_STAMP: Final = (1 << 64) - 1
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """How the files are laid out."""
+    """Describes how the disk's files are laid out."""
 
     buckets: int
     devices: int
@@ -38,7 +39,7 @@ class Shape(msgspec.Struct, frozen=True):
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All of a block but its value."""
+    """Describes a block, without its value."""
 
     key: bytes
     bucket: int
@@ -50,12 +51,12 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def segment(self) -> int:
-        """The serial number of the segment in which it was found."""
+        """Returns the serial number of the segment in which the block was found."""
         return self.position >> 16
 
 
 class WriteOutcome(enum.IntEnum):
-    """What became of a write."""
+    """Says what became of a write. ``enum p2pkv_disk_answer`` explains the cases."""
 
     BEGUN = 0
     PRESENT = 1
@@ -66,21 +67,22 @@ class WriteOutcome(enum.IntEnum):
 
 
 class DiskMetrics(msgspec.Struct, frozen=True):
-    """The first four are of this moment; the counts are since the opening."""
+    """Holds a disk's metrics. The first four are gauges, and the counters start at the opening."""
 
     blocks: int
     value_bytes: int
     index_bytes: int
     queued_bytes: int
-    """Of reads that are not done."""
+    """This counts the bytes of reads that have not finished."""
     written_blocks: int
     written_bytes: int
     rewritten: int
-    """Blocks in use that were written again, lest they go with their segment."""
+    """This counts the blocks in use that were written again, so as not to be evicted with their
+    segment."""
     read_blocks: int
     read_bytes: int
     reads: int
-    """As the devices saw them, after joining."""
+    """This counts the reads that the devices saw, after neighbouring ones were joined."""
     syncs: int
     evicted: int
     voided: int
@@ -89,36 +91,45 @@ class DiskMetrics(msgspec.Struct, frozen=True):
     refused_budget: int
     refused_size: int
     dirty_dropped: int
-    """Buckets that were changing when the host went down."""
+    """This counts the buckets that were dropped because they were changing when the host went
+    down."""
     error: int
-    """The errno that turned it off; 0: it is on."""
+    """This is the errno that turned the disk off, or 0 while it is on."""
     unrecorded: bool
-    """Nothing would remember that, so a restart may find what was voided since."""
+    """This is True if the failure could not be recorded anywhere. A restart may then find blocks
+    that were invalidated after the failure."""
     uring: bool
     full: bool
-    """A drive has no room, so writes wait for some, or the tier holds less than its limit."""
+    """This is True if a drive is full, so that writes wait or the tier holds less than its
+    limit."""
 
 
 class Losses(msgspec.Struct, frozen=True):
-    """What an opening has dropped, by cause. The first four count blocks."""
+    """Says what was dropped when the disk was opened, by cause. The first four fields count
+    blocks."""
 
     unsynced: int
-    """Their bucket was changing, or they were being written, when the page cache was lost."""
+    """These blocks were being written, or their bucket was changing, when the page cache was
+    lost."""
     expired: int
     unindexed: int
-    """They were the oldest, and the index had reached its limit."""
+    """These blocks were the oldest when the index reached its limit."""
     damaged: int
-    """Their footer, or the page of their bucket, fails its checksum."""
+    """The footer of these blocks, or the page of their bucket, fails its checksum."""
     damaged_marks: int
-    """Words of live bits that fail their check or are missing. Their blocks cannot be counted."""
+    """This many words of the live bitmap are damaged or missing. Their blocks cannot be counted."""
     no_header: bool
-    """The marks have no sound header, as is also true of a new disk."""
+    """The marks file has no valid header, as is also true of a new disk."""
     failed: bool
-    """There was a tombstone."""
+    """A tombstone says that the disk has failed before."""
 
 
 class Disk:
-    """Made by ``folders.open_disk``. ``options`` are those of C; ``release`` follows ``close``."""
+    """Represents an open disk tier. Use ``folders.open_disk`` to make one.
+
+    ``options`` has the fields of ``struct p2pkv_disk_options``. ``close`` calls ``release`` at its
+    end.
+    """
 
     def __init__(
         self,
@@ -134,7 +145,7 @@ class Disk:
         self._release = release
         self._reported = (0, False)
         self._reported_size = self._reported_full = False
-        self._options = options  # C keeps pointers into these
+        self._options = options  # The native code keeps pointers into these options.
         fields = {"shape": msgspec.structs.asdict(shape), **options}
         self._disk = lib.p2pkv_disk_open(ffi.new("struct p2pkv_disk_options *", fields))
         if not self._disk:
@@ -143,24 +154,26 @@ class Disk:
 
     @property
     def address(self) -> int:
-        """Of the ``struct p2pkv_disk``."""
+        """Returns the address of the ``struct p2pkv_disk``."""
         return int(ffi.cast("uintptr_t", self._disk))
 
     def close(self) -> None:
-        """Writes and syncs all. No other call may be under way; later ones raise TypeError."""
+        """Writes and syncs everything. No other call may be under way; later ones raise
+        TypeError."""
         disk, self._disk = self._disk, None
         if disk is not None:
             lib.p2pkv_disk_close(disk)
             self._release()
 
     def work(self, now: int) -> None:
-        """Of a disk without threads: does what they would have done."""
+        """Does the work of the background threads, for a disk that was opened without them."""
         lib.p2pkv_disk_work(self._disk, now)
 
     # -- blocks
 
     def find(self, bucket: int, key: bytes, now: int) -> Block | None:
-        """From memory."""
+        """Returns the key's block, or None if it has none. Only the index in memory is
+        consulted."""
         found = ffi.new("struct p2pkv_block *", self._fields(Block(key, bucket, 0, 0)))
         if not lib.p2pkv_disk_find(self._disk, found, now):
             return None
@@ -169,7 +182,8 @@ class Disk:
     def write(
         self, block: Block, value: Buffer, now: int, checksum: int = 0, *, moved: bool = False
     ) -> WriteOutcome:
-        """Copies the value, to be written soon. The daily budget leaves out what is ``moved``."""
+        """Copies the value, to be written soon. A ``moved`` block is exempt from the daily
+        budget."""
         source = _memory(value, block, writable=False)
         fields = self._fields(block) | {"checksum": checksum, "moved": moved}
         begun = ffi.new("struct p2pkv_block *", fields)
@@ -179,11 +193,14 @@ class Disk:
         return answer
 
     def flush(self) -> None:
-        """Waits until what was written would outlive the process."""
+        """Waits until all blocks written so far would survive the end of the process."""
         lib.p2pkv_disk_flush(self._disk)
 
     def read(self, blocks: Sequence[Block], targets: Sequence[Buffer]) -> list[int | None]:
-        """Waits. Gives each value's checksum, or None if the block is gone or corrupt."""
+        """Reads the blocks into the targets, and waits for that.
+
+        Returns each value's checksum, or None if its block is gone or corrupt.
+        """
         fields = [
             {"block": self._fields(block), "target": _memory(target, block, writable=True)}
             for block, target in zip(blocks, targets, strict=True)
@@ -193,25 +210,26 @@ class Disk:
         return [r.block.checksum if r.status == lib.P2PKV_READ_OK else None for r in reads]
 
     def estimate_ns(self, nbytes: int) -> int:
-        """How long a read would take that is queued now."""
+        """Returns how long a read of ``nbytes`` would take if it were queued now."""
         return int(lib.p2pkv_disk_estimate(self._disk, nbytes))
 
-    # -- voiding
+    # -- invalidating
 
     def invalidate(self, bucket: int, key: bytes) -> bool:
-        """Whether there was a block."""
+        """Invalidates the key's block. Returns True if there was one."""
         return bool(lib.p2pkv_disk_invalidate(self._disk, self._checked(bucket), key, len(key)))
 
     def invalidate_range(
         self, bucket: int, prefix: bytes, last: bytes = b"", stamp: int = ANY_STAMP
     ) -> None:
-        """Voids the blocks with the prefix, up to this key and this stamp."""
+        """Invalidates the blocks that have the prefix, up to the key ``last`` and up to
+        ``stamp``."""
         lib.p2pkv_disk_invalidate_range(
             self._disk, self._checked(bucket), _range(prefix, last), stamp
         )
 
     def drop(self, bucket: int) -> None:
-        """Voids its blocks and its note."""
+        """Invalidates all blocks of the bucket, and clears its note."""
         lib.p2pkv_disk_drop(self._disk, self._checked(bucket))
 
     @property
@@ -219,63 +237,66 @@ class Disk:
         return bool(lib.p2pkv_disk_is_settled(self._disk))
 
     def settle(self) -> None:
-        """Waits until no power cut can undo a void or a note."""
+        """Waits until no power cut can undo an invalidation or a note."""
         lib.p2pkv_disk_settle(self._disk)
 
     def await_witness(self, awaited: bool) -> None:
-        """Whether ``settle`` waits for ``witnessed`` after a failure that no file records."""
+        """Sets whether ``settle`` waits for ``witnessed`` after a failure that no file records."""
         lib.p2pkv_disk_await_witness(self._disk, awaited)
 
     def await_failure(self) -> bool:
-        """Waits until it is off (True), or no witness is awaited."""
+        """Waits until the disk turns off (returns True) or no witness is awaited (returns
+        False)."""
         return bool(lib.p2pkv_disk_await_failure(self._disk))
 
     def witnessed(self) -> None:
-        """Its failure is recorded elsewhere, and it will not be opened again."""
+        """Declares that the disk's failure is recorded elsewhere, so it will not be opened
+        again."""
         lib.p2pkv_disk_witnessed(self._disk)
 
     # -- buckets
 
     def note(self, bucket: int) -> bytes:
-        """What was set last, filled up with zeroes."""
-        told = lib.p2pkv_disk_bucket(self._disk, self._checked(bucket))
-        return bytes(told.note)
+        """Returns the bucket's latest note, padded with zeros."""
+        native = lib.p2pkv_disk_bucket(self._disk, self._checked(bucket))
+        return bytes(native.note)
 
     def set_note(self, bucket: int, note: bytes) -> None:
-        """Keeps a few bytes for as long as the bucket is not dropped."""
+        """Stores a few bytes with the bucket. They are kept until the bucket is dropped."""
         if len(note) > NOTE_BYTES:
             raise InvalidArgument(f"note: {len(note)} bytes, must be at most {NOTE_BYTES}")
         lib.p2pkv_disk_set_note(self._disk, self._checked(bucket), note.ljust(NOTE_BYTES, b"\0"))
 
     def count(self, bucket: int) -> int:
-        """Its blocks, with those that have expired."""
+        """Returns the number of the bucket's blocks, including expired ones."""
         return int(lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)).blocks)
 
     def held(self, buckets: Iterable[int]) -> tuple[int, int]:
-        """Returns the blocks of these buckets, and the bytes of their values."""
-        told = [lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)) for bucket in buckets]
-        return sum(one.blocks for one in told), sum(one.bytes for one in told if one.blocks)
+        """Returns the number of blocks in these buckets, and the bytes of their values."""
+        native = [lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)) for bucket in buckets]
+        return sum(one.blocks for one in native), sum(one.bytes for one in native if one.blocks)
 
     def mark_unverified(self, bucket: int) -> None:
-        """Hides the blocks that it has now."""
+        """Hides the bucket's present blocks until ``confirm`` is called for them."""
         lib.p2pkv_disk_mark_unverified(self._disk, self._checked(bucket))
 
     def confirm(self, bucket: int, key: bytes, stamp: int) -> bool:
-        """Whether there is such a block, without an end. It is shown again."""
+        """Shows the key's block again if it has this stamp and no expiry. Returns True if so."""
         block = ffi.new("struct p2pkv_block *", self._fields(Block(key, bucket, stamp, 0)))
         return bool(lib.p2pkv_disk_confirm(self._disk, block))
 
     def drop_unverified(self, bucket: int) -> int:
-        """Voids what is still hidden, and returns how many blocks that were."""
+        """Invalidates the bucket's blocks that are still hidden, and returns their number."""
         return int(lib.p2pkv_disk_drop_unverified(self._disk, self._checked(bucket)))
 
     def blocks(
         self, buckets: Iterable[int] | None, now: int, prefix: bytes = b"", last: bytes = b""
     ) -> Iterator[Block]:
-        """Of these buckets or all; a key that is written meanwhile may come twice.
+        """Yields the blocks of these buckets, or of all buckets for None.
 
-        The blocks of a bucket come oldest first, and with None so do all. The call waits for a
-        small read of each block, or for all footers if several buckets have more to read than that.
+        The blocks of a bucket come oldest first, and with None so do all blocks. A key that is
+        written meanwhile may come twice. The call waits for a small read of each block. For several
+        buckets it reads all footers instead, if that is less.
         """
         keys = _range(prefix, last)
         numbers = range(self.shape.buckets) if buckets is None else set(map(self._checked, buckets))
@@ -294,35 +315,36 @@ class Disk:
                 return
 
     def blocks_from(self, position: int, bucket: int, now: int, prefix: bytes) -> list[Block]:
-        """As ``blocks``, without reading those that were written earlier."""
+        """Returns the bucket's blocks with the prefix, without reading any before ``position``."""
         bucket, keys = self._checked(bucket), _range(prefix, b"")
         return _decoded(lib.p2pkv_disk_list_bucket(self._disk, bucket, position, keys, now))
 
-    # -- the whole
+    # -- the whole disk
 
     def metrics(self) -> DiskMetrics:
-        """Also logs it, once, if the disk has turned off or is full, or a value was too large."""
-        told = lib.p2pkv_disk_metrics(self._disk)
-        figures = DiskMetrics(*(getattr(told, name) for name in DiskMetrics.__struct_fields__))
-        if (state := (figures.error, figures.unrecorded)) > self._reported:
+        """Returns the metrics. It also logs, once each, that the disk has turned off, that it is
+        full, and that a value was too large."""
+        native = lib.p2pkv_disk_metrics(self._disk)
+        metrics = DiskMetrics(*(getattr(native, name) for name in DiskMetrics.__struct_fields__))
+        if (state := (metrics.error, metrics.unrecorded)) > self._reported:
             self._reported = state
             log.error(
-                "the disk tier in %s is off and its blocks are lost: %s. Memory serves on. "
-                "Mend the drive, %sthen restart the node",
+                "the disk tier in %s is off and its blocks are lost: %s. The node still serves "
+                "from memory. Fix the drive, %sthen restart the node",
                 self.name,
-                "the drive hangs" if figures.error == ETIMEDOUT else os.strerror(figures.error),
-                "run `p2pkv disk forget` lest old values return, " * figures.unrecorded,
+                "the drive hangs" if metrics.error == ETIMEDOUT else os.strerror(metrics.error),
+                "run `p2pkv disk forget` so that old values cannot return, " * metrics.unrecorded,
             )
-        if figures.full and not self._reported_full:
+        if metrics.full and not self._reported_full:
             log.warning(
                 "a drive of the disk tier in %s is full, with %s of values in the tier. New blocks "
-                "wait a minute for room, and then replace the oldest. Free the drive, or lower "
+                "wait a minute for space, and then replace the oldest. Free the drive, or lower "
                 "disk_limit",
                 self.name,
-                f"{figures.value_bytes >> 20:,} MiB",
+                f"{metrics.value_bytes >> 20:,} MiB",
             )
-        self._reported_full = figures.full
-        if figures.refused_size and not self._reported_size:
+        self._reported_full = metrics.full
+        if metrics.refused_size and not self._reported_size:
             self._reported_size = True
             log.warning(
                 "values that do not fit into %d KiB never reach the disk in %s. "
@@ -330,19 +352,19 @@ class Disk:
                 self.shape.segment_bytes >> 10,
                 self.name,
             )
-        return figures
+        return metrics
 
     @property
     def evicting(self) -> bool:
-        """Whether new blocks take the place of others."""
+        """Returns True if new blocks evict older ones."""
         return bool(lib.p2pkv_disk_is_evicting(self._disk))
 
     def losses(self) -> Losses:
-        told = lib.p2pkv_disk_losses(self._disk)
-        return Losses(*(getattr(told, name) for name in Losses.__struct_fields__))
+        native = lib.p2pkv_disk_losses(self._disk)
+        return Losses(*(getattr(native, name) for name in Losses.__struct_fields__))
 
     def trim(self) -> None:
-        """Gives segments without blocks back to the file system."""
+        """Returns the space of segments without valid blocks to the file system."""
         lib.p2pkv_disk_trim(self._disk)
 
     def _checked(self, bucket: int) -> int:

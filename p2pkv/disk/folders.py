@@ -1,4 +1,4 @@
-"""The folders of a disk tier: whose they are, their locks and files. See docs/formats.md."""
+"""Manages the directories of a disk tier: their owner, locks and files. See docs/formats.md."""
 
 from __future__ import annotations
 
@@ -43,18 +43,20 @@ DIGESTS_BYTES: Final = 16
 SEGMENTS_MIN: Final = 4
 SEGMENT_MIN, SEGMENT_MAX = 64 << 10, 64 << 20
 SEGMENTS_WANTED: Final = 32
-"""A small disk has smaller segments, so that not much of it gives way at once."""
+"""A small disk gets smaller segments, so that it has about this many and evicts little at once."""
 SPARE: Final = 256
-"""One part in so many is added for keys and footer. Else 64 MiB would hold one value of 32 MiB."""
+"""A segment gets 1/SPARE extra for keys and footer. Without that, 64 MiB would hold only one value
+of 32 MiB."""
 TIMEOUT_NS: Final = 5 * clock.SECOND_NS
+"""A drive that delays a sync for longer than this counts as failed."""
 BLOCKS_MAX: Final = 1 << 28
-"""A new disk has live bits for at most so many blocks."""
+"""The live bitmap of a new disk has bits for at most this many blocks."""
 ENTRIES_MAX: Final = 1 << 32
-"""The links of the index can name so many blocks, which bounds how far a disk can grow."""
+"""The links of the index can name this many blocks, which limits how far a disk can grow."""
 INDEX_SHARE: Final = 1024
-"""By default the index may take one part in so many of the disk's limit."""
+"""By default the index may take 1/INDEX_SHARE of the disk's limit in memory."""
 INDEX_MIN: Final = 128 << 20
-"""By default the index of a small disk may take so much."""
+"""By default the index may take this many bytes even if the disk is small."""
 
 
 class _Versioned(msgspec.Struct, frozen=True):
@@ -62,7 +64,8 @@ class _Versioned(msgspec.Struct, frozen=True):
 
 
 class DiskIdentity(_Versioned, frozen=True):
-    """What a folder says of itself. Those of one disk differ only in ``device``."""
+    """Identifies a directory's disk and owner. The directories of one disk differ only in
+    ``device``."""
 
     cluster: str
     node_id: str
@@ -70,7 +73,7 @@ class DiskIdentity(_Versioned, frozen=True):
     shape: Shape
     device: int = 0
     places: tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)], ...] = ()
-    """Has the place of each slot, once the disk was reshaped."""
+    """Once the disk was reshaped, this has the place of each slot of the ring."""
 
     def __post_init__(self) -> None:
         shape = self.shape
@@ -83,17 +86,19 @@ class DiskIdentity(_Versioned, frozen=True):
 
 
 class Testimony(NamedTuple):
-    """What etcd knows of a node's disk; see ``server/disk_witness.py``."""
+    """Holds what etcd knows of a node's disk. See ``server/disk_witness.py``."""
 
     receipt: int = 0
     failed: bytes = b""
-    """The id of a disk."""
+    """This is the id of a disk that is recorded as failed, or empty."""
 
 
 def shape_for(limit_bytes: int, devices: int, buckets: int) -> Shape:
-    """The segments of a disk of this size. Raises ConfigError."""
+    """Returns the layout of a new disk of this size. Raises ConfigError if it is out of range."""
     if not 1 <= devices <= DEVICES_MAX:
-        raise ConfigError(f"disk_path: {devices} folders, must be 1 to {DEVICES_MAX}", "disk_path")
+        raise ConfigError(
+            f"disk_path: {devices} directories, must be 1 to {DEVICES_MAX}", "disk_path"
+        )
     least, most = SEGMENTS_MIN * devices * SEGMENT_MIN, BLOCKS_MAX // 32 * SEGMENT_MAX
     if not least <= limit_bytes <= most:
         raise ConfigError(f"disk_limit = {limit_bytes}: must be {least} to {most}", "disk_limit")
@@ -118,11 +123,13 @@ def open_disk(
     index_limit_bytes: int = 0,
     wipe: bool = False,
 ) -> Disk:
-    """Opens a node's disk, and logs what it has found. Another limit or more folders keep blocks.
+    """Opens a node's disk, and logs what was found. Blocks survive a new limit or added
+    directories.
 
-    ``cluster`` is the fingerprint; ``bytes_per_s`` is for all folders together. Raises ConfigError
-    for a folder that is in use, another node's, of a later format, or cannot be written; and
-    unless ``wipe`` is set, for blocks that cannot be kept with these arguments.
+    ``cluster`` is the fingerprint. ``bytes_per_s`` is for all directories together. Raises
+    ConfigError if a directory is in use, is another node's, has a later format, or cannot be
+    written. Unless ``wipe`` is set, it also does so if existing blocks cannot be kept with these
+    arguments.
     """
     shape = shape_for(limit_bytes, len(paths), buckets)
     identity = DiskIdentity(FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape)
@@ -133,7 +140,7 @@ def open_disk(
                 raise _refusal(
                     folder,
                     f"belongs to node {its.node_id!r}, not to {node_id!r}; set that node_id, "
-                    f"choose another folder, or run `p2pkv disk forget {folder}`",
+                    f"choose another directory, or run `p2pkv disk forget {folder}`",
                 )
         whole = _as_whole({f: its for f, its in found.items() if its or has_tier(f)})
         is_new = not any(map(has_tier, folders))
@@ -170,7 +177,7 @@ def open_disk(
 
 def in_words(disk: Disk) -> str:
     """Says what the opening of a disk that is not new has found, what it has dropped, and why."""
-    losses, figures = disk.losses(), disk.metrics()
+    losses, metrics = disk.losses(), disk.metrics()
     if losses.failed:
         return "has dropped all its blocks: it has failed before"
     if losses.no_header:
@@ -184,12 +191,15 @@ def in_words(disk: Disk) -> str:
     dropped = [f"{count:,} {cause}" for cause, count in causes.items() if count]
     if losses.damaged_marks:
         dropped.append(f"those of {losses.damaged_marks:,} damaged or missing places in {MARKS}")
-    found = f"has found {figures.blocks:,} blocks of {figures.value_bytes >> 20:,} MiB"
+    found = f"has found {metrics.blocks:,} blocks of {metrics.value_bytes >> 20:,} MiB"
     return f"{found}, and dropped {'; '.join(dropped) or 'none'}"
 
 
 def keep_receipt(path: str | Path, receipt: int) -> None:
-    """In any folder of an open disk. Waits. If the drive refuses it, the last one stays."""
+    """Writes the receipt into a directory of an open disk, and waits until it is synced.
+
+    If the drive refuses the write, the previous receipt stays.
+    """
     with suppress(OSError), ExitStack() as held:
         fd = _open_file(Path(path, RECEIPT).expanduser(), held)
         os.pwrite(fd, receipt.to_bytes(8, "little"), 0)
@@ -197,7 +207,8 @@ def keep_receipt(path: str | Path, receipt: int) -> None:
 
 
 def keep_held(paths: Sequence[str | Path], held: Set[int], buckets: int) -> None:
-    """Notes which buckets the node holds, for ``held_buckets``. No block depends on it. Waits."""
+    """Records the node's buckets for ``held_buckets``. It blocks. No block's validity depends on
+    it."""
     content = bytes(bucket in held for bucket in range(buckets))
     for path in paths:
         with suppress(OSError), ExitStack() as opened:
@@ -214,7 +225,7 @@ def held_buckets(paths: Sequence[str | Path], buckets: int) -> Sequence[int]:
 
 
 def is_removed(path: str | Path) -> bool:
-    """Returns True if the segments of an open disk are no longer in this folder. Waits."""
+    """Returns True if the segments of an open disk are no longer in this directory. It blocks."""
     try:
         Path(path, SEGMENTS).expanduser().stat()
     except OSError as e:
@@ -223,11 +234,11 @@ def is_removed(path: str | Path) -> bool:
 
 
 def open_as_it_is(paths: Sequence[str | Path]) -> Disk:
-    """The disk of a node that does not run, without budgets. Raises ConfigError."""
+    """Opens the disk of a stopped node unchanged, without write budgets. Raises ConfigError."""
     with _locked(paths) as (folders, held):
         whole = _as_whole({folder: _identity_of(folder) for folder in folders})
         if whole is None:
-            raise _refusal(_name(folders), "must be all the folders of one node's disk tier")
+            raise _refusal(_name(folders), "must be all the directories of one node's disk tier")
         return _open(*whole, held, uring=True)
 
 
@@ -239,7 +250,7 @@ def forget(paths: Sequence[str | Path]) -> None:
 
 
 def taken_bytes(paths: Sequence[str | Path]) -> int:
-    """What the files take of their file systems."""
+    """Returns the bytes that the tier's files occupy on their file systems."""
     files = [Path(path, name).expanduser() for path in paths for name in (MARKS, SEGMENTS)]
     return sum(file.stat().st_blocks * 512 for file in files if os.path.exists(file))
 
@@ -276,11 +287,11 @@ def _locked(
         if e.errno == errno.ENOLCK:
             why = "is on a file system without locks; mount it with them, or choose a local drive"
             raise _refusal(folder, why) from None
-        raise _refusal(_name(paths), f"must be folders that can be written: {e}") from None
+        raise _refusal(_name(paths), f"must be directories that can be written: {e}") from None
 
 
 def _identity_of(folder: Path) -> DiskIdentity | None:
-    """None if there is none, or a crash has cut it short."""
+    """Returns the directory's identity, or None if it has none or a crash has truncated it."""
     try:
         text = (folder / IDENTITY).read_bytes()
         if (version := msgspec.json.decode(text, type=_Versioned).format) > FORMAT:
@@ -295,7 +306,10 @@ def _identity_of(folder: Path) -> DiskIdentity | None:
 
 
 def _as_whole(found: dict[Path, DiskIdentity | None]) -> tuple[DiskIdentity, list[Path]] | None:
-    """The disk and its folders in their order, if these are all of them and no others."""
+    """Returns the disk's identity and its directories in order.
+
+    Returns None unless ``found`` has all directories of one disk, and no others.
+    """
     folders = {identity: folder for folder, identity in found.items()}
     one = next(iter(folders), None)
     if one is None or one.shape.devices != len(found):
@@ -305,16 +319,16 @@ def _as_whole(found: dict[Path, DiskIdentity | None]) -> tuple[DiskIdentity, lis
 
 
 def has_tier(folder: Path) -> bool:
-    """Returns False for a folder in which no disk was ever opened."""
+    """Returns False for a directory in which no disk was ever opened."""
     return (folder / MARKS).exists() or taken_bytes([folder]) > 0
 
 
 def _why_unfit(
     whole: tuple[DiskIdentity, list[Path]] | None, wanted: DiskIdentity, limit_bytes: int
 ) -> str:
-    """Says why the blocks cannot be kept with these settings, or nothing."""
+    """Returns why the blocks cannot be kept with these settings, or "" if they can."""
     if whole is None:
-        return f"a folder of the tier is missing or another tier's, or its {IDENTITY} is damaged"
+        return f"a directory of the tier is missing or another tier's, or its {IDENTITY} is damaged"
     old = whole[0]
     if (old.cluster, old.shape.buckets) != (wanted.cluster, wanted.shape.buckets):
         return "the tier is of another cluster, or of one that was founded in another etcd"
@@ -326,7 +340,8 @@ def _why_unfit(
 
 
 def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony) -> str:
-    """Says why the blocks may have been deleted or replaced since, or nothing."""
+    """Returns why the blocks may have been deleted or replaced meanwhile, or "" if they are
+    current."""
     if whole[0].disk_id.encode() == testimony.failed:
         return "it has failed before"
     if max(map(_receipt_in, whole[1])) > testimony.receipt:
@@ -335,8 +350,11 @@ def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony) 
 
 
 def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskIdentity:
-    """Fits the disk to its limit and folders. A crash in here can cost the blocks, but brings none
-    back: the header of the marks is sound only together with the shape that its rows have."""
+    """Fits the disk to its limit and directories, and returns its new identity.
+
+    A crash in here can lose the blocks, but cannot bring invalid ones back. The header of the marks
+    file is valid only together with the shape that its rows have.
+    """
     size = old.shape.segment_bytes
     shape = replace(old.shape, devices=len(folders), segments=limit_bytes // size)
     if shape == old.shape:
@@ -356,7 +374,7 @@ def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskId
     _write_identities(new, folders)
     fresh.replace(marks)
     log.info(
-        "the disk tier now has %d segments in %d folders; its %d oldest segments have given way",
+        "the disk tier now has %d segments in %d directories; its %d oldest segments were evicted",
         shape.segments,
         shape.devices,
         len(made.freed),
@@ -365,7 +383,7 @@ def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskId
 
 
 def _file_sizes(identity: DiskIdentity) -> list[int]:
-    """Returns how long the segments' file of each folder must be."""
+    """Returns how long the segments' file of each directory must be."""
     sizes = [0] * identity.shape.devices
     for place in reshaping.places_of(identity.shape, identity.places):
         number, device = divmod(place, DEVICES_MAX)
@@ -383,7 +401,7 @@ def _check_file_sizes(identity: DiskIdentity, folders: list[Path]) -> None:
             if e.errno == errno.EFBIG:
                 raise ConfigError(
                     f"disk_limit: needs a file of {size >> 30:,} GiB in {folder}, which is more "
-                    "than is allowed there (on ext4, 16 TiB); name more folders in disk_path, "
+                    "than is allowed there (on ext4, 16 TiB); name more directories in disk_path, "
                     "which may be on the same drive, or lower disk_limit",
                     "disk_limit",
                 ) from None
@@ -421,7 +439,8 @@ def _create(identity: DiskIdentity, folders: list[Path]) -> None:
 
 
 def _write_identities(identity: DiskIdentity, folders: list[Path]) -> None:
-    """Replaces none before all are written, so that a full drive leaves them as they were."""
+    """Writes each directory's identity. It replaces none before all are written, so that a full
+    drive leaves them as they were."""
     for device, folder in enumerate(folders):
         (folder / NEW_IDENTITY).write_bytes(msgspec.json.encode(replace(identity, device=device)))
         _sync(folder / NEW_IDENTITY)
@@ -461,9 +480,9 @@ def _warn_of_small_drives(identity: DiskIdentity, folders: list[Path]) -> None:
     devices = Counter(p % DEVICES_MAX for p in reshaping.places_of(identity.shape, identity.places))
     for device, folder in enumerate(folders):
         share = devices[device] * identity.shape.segment_bytes
-        if share > (room := shutil.disk_usage(folder).free + taken_bytes([folder])):
-            message = "%s has room for %d of its %d bytes, so the tier holds less than disk_limit"
-            log.warning(message, folder, room, share)
+        if share > (space := shutil.disk_usage(folder).free + taken_bytes([folder])):
+            message = "%s has space for %d of its %d bytes, so the tier holds less than disk_limit"
+            log.warning(message, folder, space, share)
 
 
 def _open_witness(identity: DiskIdentity, held: ExitStack) -> int:
@@ -481,14 +500,15 @@ def _open_witness(identity: DiskIdentity, held: ExitStack) -> int:
 def _host_boot() -> int:
     try:
         return xxhash.xxh3_64_intdigest(BOOT_ID.read_bytes())
-    except OSError:  # then every start counts as one after a power cut
+    except OSError:  # Without a boot id, every start is treated like one after a power cut.
         return secrets.randbits(64)
 
 
 def _open_marks(folder: Path, shape: Shape, held: ExitStack) -> int:
-    """Takes all its room now, so that a drive which fills later still takes every void."""
+    """Opens the marks file, and allocates all its space now, so that a drive which fills later
+    still takes every invalidation."""
     fd = _open_file(folder / MARKS, held)
-    with suppress(OSError):  # the pages that it has may be enough
+    with suppress(OSError):  # The pages that the file already has may be enough.
         os.posix_fallocate(fd, 0, reshaping.marks_bytes(shape))
     return fd
 
@@ -523,7 +543,8 @@ def _open(identity: DiskIdentity, folders: list[Path], held: ExitStack, **more: 
         "digests": _open_digests(identity, held),
         "places": ffi.new("uint32_t[]", identity.places) if identity.places else ffi.NULL,
         "host_boot": _host_boot(),
-        # The wall clock first: a pause between the two must not make it seem to go back later.
+        # The wall clock is read first, so that a pause between the two readings cannot make it seem
+        # to go back later.
         "wall": time.time_ns(),
         "now": clock.monotonic(),
         "random": secrets.randbits(64),

@@ -1,4 +1,4 @@
-"""A disk's blocks in the order of their keys, page by page."""
+"""Lists a disk's blocks in the order of their keys, page by page."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from typing import Final
 from p2pkv.disk.blocks import Block, Disk
 
 KEPT_MAX: Final = 8
+"""The keys of at most this many unfinished listings are cached."""
 
 
 class ListingPages:
-    """Keeps the keys of unfinished buckets, so that the next page reads only those of new blocks.
+    """Caches the keys of partly listed buckets, so that the next page reads only those of new
+    blocks.
 
-    Any thread may call it, for buckets that have no block in doubt.
+    Any thread may call it, but only for buckets that have no unverified block.
     """
 
     def __init__(self, disk: Disk) -> None:
@@ -27,7 +29,10 @@ class ListingPages:
     def first(
         self, count: int, afters: Iterable[tuple[int, bytes]], prefix: bytes, now: int
     ) -> list[Block]:
-        """Waits. ``afters``: buckets in turn, each with the key behind which it begins."""
+        """Returns the first ``count`` blocks that have the prefix. It waits for the disk.
+
+        ``afters`` has the buckets in order, each with the key behind which its listing begins.
+        """
         found: list[Block] = []
         for bucket, after in afters:
             keys, position = self._keys(bucket, prefix, now)
@@ -43,7 +48,8 @@ class ListingPages:
         return found
 
     def _keys(self, bucket: int, prefix: bytes, now: int) -> tuple[list[bytes], int]:
-        """Sorted, with some that have gone; and the position of the first block not among them."""
+        """Returns the bucket's sorted keys with the prefix, which may include some that are gone,
+        and the position of the first block that is not among them."""
         with self._lock:
             keys, position = self._kept.pop((bucket, prefix), ([], 0))
         if new := self._disk.blocks_from(position, bucket, now, prefix):

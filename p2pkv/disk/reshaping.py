@@ -1,8 +1,8 @@
-"""Gives a disk another number of segments, or more folders, without moving a block. Pure.
+"""Gives a disk another number of segments, or more directories, without moving a block. Pure.
 
 A segment's slot in the ring depends on the number of segments, but its bytes can lie anywhere. So
 the newest segments keep their *places*, a table says which slot has which place, and only the rows
-of the marks are put into their new order. See docs/formats.md.
+of the marks file are reordered. See docs/formats.md.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Reshaped(NamedTuple):
     marks: bytes
     places: tuple[int, ...]
     freed: list[int]
-    """The places of the oldest segments, for which the new shape has no room."""
+    """These are the places of the oldest segments, which do not fit into the new shape."""
 
 
 def places_of(shape: Shape, table: Sequence[int]) -> Sequence[int]:
@@ -40,7 +40,10 @@ def marks_bytes(shape: Shape) -> int:
 
 
 def reshape(marks: bytes, old: Shape, table: Sequence[int], new: Shape) -> Reshaped:
-    """The shapes differ only in ``segments`` and ``devices``. A damaged header stays damaged."""
+    """Returns the marks file and the places for the new shape. A damaged header stays damaged.
+
+    The two shapes may differ only in ``segments`` and ``devices``.
+    """
     marks, made = marks.ljust(marks_bytes(old), b"\0"), bytearray(marks_bytes(new))
     rows_at = _row_of(old, 0).start
     made[:rows_at] = marks[:rows_at]

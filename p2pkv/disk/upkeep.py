@@ -1,4 +1,4 @@
-"""Checking and compacting a disk that no node uses."""
+"""Checks and compacts a disk that no node uses."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from typing import Final
 from p2pkv.disk.blocks import Block, Disk, WriteOutcome
 
 AHEAD: Final = 3
-"""Segments that compacting holds in memory, since its writes take the place of the oldest."""
+"""Compaction reads this many segments ahead, because its writes overwrite the oldest ones."""
 
 
 def check(disk: Disk, now: int) -> None:
-    """Reads every block, which voids and counts those that are corrupt."""
+    """Reads every block, which invalidates and counts those that are corrupt."""
     for _ in _segments(disk, now):
         pass
 
 
 def compact(disk: Disk, now: int) -> None:
-    """Writes the valid blocks again without gaps, in their order, and frees all other room."""
+    """Writes the valid blocks again in their order and without gaps, and frees all other space."""
     segments = _segments(disk, now)
     held = deque(islice(segments, AHEAD))
     while held:
@@ -34,7 +34,8 @@ def compact(disk: Disk, now: int) -> None:
 
 
 def _segments(disk: Disk, now: int) -> Iterator[list[tuple[Block, bytearray]]]:
-    """The sound blocks of each segment that is there at first, oldest first."""
+    """Yields the intact blocks and values of each segment that existed at the start, oldest
+    first."""
     present = islice(disk.blocks(None, now), sum(1 for _ in disk.blocks(None, now)))
     for _, group in groupby(present, lambda block: block.segment):
         blocks = list(group)

@@ -201,7 +201,7 @@ def test_a_limit_above_the_largest_file_is_refused_for_that_and_harms_nothing(pa
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, limits[1]))
     try:
         for these in (paths, [paths[0].with_name("new")]):
-            with pytest.raises(ConfigError, match=r"disk_limit.*more folders"):
+            with pytest.raises(ConfigError, match=r"disk_limit.*more directories"):
                 opened(these, 4 << 30)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
