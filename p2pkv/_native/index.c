@@ -1,4 +1,4 @@
-/* The index's layout, and finding a key in it; index.h says how it works. */
+/* Computes the index's layout, and finds keys in it. index.h explains how the index works. */
 
 #include "index.h"
 
@@ -7,11 +7,15 @@
 
 #include "native.h"
 
-enum { PAGE_MAX = 64 << 10, FIND_TRIES = 4 };
+enum {
+    PAGE_MAX = 64 << 10, /* No supported system has larger pages. */
+    FIND_TRIES = 4       /* A lookup gives up after this many tries on a changing chain. */
+};
 
 _Static_assert(sizeof(struct p2pkv_entry) == 64, "an entry is one line of cache");
 
-/* For what the node may be changing: what is checked must be what is used. */
+/* Reads a field exactly once. The node may be changing it, and the value that is checked must be
+ * the one that is used. */
 #define ONCE(field) __atomic_load_n(&(field), __ATOMIC_RELAXED)
 
 /* -- layout */
@@ -40,10 +44,10 @@ int p2pkv_index_attach(uintptr_t memory, uint64_t bytes) {
     if (bytes < sizeof *index || index->magic != P2PKV_INDEX_MAGIC ||
         index->version != P2PKV_INDEX_LAYOUT)
         return 0;
-    const struct p2pkv_layout *told = &index->layout;
-    struct p2pkv_layout ours =
-        p2pkv_layout_for((uint32_t)told->buckets, (uint32_t)told->entries, (uint32_t)told->cells);
-    return ours.bytes == bytes && memcmp(&ours, told, sizeof ours) == 0 && ours.buckets > 0 &&
+    const struct p2pkv_layout *stored = &index->layout;
+    struct p2pkv_layout ours = p2pkv_layout_for(
+        (uint32_t)stored->buckets, (uint32_t)stored->entries, (uint32_t)stored->cells);
+    return ours.bytes == bytes && memcmp(&ours, stored, sizeof ours) == 0 && ours.buckets > 0 &&
            index->chains > 0 && index->chains <= ours.entries &&
            mprotect((void *)memory, ours.counts_at, PROT_READ) == 0;
 }
@@ -68,14 +72,14 @@ int p2pkv_key_compare(const struct p2pkv_index *index, const uint8_t *bytes, siz
                       const struct p2pkv_entry *entry) {
     size_t theirs = entry->key_length, left = length < theirs ? length : theirs;
     const uint8_t *part = entry->key;
-    size_t room = sizeof entry->key;
-    for (uint32_t next = ONCE(entry->cell); left > room;) {
-        int order = memcmp(bytes, part, room);
+    size_t capacity = sizeof entry->key;
+    for (uint32_t next = ONCE(entry->cell); left > capacity;) {
+        int order = memcmp(bytes, part, capacity);
         if (order || next >= index->layout.cells)
             return order ? order : 1;
-        bytes += room, left -= room;
+        bytes += capacity, left -= capacity;
         const struct p2pkv_cell *cell = &p2pkv_cells(index)[next];
-        part = cell->key, room = sizeof cell->key, next = ONCE(cell->next);
+        part = cell->key, capacity = sizeof cell->key, next = ONCE(cell->next);
     }
     int order = memcmp(bytes, part, left);
     return order ? order : (length > theirs) - (length < theirs);
@@ -92,7 +96,7 @@ uint32_t p2pkv_chain_search(const struct p2pkv_index *index, const struct p2pkv_
             p2pkv_key_compare(index, key->bytes, key->length, entry) == 0)
             return at;
         if (atomic_load_explicit(&chain->seq, memory_order_relaxed) != seq)
-            break; /* what is followed here may lead anywhere */
+            break; /* The chain has changed, so its links may lead anywhere. */
         at = ONCE(entry->next);
     }
     return 0;
@@ -110,7 +114,8 @@ bool p2pkv_index_find(const struct p2pkv_index *index, const struct p2pkv_key *k
         uint64_t until = atomic_load(&p2pkv_serving_deadlines(index)[key->bucket]);
         if (entry->expires_at && entry->expires_at < until)
             until = entry->expires_at;
-        *lookup = (struct p2pkv_lookup_result){at, entry->offset, entry->size, entry->version, until};
+        *lookup =
+            (struct p2pkv_lookup_result){at, entry->offset, entry->size, entry->version, until};
         atomic_thread_fence(memory_order_acquire);
         if (atomic_load_explicit(&chain->seq, memory_order_relaxed) == seq)
             return true;

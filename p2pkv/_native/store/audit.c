@@ -1,4 +1,4 @@
-/* Whether a store's index, extents, rings and figures agree. For tests. */
+/* Checks that a store's index, extents, rings and metrics agree. Only tests use this. */
 
 #include "native.h"
 #include "private.h"
@@ -7,9 +7,9 @@
     if (!(claim))    \
     return #claim
 
-/* What the extents themselves add up to. */
+/* These sums are recomputed from the extents themselves. */
 struct sums {
-    struct figures figures;
+    struct metrics metrics;
     uint64_t digest, ringed, cells, hot_bytes;
 };
 
@@ -23,13 +23,13 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
     CHECK(header->version == entry->version && header->size == entry->size);
     CHECK(header->key_hash == key.hash);
     if (!(record->flags & HARD))
-        sums->ringed++, sums->figures.evictable_bytes += length_of(store, id);
+        sums->ringed++, sums->metrics.evictable_bytes += length_of(store, id);
     if (ring_of(store, id) == HOT_RING)
         return NULL;
     if (entry->expires_at) {
         CHECK(store->heap[store->heap_at[id]] == id);
         CHECK(store->entries[store->heap[store->heap_at[id] / 2]].expires_at <= entry->expires_at);
-        sums->figures.timed++;
+        sums->metrics.timed++;
     } else {
         sums->digest += p2pkv_hash_seeded(bytes, key.length, record->stamp);
     }
@@ -37,38 +37,38 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
         struct p2pkv_range from_it = {key.bucket, bytes, NULL, key.length, 0};
         CHECK((uint32_t)p2pkv_next(store, &from_it, NULL, 0) == id);
     }
-    sums->figures.objects++, sums->figures.value_bytes += entry->size;
+    sums->metrics.objects++, sums->metrics.value_bytes += entry->size;
     return NULL;
 }
 
 static const char *add_extent(const Store *store, uint32_t id, struct sums *sums) {
     const struct record *record = &store->records[id];
-    struct figures *figures = &sums->figures;
+    struct metrics *metrics = &sums->metrics;
     uint64_t length = length_of(store, id);
     if (record->state == FREE) {
         CHECK(!free_length(store, beside(store, id, AFTER)));
-        figures->free_extents++, figures->free_bytes += length;
+        metrics->free_extents++, metrics->free_bytes += length;
         return NULL;
     }
     if (record->state == RESERVED) {
-        figures->reserved_bytes += length;
+        metrics->reserved_bytes += length;
         return NULL;
     }
-    figures->metadata_bytes += P2PKV_METADATA + store->entries[id].key_length;
+    metrics->metadata_bytes += P2PKV_METADATA + store->entries[id].key_length;
     for (uint32_t cell = store->entries[id].cell; cell; cell = p2pkv_cells(store->index)[cell].next)
         sums->cells++;
     if (record->state == RETIRED) {
-        CHECK(record->holds > 0);
-        figures->retired++, figures->retired_bytes += length;
+        CHECK(record->refcount > 0);
+        metrics->retired++, metrics->retired_bytes += length;
         return NULL;
     }
     bool hot = ring_of(store, id) == HOT_RING;
     sums->hot_bytes += hot ? length : 0;
     CHECK(record->state != UNUSED && (hot || bucket_of(store, id)->open));
     if (record->flags & HARD)
-        figures->hard_pinned++, figures->hard_pinned_bytes += length;
-    figures->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
-    figures->allocated += record->state != COMMITTED;
+        metrics->hard_pinned++, metrics->hard_pinned_bytes += length;
+    metrics->batch_bytes += ring_of(store, id) == BATCH_RING ? length : 0;
+    metrics->allocated += record->state != COMMITTED;
     return record->state == COMMITTED ? add_committed(store, id, sums) : NULL;
 }
 
@@ -91,19 +91,19 @@ const char *p2pkv_audit(const Store *store) {
             return wrong;
     }
     for (uint64_t i = 0; i < store->options.buckets; i++) {
-        sums.figures.buckets += store->buckets[i].open;
+        sums.metrics.buckets += store->buckets[i].open;
         digest += store->buckets[i].digest, objects += store->buckets[i].objects;
     }
     CHECK(end == store->usable);
     CHECK(sums.hot_bytes == store->hot.bytes);
-    CHECK(memcmp(&sums.figures, &store->figures, sizeof sums.figures) == 0);
-    CHECK(digest == sums.digest && objects == sums.figures.objects);
+    CHECK(memcmp(&sums.metrics, &store->metrics, sizeof sums.metrics) == 0);
+    CHECK(digest == sums.digest && objects == sums.metrics.objects);
     CHECK(queued(store, store->rings, RINGS, COMMITTED) == sums.ringed);
     CHECK(!store->last_old || (store->records[store->last_old].state == COMMITTED &&
                                ring_of(store, store->last_old) == MAIN_RING));
-    CHECK(queued(store, store->bins, BINS, FREE) == sums.figures.free_extents);
+    CHECK(queued(store, store->bins, BINS, FREE) == sums.metrics.free_extents);
     CHECK(store->numbers.backed == 1 + store->numbers.spare + store->places.count);
     CHECK(store->cells.backed == 1 + store->cells.spare + sums.cells);
-    CHECK(sums.figures.metadata_bytes <= store->options.metadata_bytes);
+    CHECK(sums.metrics.metadata_bytes <= store->options.metadata_bytes);
     return NULL;
 }

@@ -2,10 +2,12 @@
 #define P2PKV_BINDING_H
 
 /*
- * Calls from Python under the store's lock, for whole batches: `Bindings` in store.py.
+ * These helpers let Python call C under the store's lock, for whole batches. The Python side is
+ * `Bindings` in store.py.
  *
  * Arguments and results are MessagePack, which msgspec writes and reads faster than Python objects
- * could be taken apart and built. The GIL is kept: no thread that has the lock waits for it.
+ * could be taken apart and built. The GIL is not released, which is safe because no thread waits
+ * for the GIL while it has the store's lock.
  */
 
 #include "native.h"
@@ -50,7 +52,7 @@ static inline PyObject *run(void (*body)(struct call *, Store *), bool locked,
 
     PyObject *result = NULL;
     if (c.in.failed)
-        PyErr_SetString(PyExc_ValueError, "the store takes bytes, and integers from 0 on");
+        PyErr_SetString(PyExc_ValueError, "arguments must be bytes or non-negative integers");
     else if (c.out.failed)
         PyErr_NoMemory();
     else
@@ -74,10 +76,10 @@ static inline size_t begin_rows(struct call *c) {
     return rows;
 }
 
-/* For each row of the next argument, which has one result. */
+/* Loops over the rows of the next argument. The body adds one result for each row. */
 #define EACH for (size_t rows = begin_rows(c); rows > 0 && !c->in.failed; rows--)
 
-/* Of a row that begins with bucket and key. */
+/* Reads the bucket and the key with which a row begins. */
 static inline struct p2pkv_key row_key(struct call *c) {
     size_t length;
     p2pkv_unpack_array(&c->in);
@@ -86,7 +88,7 @@ static inline struct p2pkv_key row_key(struct call *c) {
     return p2pkv_key_in(bucket < UINT32_MAX ? (uint32_t)bucket : UINT32_MAX, bytes, length);
 }
 
-/* A struct of 64-bit numbers. */
+/* Reads an array into a struct that consists of 64-bit numbers. */
 static inline void take_struct(struct call *c, void *to, size_t bytes) {
     c->in.failed |= p2pkv_unpack_array(&c->in) != bytes / sizeof(uint64_t);
     for (size_t i = 0; i < bytes / sizeof(uint64_t); i++)

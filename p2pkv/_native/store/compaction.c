@@ -1,14 +1,14 @@
 /*
- * Joining holes by moving the values between them. Only committed values that nobody holds move:
- * never memory that a client, a GPU or an adapter may still write to. Hard pins move like any other
- * value, since a pin promises that its value stays, and not where.
+ * Compaction joins holes by moving the values between them. Only committed values without
+ * references move, and never memory that a client, a GPU or an adapter may still write to. Hard
+ * pins move like any other value, since a pin guarantees that its value stays, but not where.
  */
 
 #include "private.h"
 
 enum {
-    LOOKS = 256, /* at extents, after which no further place is tried */
-    STUCK_S = 2  /* an allocation of this age is not waited for: its client may be stopped */
+    LOOKS = 256, /* After looking at this many extents, the search tries no further place. */
+    STUCK_S = 2  /* An allocation this old is not waited for, since its client may be stopped. */
 };
 
 static enum obstacle obstacle_of(const Store *store, uint32_t id) {
@@ -23,7 +23,7 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
         return UNDER_WAY;
     if (record->state == ALLOCATED)
         return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? UNDER_WAY : STUCK;
-    if (record->holds)
+    if (record->refcount)
         return HOLD;
     return record->flags & P2PKV_SOFT_PIN && !(record->flags & HARD) ? SOFT : PLAIN;
 }
@@ -39,9 +39,10 @@ static uint64_t unpinned_length(const Store *store, uint32_t id) {
     return length_of(store, id) - pinned_length(store, id);
 }
 
-/* -- moving; each gives the hole that the value leaves */
+/* -- moving. `slide` and `evacuate` return the hole that the value leaves. */
 
-/* A reader who is copying it finds its version gone, and asks again. */
+/* Moves a value's bytes under a new version. A reader that is copying the value finds the old
+ * version gone, and asks again. */
 static void move_bytes(Store *store, uint32_t id, uint64_t offset) {
     struct p2pkv_entry *entry = &store->entries[id];
     struct p2pkv_chain *chain = change_begin(store, id);
@@ -63,7 +64,7 @@ static void put_before(Store *store, uint32_t id, uint32_t next) {
     list_insert(store, &store->places, PLACE, id, next);
 }
 
-/* To the start of the hole before it. */
+/* Moves the value to the start of the hole just before it. */
 static uint32_t slide(Store *store, uint32_t id, uint32_t hole) {
     extent_cut(store, hole, length_of(store, hole), RESERVED);
     move_bytes(store, id, store->entries[hole].offset);
@@ -72,11 +73,11 @@ static uint32_t slide(Store *store, uint32_t id, uint32_t hole) {
     return extent_free(store, hole);
 }
 
-/* To any hole but this one. 0: there is none for it. */
+/* Moves the value into any hole but `except`. Returns 0 if no hole fits. */
 static uint32_t evacuate(Store *store, uint32_t id, uint32_t except) {
     uint64_t length = length_of(store, id), offset = store->entries[id].offset;
     uint32_t hole = hole_for(store, length, except);
-    if (!hole || !table_has_room(store, 0))
+    if (!hole || !table_has_capacity(store, 0))
         return 0;
     uint32_t other = extent_cut(store, hole, length, RESERVED);
     uint32_t next = beside(store, id, AFTER);
@@ -90,11 +91,11 @@ static uint32_t evacuate(Store *store, uint32_t id, uint32_t except) {
 /* -- joining */
 
 static bool may_move(const Store *store, uint32_t id) {
-    return store->records[id].state == COMMITTED && !store->records[id].holds;
+    return store->records[id].state == COMMITTED && !store->records[id].refcount;
 }
 
-/* The first of the holes around this one that are `length` bytes together, with no more than
- * `budget` bytes between them, all of which may move. */
+/* Looks for holes around `middle` that have `length` bytes together, with at most `budget` bytes
+ * between them, all of which may move. Returns the first of those holes, or 0. */
 static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t length, uint64_t budget,
                              int *looks) {
     uint32_t first = middle;
@@ -116,7 +117,8 @@ static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t lengt
     return found >= length ? first : 0;
 }
 
-/* Large holes first, and of those the old: new ones lie among a batch's allocations. */
+/* Tries `holes_around` on large holes first, and among those on the old ones, because new holes lie
+ * among a batch's allocations. */
 static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget) {
     uint32_t first = 0;
     for (int bin = BINS - 1, looks = LOOKS; bin > 0 && !first && looks > 0; bin--)
@@ -127,7 +129,7 @@ static uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget)
 }
 
 uint32_t holes_join(Store *store, uint64_t length, uint64_t budget) {
-    if (store->figures.free_bytes < length)
+    if (store->metrics.free_bytes < length)
         return 0;
     uint32_t hole = holes_near(store, length, budget);
     while (hole && length_of(store, hole) < length) {

@@ -1,4 +1,4 @@
-/* What copies of a bucket are compared by: see digests.py. */
+/* Computes the summaries and stamps by which copies of a bucket are compared. See digests.py. */
 
 #include "private.h"
 

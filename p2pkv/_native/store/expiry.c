@@ -1,4 +1,4 @@
-/* The objects that will expire: a binary heap from place 1 on, the soonest first. */
+/* Keeps the objects that will expire in a binary heap. The soonest is at position 1. */
 
 #include "private.h"
 
@@ -11,9 +11,9 @@ static void place(Store *store, uint64_t at, uint32_t id) {
     store->heap_at[id] = (uint32_t)at;
 }
 
-/* Puts it where it belongs, above or below the empty place `at`. */
+/* Puts `id` where it belongs in the heap, above or below the empty position `at`. */
 static void sift(Store *store, uint64_t at, uint32_t id) {
-    uint64_t end = store->entries[id].expires_at, count = store->figures.timed;
+    uint64_t end = store->entries[id].expires_at, count = store->metrics.timed;
     for (; at > 1 && end < end_at(store, at / 2); at /= 2)
         place(store, at, store->heap[at / 2]);
     for (uint64_t child; (child = 2 * at) <= count; at = child) {
@@ -26,15 +26,15 @@ static void sift(Store *store, uint64_t at, uint32_t id) {
 }
 
 void heap_add(Store *store, uint32_t id) {
-    sift(store, ++store->figures.timed, id);
+    sift(store, ++store->metrics.timed, id);
 }
 
 void heap_remove(Store *store, uint32_t id) {
-    uint32_t last = store->heap[store->figures.timed--];
+    uint32_t last = store->heap[store->metrics.timed--];
     if (last != id)
         sift(store, store->heap_at[id], last);
 }
 
 uint32_t heap_due(const Store *store, uint64_t now) {
-    return store->figures.timed && end_at(store, 1) <= now ? store->heap[1] : 0;
+    return store->metrics.timed && end_at(store, 1) <= now ? store->heap[1] : 0;
 }

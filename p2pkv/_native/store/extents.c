@@ -1,5 +1,5 @@
 /*
- * The arena's extents, which tile it; nothing here touches their memory.
+ * Manages the extents that tile the arena. Nothing here touches their memory.
  *
  * Two-level segregated fit (M. Masmano et al., "TLSF: a new dynamic memory allocator for real-time
  * systems", ECRTS 2004): holes are binned by size, sixteen bins to each power of two, and a bitmap
@@ -9,7 +9,10 @@
 
 #include "private.h"
 
-enum { FINE_BITS = 4, LOOKS = 16 /* at holes that may be too small */ };
+enum {
+    FINE_BITS = 4, /* Each power of two is divided into 2^FINE_BITS bins. */
+    LOOKS = 16     /* A search looks at this many holes of a bin, since they may be too small. */
+};
 
 static unsigned bin_of(uint64_t length) {
     uint64_t granules = length / P2PKV_VALUE_HEADER;
@@ -21,8 +24,8 @@ static void bin_add(Store *store, uint32_t id) {
     unsigned bin = bin_of(length_of(store, id));
     list_insert(store, &store->bins[bin], QUEUE, id, store->bins[bin].first);
     store->bitmap[bin / 64] |= 1ull << bin % 64;
-    store->figures.free_bytes += length_of(store, id);
-    store->figures.free_extents++;
+    store->metrics.free_bytes += length_of(store, id);
+    store->metrics.free_extents++;
 }
 
 static void bin_remove(Store *store, uint32_t id) {
@@ -30,11 +33,11 @@ static void bin_remove(Store *store, uint32_t id) {
     list_remove(store, &store->bins[bin], QUEUE, id);
     if (!store->bins[bin].first)
         store->bitmap[bin / 64] &= ~(1ull << bin % 64);
-    store->figures.free_bytes -= length_of(store, id);
-    store->figures.free_extents--;
+    store->metrics.free_bytes -= length_of(store, id);
+    store->metrics.free_extents--;
 }
 
-/* The first that is not empty from this one on, or BINS. */
+/* Returns the first bin from `bin` on that is not empty, or BINS if there is none. */
 static unsigned bin_from(const Store *store, unsigned bin) {
     for (; bin < BINS; bin = (bin | 63) + 1) {
         uint64_t rest = store->bitmap[bin / 64] >> bin % 64;
@@ -61,7 +64,7 @@ uint32_t hole_large(const Store *store) {
     return 0;
 }
 
-/* A new extent before `next`. */
+/* Creates an extent before `next` in the arena's list, and returns its number. */
 static uint32_t extent_new(Store *store, uint64_t offset, uint64_t length, uint32_t next) {
     uint32_t id = number_take(store);
     store->entries[id].offset = offset;
@@ -108,7 +111,7 @@ uint32_t extent_free(Store *store, uint32_t id) {
 
 void p2pkv_extend(Store *store, uint64_t bytes, bool growing) {
     bytes = min(bytes - bytes % P2PKV_VALUE_HEADER, store->options.arena_bytes);
-    if (bytes > store->usable && table_has_room(store, 0)) {
+    if (bytes > store->usable && table_has_capacity(store, 0)) {
         uint64_t offset = store->usable + P2PKV_VALUE_HEADER;
         extent_free(store, extent_new(store, offset, bytes - store->usable, 0));
         store->usable = bytes;

@@ -1,15 +1,19 @@
 /*
- * Hot copies of other nodes' values, and which of ours have some: see membership/hot_leases.py.
+ * Keeps hot copies of other nodes' values, and knows which of our keys have copies elsewhere. See
+ * membership/hot_leases.py.
  *
- * They lie in one more bucket, which is never open, so no log, scan, digest or disk knows of them.
- * A copy's `expires_at` is the end of its loan. It stays beyond that, as the loan may be renewed.
+ * The copies lie in one extra bucket that is never open, so no log, scan, digest or disk knows of
+ * them. A copy's `expires_at` is the end of its lease. The copy stays beyond that, since the lease
+ * may be renewed.
  */
 
 #include "private.h"
 
 enum {
-    HOT_MOST = 4,  /* copies take one part in so many of the memory at most, */
-    HOT_SHARE = 64 /* and keep one in so many on a node that evicts anyway, as it has none free */
+    /* Hot copies take at most 1/HOT_MOST of the memory. */
+    HOT_MOST = 4,
+    /* On a node that has no free memory and evicts anyway, they keep 1/HOT_SHARE of the memory. */
+    HOT_SHARE = 64
 };
 
 /* -- as a holder */
@@ -21,7 +25,7 @@ uint64_t hot_share(const Store *store) {
 uint64_t hot_room(const Store *store) {
     uint64_t used = store->hot.bytes, most = memory_of(store) / HOT_MOST, share = hot_share(store);
     uint64_t unused = free_length(store, hole_large(store)) + memory_of(store) - store->usable;
-    if (store->figures.metadata_bytes + P2PKV_METADATA + store->options.key_bytes_max >
+    if (store->metrics.metadata_bytes + P2PKV_METADATA + store->options.key_bytes_max >
         store->options.metadata_bytes)
         unused = 0;
     uint64_t allowed = used + unused > share ? min(used + unused, most) : share;
@@ -35,12 +39,12 @@ p2pkv_ref p2pkv_find_hot(const Store *store, const struct p2pkv_key *key, uint64
 }
 
 uint16_t hot_renew(Store *store, uint32_t id, uint64_t until) {
-    _Atomic uint64_t *gate = &p2pkv_serving_deadlines(store->index)[store->options.buckets];
+    _Atomic uint64_t *deadline = &p2pkv_serving_deadlines(store->index)[store->options.buckets];
     if (until > store->entries[id].expires_at) {
         struct p2pkv_chain *chain = change_begin(store, id);
         store->entries[id].expires_at = until;
         change_end(chain);
-        *gate = UINT64_MAX;
+        *deadline = UINT64_MAX;
     }
     return atomic_exchange(&p2pkv_reference_bits(store->index)[id], 0);
 }

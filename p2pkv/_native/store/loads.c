@@ -1,4 +1,5 @@
-/* Blocks come back from the disk as values do from a client: allocate, the bytes come, commit. */
+/* Loads blocks from the disk in the same steps as a client's put: allocate, write the bytes,
+ * commit. */
 
 #include <errno.h>
 #include <unistd.h>
@@ -9,8 +10,8 @@ struct p2pkv_load {
     _Atomic size_t pending;
     size_t count;
     int pipe;
-    p2pkv_ref *refs; /* held */
-    uint8_t *keys;   /* where the next one is kept */
+    p2pkv_ref *refs; /* The load holds a reference to each of these objects. */
+    uint8_t *keys;   /* The next key is copied to this address. */
     struct p2pkv_disk_read reads[];
 };
 
@@ -45,7 +46,7 @@ enum p2pkv_status p2pkv_load_add(Store *store, struct p2pkv_load *load, const st
     struct p2pkv_allocation made = p2pkv_allocate(store, &put, NULL, now);
     if (!p2pkv_acquire(store, made.ref))
         return made.status;
-    store->tier.holds++;
+    store->tier.refcount++;
     block.key = memcpy(load->keys, key->bytes, key->length);
     load->keys += key->length;
     load->refs[load->count] = made.ref;
@@ -60,7 +61,8 @@ void p2pkv_load_start(Store *store, struct p2pkv_load *load) {
     count_down(load);
 }
 
-/* Whatever has changed the key since the read began has voided that block. */
+/* Returns true if the block that was read is still the key's value. Any change of the key since the
+ * read began has invalidated that block. */
 static bool is_current(const Store *store, const struct p2pkv_block *read, uint64_t now) {
     struct p2pkv_key key = p2pkv_key_in(read->bucket, read->key, read->key_length);
     struct p2pkv_block found;
@@ -89,6 +91,6 @@ void p2pkv_load_end(Store *store, struct p2pkv_load *load) {
         p2pkv_abort(store, load->refs[i]);
         p2pkv_release(store, load->refs[i]);
     }
-    store->tier.holds -= load->count;
+    store->tier.refcount -= load->count;
     free(load);
 }

@@ -1,7 +1,7 @@
 /*
- * What would have been found with another size of memory: the miss-ratio curve of LRU, from the
- * keys whose hashes are in one range (fixed-size SHARDS: C. Waldspurger et al., "Efficient MRC
- * construction with SHARDS", FAST 2015). store/miss_ratio_curve.py reads it.
+ * Estimates what would have been found with another amount of memory. This is the miss-ratio curve
+ * of LRU, computed from the keys whose hashes are in one range (fixed-size SHARDS: C. Waldspurger
+ * et al., "Efficient MRC construction with SHARDS", FAST 2015). store/miss_ratio_curve.py reads it.
  *
  * Engines get the prefix that is there and put the rest. So a read is a hit, a put is a miss, and a
  * put of a key in the stack is a hit that more memory would have given. A load from disk counts as
@@ -15,12 +15,17 @@
 #include "private.h"
 
 #define HASHES (1ull << 32)
-#define FADING 0.99980748           /* in a second: half in an hour */
-#define READ_BYTES_MAX (1ull << 40) /* no readers copy more between two looks at their count */
+/* Counts shrink by this factor each second, which halves them in an hour. */
+#define FADING 0.99980748
+/* Readers cannot copy this much between two updates, so a larger step of their counter is
+ * ignored. */
+#define READ_BYTES_MAX (1ull << 40)
 
 enum {
+    /* The range shrinks when the stack has more samples than this. */
     SAMPLES_MAX = STACK_SLOTS / 4 * 3,
-    USES_MAX = P2PKV_SAMPLED_READS /* the range halves whenever a second has had so many more */
+    /* The range is halved each time that one second has had this many more uses. */
+    USES_MAX = P2PKV_SAMPLED_READS
 };
 
 /* -- the range */
@@ -83,9 +88,9 @@ static struct sample sample_of(const Store *store, uint32_t id) {
     };
 }
 
-/* The step of the least memory that would still have it. */
+/* Returns the step of the least memory that would still have the sampled key. */
 static int step_of(const Store *store, uint32_t slot) {
-    double fixed = (double)(store->figures.hard_pinned_bytes + store->figures.reserved_bytes);
+    double fixed = (double)(store->metrics.hard_pinned_bytes + store->metrics.reserved_bytes);
     double needed = fixed + stack_distance(&store->curve.stack, slot);
     double step = needed * CURVE_PRESENT / (double)(memory_of(store) + 1);
     return step < 0 ? 0 : step < CURVE_STEPS ? (int)step : CURVE_STEPS;
@@ -97,7 +102,8 @@ static double count_sampled(struct demand *demand, double bytes) {
     return bytes;
 }
 
-/* `slot` is that of the key's last use; 0, with a scale of 0, if none is known. */
+/* Counts one use. `slot` has the key's last use. If none is known, it is 0, whose sample has a
+ * scale of 0. */
 static void count_use(Store *store, enum use use, double size, uint32_t slot) {
     struct demand *demand = &store->curve.demand;
     const struct sample *last = &store->curve.stack.samples[slot];
@@ -109,13 +115,14 @@ static void count_use(Store *store, enum use use, double size, uint32_t slot) {
         if (!last->expires_s || last->expires_s > store->curve.second)
             demand->puts[step] += size * last->scale;
     } else if (use == USE_PUT_AGAIN && step >= CURVE_PRESENT / 2) {
-        /* So old, it lay behind a hole in its prefix. A younger one was merely put twice. */
+        /* A value this old lay behind a hole in its prefix. A younger one was merely put twice. */
         demand->put += count_sampled(demand, size * last->scale);
         demand->puts[step] += size * last->scale;
     }
 }
 
-/* A batch is what comes at one reading of the clock, up to a quarter of the memory. */
+/* Pushes a sample onto the stack. Samples form one batch if they come at the same reading of the
+ * clock, up to a quarter of the memory. */
 static void push(Store *store, struct sample sample) {
     struct curve *curve = &store->curve;
     double memory = (double)memory_of(store), batch_max = memory / 4;
@@ -139,9 +146,9 @@ static void take_use(Store *store, uint32_t id, enum use use) {
         push(store, sample);
 }
 
-/* -- what readers have noted, which may be anything */
+/* -- reads noted in the index. Clients write these, so they may hold anything. */
 
-/* Takes a turn's worth; whether there may be more. */
+/* Processes up to STEPS_PER_YIELD noted reads. Returns true if more remain. */
 static bool take_reads(Store *store) {
     struct p2pkv_counts *counts = p2pkv_counts(store->index);
     uint32_t noted = counts->noted, *taken = &store->curve.taken;
@@ -166,7 +173,7 @@ void curve_update(Store *store, uint64_t now) {
     struct curve *curve = &store->curve;
     store->now = now;
     pass_time(store, now / SECOND);
-    for (int turn = 0; turn < P2PKV_SAMPLED_READS / STEPS_PER_YIELD && take_reads(store); turn++)
+    for (int i = 0; i < P2PKV_SAMPLED_READS / STEPS_PER_YIELD && take_reads(store); i++)
         p2pkv_yield(store);
     uint64_t read = curve->read_here + p2pkv_counts(store->index)->bytes;
     if (read - curve->read_before < READ_BYTES_MAX)

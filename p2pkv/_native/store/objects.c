@@ -1,11 +1,13 @@
-/* All that changes when an object comes, changes or goes, changes here, together. */
+/* Adds, changes and removes objects. All structures that know an object are updated here,
+ * together. */
 
 #include "native.h"
 #include "private.h"
 
-enum { NOTES_MAX = 64 << 20 }; /* bytes of changes or losses that nobody has taken */
+/* At most this many bytes of changes or losses are kept while nobody takes them. */
+enum { NOTES_MAX = 64 << 20 };
 
-/* -- an object's part in each structure; `sign` is 1 as it enters and -1 as it leaves */
+/* -- an object's part in each structure. `sign` is 1 when it enters, and -1 when it leaves. */
 
 void note_change(Store *store, const struct p2pkv_key *key) {
     struct bucket *bucket = &store->buckets[key->bucket];
@@ -22,7 +24,8 @@ static void note_write(Store *store, uint32_t id, const struct p2pkv_key *key) {
         tier_replace(store, id, key);
 }
 
-/* What expires is in the heap, and in no digest: each copy lets it go by its own clock. */
+/* An object that expires is in the heap and in no digest, because each copy expires it by its own
+ * clock. Any other object is in its bucket's digest. */
 static void count_life(Store *store, uint32_t id, const struct p2pkv_key *key, int sign) {
     if (store->entries[id].expires_at)
         (sign > 0 ? heap_add : heap_remove)(store, id);
@@ -35,18 +38,18 @@ static void count_value(Store *store, uint32_t id, int sign) {
     uint64_t size = store->entries[id].size;
     bucket_of(store, id)->objects += sign;
     bucket_of(store, id)->value_bytes += sign * size;
-    store->figures.objects += sign;
-    store->figures.value_bytes += sign * size;
+    store->metrics.objects += sign;
+    store->metrics.value_bytes += sign * size;
 }
 
 static void count_share(Store *store, uint32_t id, int sign) {
     if (ring_of(store, id) == HOT_RING)
         store->hot.bytes += sign * length_of(store, id);
     if (ring_of(store, id) == BATCH_RING)
-        store->figures.batch_bytes += sign * length_of(store, id);
+        store->metrics.batch_bytes += sign * length_of(store, id);
     if (store->records[id].flags & HARD) {
-        store->figures.hard_pinned += sign;
-        store->figures.hard_pinned_bytes += sign * length_of(store, id);
+        store->metrics.hard_pinned += sign;
+        store->metrics.hard_pinned_bytes += sign * length_of(store, id);
         store->too_long = sign > 0 ? store->too_long : 0;
     }
 }
@@ -56,7 +59,7 @@ static void ring_enter(Store *store, uint32_t id, uint32_t parent) {
     if (ring != RINGS) {
         uint32_t next = ring == ring_of(store, parent) ? parent : 0;
         list_insert(store, &store->rings[ring], QUEUE, id, next);
-        store->figures.evictable_bytes += length_of(store, id);
+        store->metrics.evictable_bytes += length_of(store, id);
     }
 }
 
@@ -64,33 +67,34 @@ static void ring_leave(Store *store, uint32_t id) {
     enum ring ring = ring_of(store, id);
     if (ring != RINGS) {
         ring_remove(store, ring, id);
-        store->figures.evictable_bytes -= length_of(store, id);
+        store->metrics.evictable_bytes -= length_of(store, id);
     }
 }
 
 bool quota_allows(Store *store, uint64_t length) {
-    bool allows = store->figures.hard_pinned_bytes + length <= hard_pin_quota(store);
+    bool allows = store->metrics.hard_pinned_bytes + length <= hard_pin_quota(store);
     store->counters.refused_quota += !allows;
     return allows;
 }
 
-/* -- going */
+/* -- removing */
 
 static uint32_t destroy(Store *store, uint32_t id) {
     *header_of(store, id) = (struct p2pkv_value_header){0};
-    atomic_thread_fence(memory_order_release); /* readers see that before any other bytes */
-    store->figures.metadata_bytes -= P2PKV_METADATA + store->entries[id].key_length;
+    /* Readers must see the cleared header before any new bytes. */
+    atomic_thread_fence(memory_order_release);
+    store->metrics.metadata_bytes -= P2PKV_METADATA + store->entries[id].key_length;
     key_erase(store, id);
     return extent_free(store, id);
 }
 
 static uint32_t retire(Store *store, uint32_t id) {
     count_share(store, id, -1);
-    if (!store->records[id].holds)
+    if (!store->records[id].refcount)
         return destroy(store, id);
     store->records[id].state = RETIRED;
-    store->figures.retired++;
-    store->figures.retired_bytes += length_of(store, id);
+    store->metrics.retired++;
+    store->metrics.retired_bytes += length_of(store, id);
     return 0;
 }
 
@@ -132,7 +136,7 @@ void p2pkv_add_removals(Store *store, uint64_t since, uint64_t most, struct p2pk
         p2pkv_add_uint(out, store->removals[since % REMOVALS]);
 }
 
-/* Of a committed object that is out of the table. */
+/* Takes a committed object, which is already out of the table, out of all other structures. */
 static uint32_t leave(Store *store, uint32_t id, const struct p2pkv_key *key,
                       enum p2pkv_reason reason) {
     order_remove(store, id, key);
@@ -178,7 +182,8 @@ void p2pkv_prefetch_removals(const Store *store, const struct p2pkv_key *const *
         if (ids[i])
             prefetch_around(store, ids[i]);
     for (size_t i = 0; i < count; i++)
-        for (int side = BEFORE; side <= AFTER; side++) { /* holes that it joins leave their bins */
+        /* The holes that the extent will join leave their bins, so their links are fetched too. */
+        for (int side = BEFORE; side <= AFTER; side++) {
             const struct record *next = &store->records[beside(store, ids[i], side)];
             if (next->state == FREE)
                 for (int end = BEFORE; end <= AFTER; end++)
@@ -207,7 +212,7 @@ uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason) {
     return leave(store, id, &key, reason);
 }
 
-/* To everybody else its key is as it was. */
+/* Evicts a value that stays on disk. Nobody is status, because the key keeps its value. */
 static uint32_t leave_for_disk(Store *store, uint32_t id) {
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
@@ -221,7 +226,7 @@ uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason) {
     if (store->tier.disk && reason == P2PKV_EVICTED && tier_keeps(store, id))
         return leave_for_disk(store, id);
     struct p2pkv_packer *out = &store->losses.packed;
-    /* What is not noted is found when copies are compared. */
+    /* A loss that is not recorded here is found when the copies are compared. */
     if (!bucket_of(store, id)->alone && out->length < NOTES_MAX) {
         uint8_t key[P2PKV_KEY_MAX];
         p2pkv_add_array(out, 5);
@@ -262,7 +267,7 @@ enum p2pkv_status p2pkv_delete(Store *store, const struct p2pkv_key *key, enum p
     return status;
 }
 
-/* -- coming */
+/* -- adding */
 
 void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     struct p2pkv_entry *entry = &store->entries[id];
@@ -275,14 +280,14 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
     store->records[id].written = p2pkv_second(store->now);
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
     count_share(store, id, 1);
-    store->figures.allocated++;
-    store->figures.metadata_bytes += P2PKV_METADATA + put->key.length;
+    store->metrics.allocated++;
+    store->metrics.metadata_bytes += P2PKV_METADATA + put->key.length;
     __builtin_prefetch(header_of(store, id), 1);
 }
 
 static void end_allocation(Store *store, uint32_t id) {
     list_remove(store, &bucket_of(store, id)->allocated, ORDER, id);
-    store->figures.allocated--;
+    store->metrics.allocated--;
 }
 
 bool p2pkv_is_allocated(const Store *store, p2pkv_ref ref) {
@@ -313,7 +318,7 @@ static void note_age(Store *store, uint32_t id, uint64_t now) {
 static void show_hot_copy(Store *store, uint32_t id, uint32_t old) {
     if (old)
         remove_hot_copy(store, old);
-    store->entries[id].expires_at = 1; /* it has no loan yet */
+    store->entries[id].expires_at = 1; /* The copy has no lease yet, so it counts as expired. */
     ring_enter(store, id, 0);
     table_replace(store, 0, id);
 }
@@ -407,7 +412,8 @@ void p2pkv_use(Store *store, p2pkv_ref ref, uint64_t now) {
     ++*(ref ? &store->counters.hits : &store->counters.misses);
 }
 
-/* As of a second ago, since the curve hears only of the first mark in each second. */
+/* The bit is set as of a second ago, because the curve hears only of a key's first use in each
+ * second, and that must be the read that follows. */
 void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
     if (ref && p2pkv_reference_bits(store->index)[(uint32_t)ref] != p2pkv_second(now))
         p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);
@@ -424,8 +430,11 @@ static void sample_read(struct read_sample *sample, p2pkv_ref ref) {
 
 void p2pkv_carry(Store *store, p2pkv_ref ref, uint64_t bytes) {
     const struct p2pkv_entry *entry = &store->entries[(uint32_t)ref];
-    bool leased = p2pkv_is_hot_leased(store, entry->hash); /* then it is no reason to move its bucket */
-    struct carried *carried = &store->buckets[leased ? store->options.buckets : entry->bucket].carried;
+    /* Reads of a key with hot copies go to the extra bucket, as they are no reason to move its
+     * own. */
+    bool leased = p2pkv_is_hot_leased(store, entry->hash);
+    uint64_t bucket = leased ? store->options.buckets : entry->bucket;
+    struct carried *carried = &store->buckets[bucket].carried;
     carried->reads++, carried->read_bytes += bytes;
     if (bytes)
         sample_read(&store->read_sample, ref);
@@ -477,18 +486,18 @@ void p2pkv_add_object(struct p2pkv_packer *out, const Store *store, p2pkv_ref re
 
 bool p2pkv_acquire(Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, ALLOCATED, RETIRED);
-    store->records[id].holds += id != 0;
+    store->records[id].refcount += id != 0;
     return id;
 }
 
 bool p2pkv_release(Store *store, p2pkv_ref ref) {
     uint32_t id = id_of(store, ref, ALLOCATED, RETIRED);
     struct record *record = &store->records[id];
-    if (!record->holds)
+    if (!record->refcount)
         return false;
-    if (--record->holds == 0 && record->state == RETIRED) {
-        store->figures.retired--;
-        store->figures.retired_bytes -= length_of(store, id);
+    if (--record->refcount == 0 && record->state == RETIRED) {
+        store->metrics.retired--;
+        store->metrics.retired_bytes -= length_of(store, id);
         destroy(store, id);
     }
     return true;

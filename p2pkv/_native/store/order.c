@@ -1,5 +1,5 @@
 /*
- * A bucket's keys in order, for scans and ranges.
+ * Keeps a bucket's keys in order, for scans and ranges.
  *
  * A put only appends to the bucket's `unsorted` list. Whoever wants an order moves those into its
  * tree first, so a cache that nobody scans pays nothing. The tree is a treap (R. Seidel, C. Aragon,
@@ -8,6 +8,7 @@
 
 #include "private.h"
 
+/* One walk sorts at most this many of the unsorted keys that it passes. */
 enum { SORTED_IN_PASSING = 256 };
 
 static uint32_t *child(const Store *store, uint32_t id, int side) {
@@ -32,7 +33,7 @@ static void sort_one(Store *store, struct bucket *bucket, uint32_t id) {
     while (outranks(store, *link, id))
         link = child(store, *link, compare(store, key, length, *link) > 0);
 
-    /* What hung there is split into its two children. */
+    /* The subtree that hung there is split into the new node's two children. */
     uint32_t rest = *link, *ends[2] = {child(store, id, BEFORE), child(store, id, AFTER)};
     for (*link = id; rest;) {
         int side = compare(store, key, length, rest) < 0;
@@ -53,7 +54,7 @@ void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key) {
     while (*link != id)
         link = child(store, *link, compare(store, key->bytes, key->length, *link) > 0);
 
-    /* Its two children are merged in its place. */
+    /* The node's two children are merged in its place. */
     uint32_t tops[2] = {*child(store, id, BEFORE), *child(store, id, AFTER)};
     while (tops[BEFORE] && tops[AFTER]) {
         int side = outranks(store, tops[AFTER], tops[BEFORE]);
@@ -92,7 +93,8 @@ p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const 
     return first && is_within(store, range, first) ? ref_of(store, first) : 0;
 }
 
-/* To sort a key costs more than to pass it, but only once. So each walk sorts a few. */
+/* Visits the unsorted objects of the range. Sorting a key costs more than passing it, but only
+ * once, so each walk sorts a few. */
 static bool walk_unsorted(Store *store, const struct p2pkv_range *range, p2pkv_visit *visit,
                           void *context) {
     struct bucket *bucket = &store->buckets[range->bucket];
@@ -106,7 +108,8 @@ static bool walk_unsorted(Store *store, const struct p2pkv_range *range, p2pkv_v
         }
         if (within)
             object_prefetch_next(store, id, ORDER);
-        list_remove(store, &bucket->unsorted, ORDER, id); /* the next walk begins behind it */
+        /* The next walk begins behind this object. */
+        list_remove(store, &bucket->unsorted, ORDER, id);
         list_insert(store, &bucket->unsorted, ORDER, id, 0);
         if (!within)
             continue;
@@ -132,7 +135,8 @@ bool p2pkv_delete_range(Store *store, const struct p2pkv_range *range, uint64_t 
                         uint64_t *count, uint64_t now) {
     struct bucket *bucket = &store->buckets[range->bucket];
     for (int64_t steps = 0;; steps--) {
-        if (steps <= 0) { /* what is put meanwhile lengthens the turn, so that this ends */
+        /* Keys that were put during the yield lengthen the next chunk, so that this loop ends. */
+        if (steps <= 0) {
             int64_t before = bucket->unsorted.count;
             p2pkv_yield(store);
             steps = 4 + (bucket->unsorted.count - before);

@@ -2,12 +2,13 @@
 #define P2PKV_STORE_PRIVATE_H
 
 /*
- * What the files of the store share. From the bottom up: table.c (numbers, keys, chains),
- * extents.c, expiry.c, order.c, stack.c, curve.c, objects.c (coming and going), compaction.c,
- * eviction.c, put.c, hot.c, uses.c. For the disk: tier.c, writer.c, loads.c.
+ * The files of the store share these declarations. From the bottom up the files are table.c
+ * (numbers, keys, chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c
+ * (adding and removing objects), compaction.c, eviction.c, put.c, hot.c and uses.c. The disk tier
+ * adds tier.c, writer.c and loads.c.
  *
- * Every extent of the arena, free or not, has a number: that of its entry in the index and of its
- * private record.
+ * Every extent of the arena, free or not, has a number, which the code calls `id`. It selects the
+ * extent's entry in the index and its private record. Number 0 stands for none.
  */
 
 #include <pthread.h>
@@ -19,44 +20,57 @@
 enum state { UNUSED, FREE, RESERVED, ALLOCATED, SEALED, COMMITTED, RETIRED };
 
 enum link {
-    QUEUE, /* an eviction ring; of a free extent, its bin */
-    ORDER, /* one of its bucket's lists; if SORTED, its children in the bucket's tree */
-    PLACE  /* its neighbours in the arena */
+    QUEUE, /* Links an object into an eviction ring, or a free extent into its bin. */
+    ORDER, /* Links it into a list of its bucket or, if SORTED, to its children in the tree. */
+    PLACE  /* Links it to its neighbours in the arena. */
 };
 enum { BEFORE, AFTER };
 enum { MILLISECOND = 1000000, SECOND = 1000000000 };
-enum { LOADED = 512, ADMITTED = 1024 }; /* flags: it came from the disk; it is to go there */
-enum { SORTED = 4096, HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN };
-enum { BINS = 640, STEPS_PER_YIELD = 64 /* steps between two yields */ };
+/* These flags of objects are private to the store. They extend those of store.h. */
+enum {
+    LOADED = 512,    /* The value came from the disk. */
+    ADMITTED = 1024, /* The value is to be written to the disk. */
+    SORTED = 4096    /* The object is in its bucket's tree, and not in the unsorted list. */
+};
+enum { HARD = P2PKV_HARD_PIN | P2PKV_CLIENT_PIN }; /* Either of these flags forbids eviction. */
+enum {
+    BINS = 640,          /* Free extents are sorted by size into this many bins. */
+    STEPS_PER_YIELD = 64 /* A long loop lets other threads have the lock after this many steps. */
+};
 
 struct __attribute__((packed, aligned(4))) record {
     uint64_t stamp;
     uint32_t links[3][2];
     uint32_t generation;
-    uint32_t holds : 27, quarter : 5; /* the store's, when it was written */
-    uint16_t written;                 /* a p2pkv_second; until the commit, of the allocation */
+    /* `refcount` counts the references. `quarter` is the store's at the write, modulo 32. */
+    uint32_t refcount : 27, quarter : 5;
+    /* This is the `p2pkv_second` of the commit or, before that, of the allocation. */
+    uint16_t written;
     uint16_t flags : 13, state : 3;
 };
 
-/* Of eviction, which takes from the first that has more than its share. */
+/* These are the eviction rings. Eviction takes from the first that has more than its share. */
 enum ring { HOT_RING, BATCH_RING, MAIN_RING, SOFT_RING, RINGS };
 
 struct list {
     uint32_t first, last, count;
 };
 
-/* Numbers below `used` were given out, those below `backed` have pages. */
+/* A pool hands out numbers. Those below `used` have been given out, and those below `backed` have
+ * pages. `returned` begins the free list, and `spare` counts the available numbers. */
 struct pool {
     uint32_t used, backed, returned, spare;
 };
 
-struct carried { /* objects.Carried */
+/* This counts a bucket's load. objects.Carried explains the fields. */
+struct carried {
     uint64_t reads, read_bytes, puts, put_bytes, evicted_bytes;
 };
 
+/* The sample of reads has at most this many objects. */
 enum { READS_SAMPLED = 512 };
 
-/* A uniform sample of the reads since it was taken last (a reservoir). */
+/* This is a uniform sample (a reservoir) of the reads since the sample was last taken. */
 struct read_sample {
     uint64_t reads, chance;
     p2pkv_ref refs[READS_SAMPLED];
@@ -64,51 +78,67 @@ struct read_sample {
 
 struct bucket {
     bool open, deleting, watched;
-    uint64_t alone; /* in this epoch */
+    uint64_t alone; /* This is the epoch in which this node has the only copy, or 0. */
     struct list allocated, unsorted;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
     struct carried carried;
-    struct p2pkv_items changes; /* keys, while it is watched */
+    struct p2pkv_items changes; /* These keys have changed while the bucket was watched. */
 };
 
-struct figures {
+/* These gauges describe the store now. objects.StoreStats has them in the same order. */
+struct metrics {
     uint64_t buckets, objects, allocated, value_bytes;
     uint64_t evictable_bytes, free_bytes, free_extents, retired, retired_bytes, reserved_bytes;
     uint64_t hard_pinned, hard_pinned_bytes, metadata_bytes, timed, batch_bytes;
 };
 
+/* These counters only rise. objects.Counters has them in the same order. */
 struct counters {
     uint64_t hits, misses, puts, put_bytes, aborts, moved_bytes;
     uint64_t refused_memory, refused_quota, refused_size;
 };
 
-enum { AGES = 22, DEPARTURES = 1 << 16, REMOVALS = P2PKV_REMOVALS };
+enum {
+    AGES = 22,                /* A histogram of ages has this many bins. */
+    DEPARTURES = 1 << 16,     /* The table of keys that have left has this many slots. */
+    REMOVALS = P2PKV_REMOVALS /* The ring of removed key hashes has this many slots. */
+};
 
-/* What has left, by reason. `ages[i]` counts those younger than 2^i seconds, and no younger. */
+/* This counts the objects that have left, by reason. `ages[reason][i]` counts those that were
+ * younger than 2^i seconds and fit no earlier bin. */
 struct lost {
     uint64_t objects[P2PKV_REASONS], bytes[P2PKV_REASONS], seconds[P2PKV_REASONS];
     uint64_t ages[P2PKV_REASONS][AGES];
 };
 
-/* The last key of those with its place in a small table that left. Times are in seconds. */
+/* This records the last key that left, among those whose hashes share a slot of a small table.
+ * Times are in seconds. */
 struct departure {
     uint32_t hash, reason, written, left;
 };
 
-enum { CURVE_PRESENT = 16, CURVE_STEPS = 4 * CURVE_PRESENT }; /* as in curve.py */
+/* miss_ratio_curve.py has the same two numbers. */
+enum {
+    CURVE_PRESENT = 16,             /* The node's present memory is this many steps of the curve. */
+    CURVE_STEPS = 4 * CURVE_PRESENT /* The curve extends to this many steps. */
+};
 
-/* Bytes of values that were asked for lately. All but `read` are estimated from the sample. */
+/* This counts the bytes of values that were asked for lately. `read` and `loaded` are exact, and
+ * the others are estimated from the sample. */
 struct demand {
     double read, loaded, put, sampled, squares;
-    /* Of keys that were used before. `[i]`: they needed more than i steps of memory. */
+    /* These count keys that were used before. Those in `[i]` needed more than i steps of memory. */
     double reads[CURVE_STEPS + 1], puts[CURVE_STEPS + 1];
 };
 
 struct curve {
-    uint64_t read_here, read_before; /* bytes: through the node; by all, at the last update */
-    uint64_t second, uses;           /* of sampled keys, in that second */
-    uint32_t taken;                  /* of the reads that were noted in the index */
+    /* `read_here` counts the bytes read through the node. `read_before` is the total of all readers
+     * at the last update. */
+    uint64_t read_here, read_before;
+    uint64_t second, uses; /* `uses` counts the uses of sampled keys in `second`. */
+    /* This many of the reads that were noted in the index have been processed. */
+    uint32_t taken;
     uint32_t batch;
     uint64_t batch_at;
     double batch_bytes;
@@ -117,18 +147,20 @@ struct curve {
 };
 
 struct tier {
-    struct p2pkv_disk *disk; /* NULL: there is none */
+    struct p2pkv_disk *disk; /* This is NULL if the store has no disk. */
     struct p2pkv_tier_options options;
-    struct tier_counts { /* objects.TierCounts */
+    /* objects.TierCounts explains these fields. */
+    struct tier_counts {
         uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
         uint64_t moves_queued, moves_taken;
     } counts;
-    p2pkv_ref *queue; /* to be written; not held */
-    p2pkv_ref *moves; /* The same for values that come with their bucket. These go first. */
+    p2pkv_ref *queue; /* These objects wait to be written. The queue holds no reference to them. */
+    /* This is the queue of values that came with their bucket. They are written first. */
+    p2pkv_ref *moves;
     uint16_t *ghosts;
     uint32_t swept;
-    uint64_t holds; /* of writes and loads, which end in a moment */
-    bool writing;   /* by this thread */
+    uint64_t refcount; /* Writes and loads hold this many references, which end in a moment. */
+    bool writing;      /* This is true while the thread `writer` is to keep running. */
     pthread_t writer;
     pthread_cond_t wake;
 };
@@ -139,9 +171,12 @@ struct p2pkv_store {
     struct p2pkv_index *index;
     struct p2pkv_entry *entries;
     struct record *records;
-    uint32_t *heap, *heap_at; /* `heap_at` by number: no pages where nothing expires */
-    uint16_t *reported;       /* By number, the mark that backups were told of last. */
-    uint32_t uses_swept;      /* The number that `p2pkv_take_uses` looked at last. */
+    /* This is the expiry heap, and each number's position in it. `heap_at` takes no pages where
+     * nothing expires. */
+    uint32_t *heap, *heap_at;
+    /* For each number, this is the reference bit as it was last reported to the backups. */
+    uint16_t *reported;
+    uint32_t uses_swept; /* The number that `p2pkv_take_uses` looked at last. */
     struct bucket *buckets;
     int fd;
     uint64_t index_at;
@@ -149,27 +184,36 @@ struct p2pkv_store {
     pthread_mutex_t lock;
     _Atomic uint32_t waiting;
 
-    uint64_t usable; /* bytes of the arena */
+    uint64_t usable; /* This many bytes of the arena have pages and may be used. */
     bool growing;
     struct pool numbers, cells;
     struct list places, bins[BINS], rings[RINGS];
-    uint64_t bitmap[BINS / 64]; /* of the bins that are not empty */
+    uint64_t bitmap[BINS / 64]; /* A bit is set for each bin that is not empty. */
     uint64_t version;
-    uint64_t quarter, quarter_bytes; /* how often a quarter of the memory was put, and what since */
-    uint32_t last_old; /* of the main ring, as far as is known; 0 stands for its start */
-    uint64_t too_long;               /* hard pins leave no window so long; 0: not known */
-    double usual_cost;               /* of a byte, among the last puts that told theirs */
+    /* `quarter` counts how often a quarter of the memory has been put, and `quarter_bytes` what was
+     * put since. Together they are the clock by which values grow old. */
+    uint64_t quarter, quarter_bytes;
+    /* This is the last known old value of the main ring. 0 stands for its start. */
+    uint32_t last_old;
+    /* Hard pins leave no window of this length. It is 0 if no such length is known. */
+    uint64_t too_long;
+    /* This is the average cost of a byte, over the recent puts that gave a cost. */
+    double usual_cost;
     struct p2pkv_items losses;
-    struct figures figures;
+    struct metrics metrics;
     struct counters counters;
     struct lost lost;
     struct departure *departures;
-    uint64_t *removals, removed; /* a ring of key hashes, once it was asked for, and its position */
-    uint64_t now; /* of the last put or `p2pkv_tidy`: good enough for ages */
+    /* This is a ring of removed key hashes and its position. The ring is allocated when it is first
+     * asked for. */
+    uint64_t *removals, removed;
+    /* This is the time of the last put or `p2pkv_tidy`, which is good enough for ages. */
+    uint64_t now;
     struct tier tier;
     struct {
-        uint64_t bytes; /* of the copies here */
-        uint32_t *leased; /* sorted chain hashes of our keys that have some */
+        uint64_t bytes; /* The hot copies on this node take this many bytes. */
+        /* These are the sorted chain hashes of our keys that have hot copies elsewhere. */
+        uint32_t *leased;
         size_t leased_count;
     } hot;
     struct curve curve;
@@ -186,7 +230,7 @@ static inline p2pkv_ref ref_of(const Store *store, uint32_t id) {
     return id ? (uint64_t)store->records[id].generation << 32 | id : 0;
 }
 
-/* The number behind a reference, if its state is from `first` to `last`. */
+/* Returns the number behind a ref if its state is from `first` to `last`, and 0 otherwise. */
 static inline uint32_t id_of(const Store *store, p2pkv_ref ref, enum state first, enum state last) {
     uint32_t id = (uint32_t)ref;
     if (id >= store->numbers.used || ref != ref_of(store, id))
@@ -227,7 +271,8 @@ static inline struct departure *departure_of(const Store *store, const struct p2
     return &store->departures[(key->hash >> 16) % DEPARTURES];
 }
 
-/* What shares and quotas go by: less than the arena while the host gives no more. */
+/* Returns the memory on which shares and quotas are based. That is less than the arena while the
+ * host gives no more. */
 static inline uint64_t memory_of(const Store *store) {
     return store->growing ? store->options.arena_bytes : store->usable;
 }
@@ -236,7 +281,7 @@ static inline uint64_t hard_pin_quota(const Store *store) {
     return (uint64_t)((unsigned __int128)memory_of(store) * store->options.hard_pin_ppm / 1000000);
 }
 
-/* RINGS: it is in none. */
+/* Returns the object's eviction ring, or RINGS for a hard pin, which is in none. */
 static inline enum ring ring_of(const Store *store, uint32_t id) {
     uint32_t flags = store->records[id].flags;
     if (p2pkv_is_hot_copy(store->index, id))
@@ -246,7 +291,7 @@ static inline enum ring ring_of(const Store *store, uint32_t id) {
     return flags & (P2PKV_BATCH | P2PKV_COLD) ? BATCH_RING : MAIN_RING;
 }
 
-/* Puts it before `next`; 0: at the end. */
+/* Inserts `id` before `next`, or at the end of the list if `next` is 0. */
 static inline void list_insert(Store *store, struct list *list, enum link by, uint32_t id,
                                uint32_t next) {
     uint32_t *back = next ? &store->records[next].links[by][BEFORE] : &list->last;
@@ -268,54 +313,64 @@ static inline void list_remove(Store *store, struct list *list, enum link by, ui
 /* -- table.c */
 
 bool table_open(Store *store);
-/* Whether there are a number and the cells for such a key, if need be on new pages. */
-bool table_has_room(Store *store, size_t key_length);
+/* Returns true if a number and the cells for such a key are free. It allocates pages if needed. */
+bool table_has_capacity(Store *store, size_t key_length);
 uint32_t number_take(Store *store);
 void number_return(Store *store, uint32_t id);
 void key_write(Store *store, uint32_t id, const struct p2pkv_key *key);
 void key_erase(Store *store, uint32_t id);
 struct p2pkv_key key_read(const Store *store, uint32_t id, uint8_t bytes[P2PKV_KEY_MAX]);
 uint32_t table_find(const Store *store, const struct p2pkv_key *key);
-/* The key's entry as a rule, if no more than `depth` others are before it. */
+/* Returns what is probably the key's entry, if at most `depth` others precede it in its chain. It
+ * compares only hashes, and serves prefetching. */
 uint32_t table_guess(const Store *store, const struct p2pkv_key *key, int depth);
-/* One step for readers; either may be 0. */
+/* Replaces `old` by `new` in the table, in one step for readers. Either may be 0. */
 void table_replace(Store *store, uint32_t old, uint32_t new);
-/* Around a change of an entry that is in the table. */
+/* These two calls enclose each change of an entry that is in the table, so that readers retry. */
 struct p2pkv_chain *change_begin(Store *store, uint32_t id);
 void change_end(struct p2pkv_chain *chain);
 
 /* -- extents.c; a hole is a free extent */
 
+/* Returns a hole of at least `length` bytes other than `except`, or 0 if it finds none. */
 uint32_t hole_for(const Store *store, uint64_t length, uint32_t except);
-/* One of the largest, within a sixteenth. */
+/* Returns a hole that is within a sixteenth of the largest, or 0 if there is none. */
 uint32_t hole_large(const Store *store);
-/* The start of a hole or reservation as an extent of its own. A part needs `table_has_room`. */
+/* Cuts `length` bytes off the start of a hole or reservation, and returns them as an extent in
+ * `state`. Unless it takes the whole, the caller must have checked `table_has_capacity`. */
 uint32_t extent_cut(Store *store, uint32_t from, uint64_t length, enum state state);
-/* The hole that it is part of now. */
+/* Frees the extent, merges it with free neighbours, and returns the resulting hole. */
 uint32_t extent_free(Store *store, uint32_t id);
 
 /* -- expiry.c */
 
 void heap_add(Store *store, uint32_t id);
 void heap_remove(Store *store, uint32_t id);
+/* Returns the object that expires first if it has expired by `now`, and 0 otherwise. */
 uint32_t heap_due(const Store *store, uint64_t now);
 
 /* -- order.c */
 
 void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key);
 
-/* -- curve.c */
+/* -- miss_ratio_curve.c */
 
 enum use {
+    /* A client has read the value. */
     USE_READ,
-    USE_PUT,       /* by a client, of a key that was not there */
-    USE_PUT_AGAIN, /* of a value that is there, and stays */
-    USE_MEMORY,    /* a copy or an overwrite, which is no request */
-    USE_END        /* it goes, and would with any memory */
+    /* A client has put a key that was not there. */
+    USE_PUT,
+    /* A client has put a value that is already there, and the old one stays. */
+    USE_PUT_AGAIN,
+    /* A copy or an overwrite takes memory, but is no request. */
+    USE_MEMORY,
+    /* The value leaves, and would leave with any amount of memory. */
+    USE_END
 };
 
 void curve_take(Store *store, uint32_t id, enum use use);
-/* Catches up with the clock and with readers. Yields. */
+/* Brings the curve up to date with the clock and with the reads noted in the index. It yields the
+ * lock. */
 void curve_update(Store *store, uint64_t now);
 
 static inline void curve_note(Store *store, uint32_t id, enum use use) {
@@ -333,66 +388,92 @@ static inline void curve_leave(Store *store, uint32_t id, enum p2pkv_reason reas
         curve_note(store, id, USE_END);
 }
 
-/* -- objects.c; those that free an extent give its hole, or 0 while it is held */
+/* -- objects.c. Functions that free an extent return its hole, or 0 while it is referenced. */
 
-/* For who watches the bucket. An empty key: any of those on disk may have gone. */
+/* Records a changed key if its bucket is watched. An empty key means that any key on disk may have
+ * gone. */
 void note_change(Store *store, const struct p2pkv_key *key);
+/* Returns true if `length` more bytes fit into the quota of hard pins, and counts a refusal
+ * otherwise. */
 bool quota_allows(Store *store, uint64_t length);
 void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put);
+/* Commits an allocated object, which replaces `old` in the index and precedes `parent` in its
+ * ring. */
 void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_t old,
                  uint32_t parent, uint64_t now);
-/* Begins to fetch what removing the next ones of its list will touch. */
+/* Prefetches what removing the next objects of this one's list will touch. */
 void object_prefetch_next(const Store *store, uint32_t id, enum link by);
 uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
-/* The same, where other copies have to hear of it, unless it stays on disk. */
+/* Removes the object like `object_remove`, and records the loss for the other copies. No loss is
+ * recorded for an evicted value that stays on disk. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
 
 /* -- hot.c */
 
-/* Bytes of copies that are not the first to go, and those of the largest that may still come. */
+/* Returns the bytes that hot copies may take before they are the first to be evicted. */
 uint64_t hot_share(const Store *store);
+/* Returns the bytes of the largest extent that a new hot copy may take now. */
 uint64_t hot_room(const Store *store);
-/* Lets a copy be read until then; how often it was since the last call. */
+/* Extends a hot copy's lease to `until`. Returns how often it was read since the last call. */
 uint16_t hot_renew(Store *store, uint32_t id, uint64_t until);
-/* Takes the array. */
+/* Sets the chain hashes of our keys that have hot copies. The store takes ownership of the
+ * array. */
 void hot_set_leased(Store *store, uint32_t *hashes, size_t count);
 
 /* -- uses.c */
 
-/* Eviction has cleared this mark. If backups have not heard of it, the next sweep tells them. */
+/* Records that eviction has cleared this reference bit. If the backups have not heard of the read,
+ * the next sweep reports it. */
 void uses_note_cleared(Store *store, uint32_t id, uint16_t mark);
 
 /* -- tier.c */
 
+/* Returns true, and fills `*block`, if the key has a valid block on disk. */
 bool tier_find(const Store *store, const struct p2pkv_key *key, struct p2pkv_block *block,
                uint64_t now);
-/* It is to be written, or written anew if its block has grown old. */
+/* Queues the value to be written to disk, or to be written again if its block has grown old. */
 void tier_admit(Store *store, uint32_t id);
-/* Admits what was read, among so many objects. */
+/* Looks at the next `steps` objects, and admits those that have been read. */
 void tier_sweep(Store *store, uint64_t steps);
-/* Admits it again if it has no block: the disk gives up segments whatever the memory keeps. */
+/* Admits a value again if it has lost its block. The disk evicts segments regardless of what the
+ * memory keeps. */
 void tier_readmit(Store *store, uint32_t id);
-/* These two want a disk. The key has a new value, end or stamp; whether a victim stays on disk. */
+/* Invalidates the key's block, because the key has a new value, expiry or stamp, and queues the
+ * value if it is admitted. The store must have a disk. */
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key);
+/* Returns true if a value that is being evicted stays on disk, and writes it now if it can. The
+ * store must have a disk. */
 bool tier_keeps(Store *store, uint32_t id);
 
 /* -- writer.c */
 
 bool writer_start(Store *store);
 void writer_wake(Store *store);
-/* Without the lock. It writes what waits first. */
+/* Stops the writer thread, which first writes what is queued. The caller must not hold the lock. */
 void writer_stop(Store *store);
 
 /* -- compaction.c */
 
-/* What it takes to get an extent out of the way. Only its user can end a hold, an allocation that
- * is stuck, or a reservation; BUSY stands for the worst of these. */
-enum obstacle { NOTHING, PLAIN, SOFT, UNDER_WAY, HOLD, STUCK, RESERVATION, BUSY = RESERVATION };
+/* Says what it takes to get an extent out of the way, from the easiest to the hardest. Only its
+ * user can end the last three. */
+enum obstacle {
+    NOTHING,           /* The extent is free. */
+    PLAIN,             /* The value can be moved or, unless it is a hard pin, evicted. */
+    SOFT,              /* The value has a soft pin. */
+    UNDER_WAY,         /* The value is being written, and will be committed in a moment. */
+    HOLD,              /* Somebody holds a reference to the value. */
+    STUCK,             /* The value was allocated long ago, and is still not complete. */
+    RESERVATION,       /* The extent is a client's reservation. */
+    BUSY = RESERVATION /* This stands for the worst of all obstacles. */
+};
 
 enum {
-    CHEAP = 2,           /* So many bytes are always moved for each one that comes free. */
-    DEAR = 64,           /* So many are moved where evicting more would only make more holes. */
-    MOVED_MAX = 64 << 20 /* Moving so many bytes takes some ten milliseconds. */
+    /* This many bytes may always be moved for each byte that comes free. */
+    CHEAP = 2,
+    /* This many may be moved where more eviction would only make more holes. */
+    DEAR = 64,
+    /* Moving this many bytes takes some ten milliseconds. */
+    MOVED_MAX = 64 << 20
 };
 
 /* Returns the most bytes to move for a hole of `length` bytes; `times` is CHEAP or DEAR. */
@@ -400,30 +481,36 @@ static inline uint64_t move_budget(uint64_t length, uint64_t times) {
     return min(times * length, length + MOVED_MAX);
 }
 
-/* Returns the first of some neighbours, none worse than `worst`, that are `length` bytes together
- * without the hard pins among them. It takes no more pins than may be moved for such a hole. */
+/* Finds a window: neighbouring extents, none worse than `worst`, that have `length` bytes together
+ * without the hard pins among them. It includes no more pins than may be moved for such a hole.
+ * Returns the window's first extent, or 0 if there is no window. */
 uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst);
 /* Returns the P2PKV_OBSTACLE bits of the extents in such a window that cannot be moved. */
 uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length);
-/* Makes one hole of such a window, up to SOFT: what finds no other place is evicted, or pushed
- * aside if it is a hard pin. */
+/* Turns a window with no obstacle worse than SOFT into one hole, and returns that. A value that
+ * fits into no other hole is evicted, or pushed aside if it is a hard pin. */
 uint32_t window_clear(Store *store, uint32_t first, uint64_t length);
-/* Joins holes by moving up to `budget` bytes, or moves nothing. */
+/* Joins holes into one of `length` bytes by moving up to `budget` bytes, and returns it. If that is
+ * impossible, it moves nothing and returns 0. */
 uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
 
 /* -- eviction.c */
 
-/* Whether its cost earns the value P2PKV_COSTLY. */
+/* Adds the put's cost to the running average. Returns true if the value earns P2PKV_COSTLY. */
 bool weigh_cost(Store *store, const struct p2pkv_put *put);
 /* Takes an object out of its ring. */
 void ring_remove(Store *store, enum ring ring, uint32_t id);
-/* A hole of `length` bytes; or 0, and nothing was evicted. */
-uint32_t make_room(Store *store, uint64_t length, uint64_t now);
-/* Tries the same for values that may never come: only what is old and not pinned goes. */
-uint32_t make_room_ahead(Store *store, uint64_t length, uint64_t now);
-/* Whether eviction can make room in the index. Only what has expired goes. */
+/* Returns a hole of `length` bytes, evicting if needed. If it returns 0, nothing was evicted. */
+uint32_t make_hole(Store *store, uint64_t length, uint64_t now);
+/* Tries the same for values that may never come, so it evicts only old values without pins. */
+uint32_t make_hole_ahead(Store *store, uint64_t length, uint64_t now);
+/* Returns true if the index has capacity for such a key, or eviction can free it. This call itself
+ * removes only expired objects. */
 bool key_may_fit(Store *store, size_t length, uint64_t now);
-bool make_room_for_key(Store *store, size_t length, uint64_t now);
-bool has_room_soon(const Store *store, uint64_t length);
+/* Evicts until the index has capacity for such a key. Returns false if that is impossible. */
+bool evict_for_key(Store *store, size_t length, uint64_t now);
+/* Returns true if `length` bytes will be available in a moment, because the arena grows or what is
+ * in the way will end. */
+bool has_space_soon(const Store *store, uint64_t length);
 
 #endif

@@ -1,4 +1,4 @@
-/* The store for store.py. No rule stands here. */
+/* Binds the store's functions for store.py. This file only converts arguments and results. */
 
 #include "binding.h"
 #include "private.h"
@@ -20,12 +20,12 @@ static struct p2pkv_range take_range(struct call *c) {
     return range;
 }
 
-/* An objects.Object, or None. */
+/* Appends an objects.Object to the result, or None if `ref` is 0. */
 static void give_object(struct call *c, p2pkv_ref ref) {
     p2pkv_add_object(&c->out, c->store, ref);
 }
 
-/* -- life */
+/* -- opening and housekeeping */
 
 FUNCTION(index_bytes) {
     struct p2pkv_store_options options;
@@ -51,7 +51,7 @@ METHOD(extend) {
     give(c, store->usable);
 }
 
-/* Where the last extent ends that is not free. */
+/* Returns the offset behind which the usable arena is entirely free. */
 METHOD(tail) {
     give(c, store->usable - free_length(store, store->places.last));
 }
@@ -74,7 +74,7 @@ METHOD(stats) {
     const uint64_t derived[] = {memory_of(store), store->usable, hard_pin_quota(store),
                                 free_length(store, hole_large(store)), store->numbers.backed};
     p2pkv_add_array(&c->out, 7 + P2PKV_REASONS);
-    GIVE(store->figures), GIVE(derived), GIVE(readers), GIVE(store->counters);
+    GIVE(store->metrics), GIVE(derived), GIVE(readers), GIVE(store->counters);
     GIVE(store->lost.objects), GIVE(store->lost.bytes), GIVE(store->lost.seconds);
     for (int reason = 0; reason < P2PKV_REASONS; reason++)
         GIVE(store->lost.ages[reason]);
@@ -86,7 +86,7 @@ METHOD(audit) {
         p2pkv_add_bytes(&c->out, wrong, strlen(wrong));
 }
 
-/* -- buckets; those that are not open give None */
+/* -- buckets. Queries return None for a bucket that is not open. */
 
 METHOD(open_bucket) {
     give(c, p2pkv_open_bucket(store, (uint32_t)number(c)));
@@ -174,10 +174,12 @@ METHOD(take_losses) {
     p2pkv_take_losses(store, &c->out);
 }
 
-/* Keys that are put meanwhile cannot keep this going: turns grow until they outrun them. */
+/* Sorts up to `steps` keys, and returns true if none is left. Keys that are put meanwhile cannot
+ * keep this going for ever, because the chunks grow until they outrun the puts. */
 static bool sort_in_chunks(Store *store, uint32_t bucket, uint64_t steps) {
-    for (uint64_t turn = STEPS_PER_YIELD / 4; !p2pkv_sort(store, bucket, min(turn, steps)); turn++) {
-        if ((steps -= min(turn, steps)) == 0)
+    uint64_t chunk = STEPS_PER_YIELD / 4;
+    for (; !p2pkv_sort(store, bucket, min(chunk, steps)); chunk++) {
+        if ((steps -= min(chunk, steps)) == 0)
             return false;
         p2pkv_yield(store);
     }
@@ -198,7 +200,8 @@ METHOD(objects) {
     for (uint64_t step = 1; count < limit && is_open(store, range.bucket); step++) {
         if (step % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
-        sort_in_chunks(store, range.bucket, UINT64_MAX); /* also what was overwritten meanwhile */
+        /* This also sorts the keys that were overwritten during a yield. */
+        sort_in_chunks(store, range.bucket, UINT64_MAX);
         p2pkv_ref ref = p2pkv_next(store, &range, after, length);
         if (!ref)
             break;
@@ -302,7 +305,7 @@ METHOD(release) {
     EACH give(c, p2pkv_release(store, number(c)));
 }
 
-/* An objects.History, or None. */
+/* Returns an objects.KeyAges, or None. */
 METHOD(history) {
     uint64_t now = number(c), second = now / SECOND;
     struct p2pkv_key key = row_key(c);
@@ -320,7 +323,7 @@ METHOD(history) {
     }
 }
 
-/* An arena_layout.State. */
+/* Returns an arena_layout.ObjectState. */
 METHOD(state) {
     static const uint8_t states[] = {[UNUSED] = 3, [COMMITTED] = 1, [RETIRED] = 2};
     give(c, states[store->records[id_of(store, number(c), ALLOCATED, RETIRED)].state]);
@@ -411,7 +414,7 @@ METHOD(tier_counts) {
     GIVE(store->tier.counts);
 }
 
-/* For each key an objects.Presence, or None. */
+/* Returns an objects.Presence, or None, for each key. */
 METHOD(presence) {
     uint64_t now = number(c), use = number(c);
     EACH {

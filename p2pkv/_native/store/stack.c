@@ -1,4 +1,4 @@
-/* An LRU stack with distances in bytes; stack.h says how it works. */
+/* Implements an LRU stack with distances in bytes. stack.h explains how it works. */
 
 #include "stack.h"
 
@@ -14,7 +14,7 @@ static void add_weight(struct stack *stack, uint32_t slot, double weight) {
         stack->sums[slot] += weight;
 }
 
-/* What leads to this key's slot; or the end of its chain. */
+/* Returns the link that leads to this key's slot, or the empty link at the end of its chain. */
 static uint16_t *link_to(struct stack *stack, const struct sample *like) {
     uint16_t *link = &stack->chains[(like->hash + like->bucket) % STACK_SLOTS];
     while (*link && (stack->samples[*link].hash != like->hash ||

@@ -2,10 +2,11 @@
 #define P2PKV_STACK_H
 
 /*
- * Sampled keys in the order of their last use, and how many bytes were used since each.
+ * This LRU stack keeps sampled keys in the order of their last use, and knows how many bytes were
+ * used since each.
  *
- * Slots are filled from 1 on, and closed up when they run out. A Fenwick tree sums their weights.
- * All zero is an empty stack.
+ * Slots are filled from 1 on, and are compacted when they run out. A Fenwick tree sums their
+ * weights. A struct that is all zero is an empty stack.
  */
 
 #include <stdint.h>
@@ -14,29 +15,32 @@ enum { STACK_SLOTS = 1 << 15 };
 
 struct sample {
     uint32_t hash;
-    uint16_t bucket, next; /* in its chain */
-    uint32_t batch;        /* the same for neighbours that were used together */
-    uint32_t expires_s;    /* 0: never */
-    float length;          /* of its extent; 0: the slot is empty */
-    float scale;           /* it stands for so many keys */
+    uint16_t bucket, next; /* `next` is the next slot in the sample's hash chain. */
+    uint32_t batch;        /* Neighbours that were used together have the same number here. */
+    uint32_t expires_s;    /* This is the expiry time in seconds, or 0 for never. */
+    float length;          /* This is the length of the key's extent, or 0 if the slot is empty. */
+    float scale;           /* The sample stands for this many keys. */
 };
 
 struct stack {
-    uint32_t count, passed, top; /* samples lie behind the slot `passed`, up to `top` */
+    uint32_t count, passed, top; /* The samples lie behind the slot `passed`, up to `top`. */
     double weight;
     uint16_t chains[STACK_SLOTS];
     struct sample samples[STACK_SLOTS + 1];
     double sums[STACK_SLOTS + 1];
 };
 
-/* Its slot, or 0. */
+/* Returns the slot of the sample with this hash and bucket, or 0 if there is none. */
 uint32_t stack_find(struct stack *stack, const struct sample *like);
-/* The least memory in which LRU would have kept it, if a batch loses its tail first. */
+/* Returns the least memory in which LRU would have kept the sample, given that a batch loses its
+ * tail first. */
 double stack_distance(const struct stack *stack, uint32_t slot);
 void stack_remove(struct stack *stack, uint32_t slot);
-/* `top` must be below STACK_SLOTS. Forgets what lies more than `depth` bytes deep. */
+/* Pushes a sample, and forgets those that lie more than `depth` bytes deep. `top` must be below
+ * STACK_SLOTS. */
 void stack_push(struct stack *stack, struct sample sample, double depth);
-/* Closes up. Only hashes from `from` on stay, and each stands for at least `scale` keys. */
+/* Compacts the slots. Only hashes from `from` on stay, and each then stands for at least `scale`
+ * keys. */
 void stack_thin(struct stack *stack, uint64_t from, float scale);
 
 #endif

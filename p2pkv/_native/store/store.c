@@ -1,17 +1,21 @@
-/* A store's life, its lock, and its buckets. */
+/* Opens and closes a store, and manages its lock and its buckets. */
 
 #include <sched.h>
 #include <sys/mman.h>
 
 #include "private.h"
 
-enum { SPINS = 2000, YIELDS = 200 };
+enum {
+    SPINS = 2000, /* A thread tries the lock this many times before it sleeps. */
+    YIELDS = 200  /* `p2pkv_yield` gives up the processor at most this many times for waiters. */
+};
 
 _Static_assert(sizeof(struct record) + sizeof(struct p2pkv_entry) + sizeof(struct p2pkv_chain) +
                        2 * sizeof(uint16_t) + 2 * sizeof(uint32_t) <= P2PKV_METADATA,
                "an object is charged what it costs");
 
-/* The private arrays have address space for all there may be, so none is ever copied. */
+/* Returns the size of the private arrays. They have address space for the most objects there may
+ * be, so none is ever copied. */
 static size_t private_bytes(const Store *store) {
     size_t entries = p2pkv_store_layout(&store->options).entries;
     return entries * (sizeof(struct record) + 2 * sizeof(uint32_t) + sizeof(uint16_t)) +
@@ -63,7 +67,7 @@ void p2pkv_lock(Store *store) {
     if (pthread_mutex_trylock(&store->lock) == 0)
         return;
     store->waiting++;
-    int spins = SPINS; /* a turn is over sooner than a sleeper wakes */
+    int spins = SPINS; /* The lock is usually free again sooner than a sleeping thread wakes. */
     while (spins > 0 && pthread_mutex_trylock(&store->lock) != 0)
         spins--;
     if (spins == 0)
@@ -79,7 +83,7 @@ void p2pkv_yield(Store *store) {
     if (!store->waiting)
         return;
     p2pkv_unlock(store);
-    for (int i = 0; i < YIELDS && store->waiting; i++) /* a mutex is not fair by itself */
+    for (int i = 0; i < YIELDS && store->waiting; i++) /* A mutex is not fair by itself. */
         sched_yield();
     p2pkv_lock(store);
 }
@@ -90,7 +94,7 @@ bool p2pkv_open_bucket(Store *store, uint32_t bucket) {
     if (bucket >= store->options.buckets || is_open(store, bucket))
         return false;
     store->buckets[bucket].open = true;
-    store->figures.buckets++;
+    store->metrics.buckets++;
     return true;
 }
 
@@ -110,13 +114,14 @@ uint64_t p2pkv_drop_bucket(Store *store, uint32_t number) {
     }
     free(bucket->changes.packed.bytes);
     *bucket = (struct bucket){0};
-    store->figures.buckets--;
+    store->metrics.buckets--;
     return count;
 }
 
 void p2pkv_set_serving_deadline(Store *store, uint32_t bucket, uint64_t until) {
     if (is_open(store, bucket))
-        atomic_store_explicit(&p2pkv_serving_deadlines(store->index)[bucket], until, memory_order_release);
+        atomic_store_explicit(&p2pkv_serving_deadlines(store->index)[bucket], until,
+                              memory_order_release);
 }
 
 bool p2pkv_may_serve(const Store *store, uint32_t bucket, uint64_t now) {

@@ -2,24 +2,28 @@
 #define P2PKV_STORE_H
 
 /*
- * The objects of one node. No clock, socket or thread: `now` is passed in, as by clock.h.
+ * The store keeps the objects of one node. It uses no clock, socket or thread: callers pass in
+ * `now`, as read by clock.h.
  *
- * A value comes in by one way: `p2pkv_allocate`, its bytes are written, `p2pkv_commit`.
+ * There is one way to add a value: call `p2pkv_allocate`, write the bytes, call `p2pkv_commit`.
  *
  *     allocated -> sealed -> committed -> retired -> gone
  *                  (bytes    (in the      (left, but
- *                  there)    index)       still held)
+ *                  there)    index)       still referenced)
  *
- * A committed value may be evicted or moved whenever the lock is free, and an allocated one goes
- * with its bucket. Whoever touches a value's bytes without the lock *holds* it meanwhile.
+ * A committed value may be evicted or moved whenever the lock is free, and an allocated one is
+ * dropped with its bucket. So whoever touches a value's bytes without the lock must *hold a
+ * reference* to it meanwhile (`p2pkv_acquire`). A `p2pkv_ref` alone is only a name, and keeps
+ * nothing alive.
  *
- * Every function from `p2pkv_yield` on wants the lock. Nobody waits for anything else under it.
+ * The caller must hold the lock for every function from `p2pkv_yield` on. Nobody waits for anything
+ * else under the lock. A function that "yields" lets other threads have the lock in between.
  */
 
 #include "index.h"
 #include "packer.h"
 
-/* A deliberate mistake for the simulator to find: see testing/sim/mutants.py. */
+/* MUTANT switches on a deliberate bug for the simulator to find. See testing/sim/mutants.py. */
 #ifdef P2PKV_MUTANTS
 #define MUTANT(name) (getenv("P2PKV_TEST_MUTANT") && !strcmp(getenv("P2PKV_TEST_MUTANT"), #name))
 #else
@@ -28,10 +32,11 @@
 
 struct p2pkv_store;
 
-/* Names an object or a reservation, and nothing once that is gone. 0: none. */
+/* A ref names an object or a reservation, and names nothing once that is gone. 0 means none. */
 typedef uint64_t p2pkv_ref;
 
-enum p2pkv_status { /* wire.Status */
+/* These are the numbers of wire.Status. */
+enum p2pkv_status {
     P2PKV_OK,
     P2PKV_MISS,
     P2PKV_NOT_PRIMARY,
@@ -51,19 +56,30 @@ enum p2pkv_status { /* wire.Status */
     P2PKV_NOT_ENOUGH_REPLICAS
 };
 
-enum { /* flags of objects */
+/* These are the flags of objects. */
+enum {
+    /* A later put leaves the value as it is. */
     P2PKV_WRITE_ONCE = 1,
-    P2PKV_SOFT_PIN = 2,    /* evicted only when nothing else is left */
-    P2PKV_HARD_PIN = 4,    /* never evicted; within a quota */
-    P2PKV_CLIENT_PIN = 8,  /* the same, for as long as some client wants it */
+    /* The value is evicted only when nothing else is left. */
+    P2PKV_SOFT_PIN = 2,
+    /* The value is never evicted. Hard pins share a quota. */
+    P2PKV_HARD_PIN = 4,
+    /* This is a hard pin that lasts for as long as some client wants it. */
+    P2PKV_CLIENT_PIN = 8,
+    /* The put stores the value only if the key has none. */
     P2PKV_IF_ABSENT = 16,
-    P2PKV_DECIDED = 32,    /* it replaces whatever is there */
-    P2PKV_BATCH = 64,      /* of an offline job: evicted first, down to their share */
-    P2PKV_COSTLY = 128,    /* dear to compute again: eviction passes it once more */
-    P2PKV_COLD = 256       /* on its way from another node's disk to ours, in the batch pool */
+    /* The put's conditions are already decided, so it replaces whatever is there. */
+    P2PKV_DECIDED = 32,
+    /* The value belongs to an offline job. Such values are evicted first, down to their share. */
+    P2PKV_BATCH = 64,
+    /* The value is expensive to compute again, so eviction passes over it once more. */
+    P2PKV_COSTLY = 128,
+    /* The value is on its way from another node's disk to ours, and counts to the batch pool. */
+    P2PKV_COLD = 256
 };
 
-enum p2pkv_reason { /* why an object left: objects.Reason */
+/* Says why an object left. These are the numbers of objects.RemovalReason. */
+enum p2pkv_reason {
     P2PKV_EVICTED,
     P2PKV_EXPIRED,
     P2PKV_DELETED,
@@ -73,31 +89,35 @@ enum p2pkv_reason { /* why an object left: objects.Reason */
     P2PKV_REASONS
 };
 
-enum { P2PKV_METADATA = 128 }; /* bytes that an object is charged beside its key and extent */
+/* Each object is charged this many bytes of metadata, in addition to its key and its extent. */
+enum { P2PKV_METADATA = 128 };
 
-/* Bytes of the arena that a value takes. */
+/* Returns the bytes of the arena that a value of `size` bytes takes, header included. */
 static inline uint64_t p2pkv_extent_bytes(uint64_t size) {
     return (size + 2 * P2PKV_VALUE_HEADER - 1) & ~(uint64_t)(P2PKV_VALUE_HEADER - 1);
 }
 
-/* Names a write. An epoch has one primary, of one boot, so no restart brings a stamp back. */
+/* Returns the stamp that identifies a write. An epoch has one primary, in one boot, so no restart
+ * repeats a stamp. */
 static inline uint64_t p2pkv_stamp(uint64_t epoch, uint64_t number) {
     return (epoch << 40) + number;
 }
 
-/* -- life */
+/* -- opening, locking and housekeeping */
 
 struct p2pkv_store_options {
     uint64_t arena_bytes, metadata_bytes, buckets;
     uint64_t key_bytes_max, value_bytes_max;
-    uint64_t hard_pin_ppm; /* millionths of the memory */
-    uint64_t objects;      /* the index takes pages for so many at once, for others as they come */
+    uint64_t hard_pin_ppm; /* Hard pins may take this many millionths of the memory. */
+    /* The index allocates pages for this many objects at once, and for more as they come. */
+    uint64_t objects;
 };
 
 struct p2pkv_layout p2pkv_store_layout(const struct p2pkv_store_options *options);
 
-/* `index` is zeroed memory of the layout's bytes, mapped from `fd` at `index_at`, or private if
- * `fd` is -1. NULL: there is no memory. The arena is used as far as `p2pkv_extend` allows. */
+/* Opens a store, or returns NULL if there is no memory. `index` is zeroed memory of the layout's
+ * size. It is mapped from `fd` at `index_at`, or is private if `fd` is -1. The arena is used only
+ * as far as `p2pkv_extend` allows. */
 struct p2pkv_store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena,
                                      void *index, int fd, uint64_t index_at);
 void p2pkv_store_close(struct p2pkv_store *store);
@@ -108,93 +128,106 @@ static inline void p2pkv_prefetch_bytes(const void *start, size_t bytes) {
     for (size_t at = 0; at < bytes; at += 64)
         __builtin_prefetch((const char *)start + at);
     __builtin_prefetch((const char *)start + bytes - 1);
-    __asm__ volatile(""); /* or GCC drops the calls of functions that do nothing else */
+    __asm__ volatile(""); /* Without this, GCC drops calls of functions that only prefetch. */
 }
 
-/* Begins to fetch what finding or putting this key will look at. */
+/* Prefetches what finding or putting this key will look at first. */
 void p2pkv_prefetch(const struct p2pkv_store *store, const struct p2pkv_key *key);
 
 void p2pkv_lock(struct p2pkv_store *store);
 void p2pkv_unlock(struct p2pkv_store *store);
-/* Lets those who wait for the lock have it for a turn. */
+/* Lets the threads that wait for the lock have it, and then takes it again. */
 void p2pkv_yield(struct p2pkv_store *store);
 
-/* The steps after `p2pkv_prefetch`, each for all keys of a batch: `depth` counts up from 0. */
+/* Prefetching follows a chain for this many entries. */
 enum { P2PKV_PREFETCH_DEPTH = 3 };
+/* Prefetches the entry at `depth` in the key's chain. After `p2pkv_prefetch`, call it for all keys
+ * of a batch with depth 0, then with depth 1, and so on. */
 void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key, int depth);
-/* All steps, and what taking their objects away will touch, for up to so many keys. */
+/* One call of `p2pkv_prefetch_removals` takes at most this many keys. */
 enum { P2PKV_PREFETCHED = 32 };
+/* Prefetches all that finding these keys and removing their objects will touch. */
 void p2pkv_prefetch_removals(const struct p2pkv_store *store, const struct p2pkv_key *const *keys,
                              size_t count);
 
-/* The arena's first `bytes` have pages. `growing`: more will come, so nothing is evicted. */
+/* Declares that the arena's first `bytes` have pages. `growing` says that more will come, so
+ * nothing is evicted yet. */
 void p2pkv_extend(struct p2pkv_store *store, uint64_t bytes, bool growing);
-/* Whether it is growing, and must do so before it has an extent of so many bytes. */
+/* Returns true if the arena is growing, and must grow further to have an extent of `bytes`. */
 bool p2pkv_lacks_pages(struct p2pkv_store *store, uint64_t bytes);
 
-/* Work ahead of need, `steps` at most of each kind: expiry up to `expired`, eviction's walk. */
+/* Does housekeeping ahead of need, at most `steps` of each kind. It removes objects that had
+ * expired by the time `expired`, and advances eviction's walk. Returns how many it removed. */
 uint64_t p2pkv_tidy(struct p2pkv_store *store, uint64_t steps, uint64_t expired, uint64_t now);
 
 /* -- buckets */
 
+/* Opens the bucket. Returns false if it is open already, or if there is no such bucket. */
 bool p2pkv_open_bucket(struct p2pkv_store *store, uint32_t bucket);
-/* How many objects went. Its allocations are aborted. Yields. */
+/* Closes the bucket, aborts its allocations, and returns how many objects it removed. It yields. */
 uint64_t p2pkv_drop_bucket(struct p2pkv_store *store, uint32_t bucket);
 
-/* Nobody else serves the bucket before `until`; 0: this node does not. Under the lock, so no thread
- * is between its look at the gate and its commit. */
+/* Records that no other node serves the bucket before `until`. With 0, this node stops serving it.
+ * The lock ensures that no thread is between its check of the deadline and its commit. */
 void p2pkv_set_serving_deadline(struct p2pkv_store *store, uint32_t bucket, uint64_t until);
 bool p2pkv_may_serve(const struct p2pkv_store *store, uint32_t bucket, uint64_t now);
 
-/* The epoch in which this is the only copy, or 0: then a write needs no log, and nobody hears what
- * is evicted. */
+/* Sets the epoch in which this node has the bucket's only copy, or 0 if there are others. While a
+ * bucket is alone, a write needs no log, and evictions are not reported. */
 void p2pkv_set_alone(struct p2pkv_store *store, uint32_t bucket, uint64_t epoch);
 bool p2pkv_is_alone(const struct p2pkv_store *store, uint32_t bucket);
-/* Whether its log has deletes under way. Then what is committed refuses no put: the log decides. */
+/* Records whether the bucket's log has uncommitted deletes. While it has, a committed value refuses
+ * no put, and the log decides instead. */
 void p2pkv_set_deleting(struct p2pkv_store *store, uint32_t bucket, bool deleting);
 
 /* -- putting */
 
-/* Memory whose values are not named yet: a client fills it from its start, extent by extent. */
+/* A reservation is memory for values that have no keys yet. A client fills it from its start,
+ * extent by extent. */
 struct p2pkv_reservation {
-    p2pkv_ref ref; /* 0: none, or used up */
+    p2pkv_ref ref; /* This is 0 if the reservation was refused or is used up. */
     uint64_t start, bytes;
 };
 
-/* From `least` to `most` bytes, within the reservations' share of the arena, or none. With `evict`
- * what is old and not pinned goes for it. */
+/* Reserves from `least` to `most` bytes within the reservations' share of the arena, or returns an
+ * empty reservation. With `evict`, old values without pins are evicted for it. */
 struct p2pkv_reservation p2pkv_reserve(struct p2pkv_store *store, uint64_t least, uint64_t most,
                                        bool evict, uint64_t now);
-/* Frees what is left of it. */
+/* Frees what is left of the reservation. */
 void p2pkv_unreserve(struct p2pkv_store *store, struct p2pkv_reservation *reservation);
 
 struct p2pkv_put {
     struct p2pkv_key key;
     uint64_t size, ttl_ms;
     uint32_t flags;
-    bool tentative; /* it is tried again if there is no room, so that counts as no refusal */
-    uint32_t cost_us; /* of computing the value; 0: not told */
+    /* The caller tries again if there is no memory, so that counts as no refusal. */
+    bool tentative;
+    uint32_t cost_us; /* Computing the value took this long. It is 0 if the client did not say. */
 };
 
 struct p2pkv_allocation {
     p2pkv_ref ref;
-    uint64_t offset;          /* where the bytes go */
-    enum p2pkv_status status; /* without `ref`: the put's answer, which may be OK */
+    uint64_t offset;          /* The value's bytes go to this offset in the arena. */
+    enum p2pkv_status status; /* If `ref` is 0, this is the put's final status, which may be OK. */
 };
 
-/* An extent for a value, made room for, or cut off the start of `from` whatever the answer is.
- * OUT_OF_MEMORY: no eviction would help, so there was none. STALLED: there is room in a moment,
- * when the arena has grown or allocated values are committed. */
+/* Allocates an extent for a value, evicting if needed. With `from`, the extent is cut off the start
+ * of that reservation, which shrinks even if the put is refused.
+ *
+ * OUT_OF_MEMORY means that no eviction would help, so nothing was evicted. STALLED means that there
+ * will be memory in a moment, when the arena has grown or allocated values are committed. */
 struct p2pkv_allocation p2pkv_allocate(struct p2pkv_store *store, const struct p2pkv_put *put,
                                        struct p2pkv_reservation *from, uint64_t now);
 
-/* The bytes are there, with this checksum (0: none), and the commit will follow: writes the header,
- * by which a peer on this host can copy them. Of a committed value it sets the checksum. */
+/* Declares that the value's bytes are complete and that the commit will follow. It writes the
+ * header, by which a peer on this host can copy them. `checksum` is 0 if there is none. For a
+ * committed value it only sets the checksum. */
 void p2pkv_seal(struct p2pkv_store *store, p2pkv_ref ref, uint64_t checksum);
 
-/* Makes it the key's value, or frees it and says why not. `stamp` is the write's place in a log,
- * which has decided its conditions; 0: there is none. It will be evicted before `parent`, the value
- * before it in its batch, so that a chain of blocks loses its tail first. */
+/* Makes the object its key's value, or frees it and returns why not. `stamp` is the write's
+ * position in a log that has decided its conditions, or 0 without a log. The value will be evicted
+ * before `parent`, the previous value of its batch, so that a chain of blocks loses its tail
+ * first. */
 enum p2pkv_status p2pkv_commit(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp,
                                p2pkv_ref parent, uint64_t now);
 
@@ -203,84 +236,90 @@ enum p2pkv_status p2pkv_commit(struct p2pkv_store *store, p2pkv_ref ref, uint64_
 enum p2pkv_status p2pkv_commit_copy(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp,
                                     uint64_t now);
 
-/* Whether it may still be committed. */
+/* Returns true if the object is allocated, and so may still be committed. */
 bool p2pkv_is_allocated(const struct p2pkv_store *store, p2pkv_ref ref);
-/* False: it was committed or is gone, and is left alone. */
+/* Frees an uncommitted object. Returns false, and does nothing, if it is committed or gone. */
 bool p2pkv_abort(struct p2pkv_store *store, p2pkv_ref ref);
 
-/* Whether a put with these flags leaves a value with the `old` ones, and what it is told then. */
-bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *told);
+/* Returns true if a put with the flags `put` leaves a value with the flags `old` in place. In that
+ * case it sets `*status` to the put's answer. */
+bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *status);
 
 /* -- reading */
 
-/* What has expired by `now` is not found. */
+/* Returns the key's object, or 0 if there is none or it has expired by `now`. */
 p2pkv_ref p2pkv_find(const struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
-/* The same, counted as a hit or miss, and as a use. */
+/* Finds the key like `p2pkv_find`, and counts a hit or a miss, a use for eviction, and load. */
 p2pkv_ref p2pkv_get(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
-/* Counts what was found, or 0, in that way. */
+/* Counts a hit and a use of the object, or a miss if `ref` is 0. */
 void p2pkv_use(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
-/* Only tells eviction that it will be read. */
+/* Tells eviction that the object will be read, without counting a hit. */
 void p2pkv_mark(struct p2pkv_store *store, p2pkv_ref ref, uint64_t now);
-/* Counts as load that so many bytes of it go to a reader. `p2pkv_get` does so for all of them. */
+/* Counts as load that `bytes` of the value go to a reader. `p2pkv_get` does this for the whole
+ * value. */
 void p2pkv_carry(struct p2pkv_store *store, p2pkv_ref ref, uint64_t bytes);
 
-/* An object, which must not be gone, as it is now. */
+/* This is a snapshot of an object. The functions below take only refs of objects that exist. */
 struct p2pkv_object {
     uint64_t offset, size, version, stamp;
-    uint64_t ttl_ms, expires_at; /* before the commit, and after it */
+    uint64_t ttl_ms, expires_at; /* `ttl_ms` is set before the commit, and `expires_at` after it. */
     uint32_t bucket, flags;
 };
 struct p2pkv_object p2pkv_object_of(const struct p2pkv_store *store, p2pkv_ref ref);
 uint64_t p2pkv_checksum_of(const struct p2pkv_store *store, p2pkv_ref ref);
 size_t p2pkv_copy_key(const struct p2pkv_store *store, p2pkv_ref ref, uint8_t key[P2PKV_KEY_MAX]);
-/* Adds it as an objects.Object; nil for 0. */
+/* Appends the object to `out` as an objects.Object, or nil if `ref` is 0. */
 void p2pkv_add_object(struct p2pkv_packer *out, const struct p2pkv_store *store, p2pkv_ref ref);
 
-/* Keeps the bytes where and as they are until as many releases. False: it is gone; is not held. */
+/* Acquires a reference, which keeps the bytes in place and unchanged until it is released. Returns
+ * false if the object is gone. */
 bool p2pkv_acquire(struct p2pkv_store *store, p2pkv_ref ref);
+/* Releases a reference. Returns false if the object had none. */
 bool p2pkv_release(struct p2pkv_store *store, p2pkv_ref ref);
 
-/* -- changing what is committed; anything else gives MISS */
+/* -- changing committed objects. These functions return MISS for any other object. */
 
 enum p2pkv_status p2pkv_remove(struct p2pkv_store *store, p2pkv_ref ref, enum p2pkv_reason reason);
-/* The key's value, be it in memory or on disk. */
+/* Removes the key's value, whether it is in memory or on disk. */
 enum p2pkv_status p2pkv_delete(struct p2pkv_store *store, const struct p2pkv_key *key,
                                enum p2pkv_reason reason, uint64_t now);
 enum p2pkv_status p2pkv_expire(struct p2pkv_store *store, p2pkv_ref ref, uint64_t expires_at);
 enum p2pkv_status p2pkv_restamp(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp);
-/* Sets and clears flags of pins and of the batch pool; or QUOTA. */
+/* Sets and clears the flags of pins and of the batch pool. Returns QUOTA if a new hard pin does not
+ * fit. */
 enum p2pkv_status p2pkv_repin(struct p2pkv_store *store, p2pkv_ref ref, uint32_t set,
                               uint32_t clear);
 
-/* Adds (bucket, key, stamp, checksum, reason) of what the store itself evicted or found corrupt in
- * buckets that are not alone, since this was called last. */
+/* Appends (bucket, key, stamp, checksum, reason) for each object that the store has evicted or
+ * found corrupt since the last call. Buckets that are alone are left out. */
 void p2pkv_take_losses(struct p2pkv_store *store, struct p2pkv_packer *out);
 
-/* Adds a wire.Removed: the hashes of keys that were evicted, deleted, corrupt or expired from
- * position `since` on, if all are kept and no more than `most`. None is before the first call. */
+/* Appends a wire.Removed with the hashes of the keys that were evicted, deleted, corrupt or expired
+ * from position `since` on. The hashes are nil if some are no longer kept, or if there are more
+ * than `most`. Recording begins with the first call. */
 void p2pkv_add_removals(struct p2pkv_store *store, uint64_t since, uint64_t most,
                         struct p2pkv_packer *out);
 
-/* Adds an objects.Summary. */
+/* Appends the bucket's objects.Summary. */
 void p2pkv_add_summary(const struct p2pkv_store *store, uint32_t bucket, struct p2pkv_packer *out);
-/* Adds (key hash, stamp) of each object that does not expire and is in this digests.Slice. */
+/* Appends (key hash, stamp) for each object in this digests.Slice that does not expire. */
 void p2pkv_add_stamps(const struct p2pkv_store *store, uint32_t bucket, uint32_t bits,
                       uint32_t number, struct p2pkv_packer *out);
 
 /* -- uses, which a primary passes to its backups */
 
-/* Adds (bucket, key) of up to `most` objects that were used since they were added last, in buckets
- * that are not alone. Each call goes on where the last one ended. Yields. */
+/* Appends (bucket, key) for up to `most` objects that were used since they were last reported, in
+ * buckets that are not alone. Each call goes on where the last one ended. It yields. */
 void p2pkv_take_uses(struct p2pkv_store *store, uint64_t most, struct p2pkv_packer *out);
-/* Marks a value that was used at its primary. Returns OK, MISS, or DEFERRED if it is only in a block
- * that the disk will soon give up. */
+/* Marks a value that was used at its primary. Returns OK, MISS, or DEFERRED if it is only in a
+ * block that the disk will soon give up. */
 enum p2pkv_status p2pkv_keep(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
-/* Returns whether the value was read in this turn of the ring, or has only just begun the turn. */
+/* Returns true if the value was read since eviction last passed it, or is still young. */
 bool p2pkv_is_warm(const struct p2pkv_store *store, p2pkv_ref ref);
-/* Returns the bytes that are free, or hold unread values that are next in turn for eviction. */
+/* Returns the bytes that are free, or hold unread values that are next in line for eviction. */
 uint64_t p2pkv_cold_bytes(const struct p2pkv_store *store);
 
-/* -- why a put finds no room */
+/* -- why a put gets no memory */
 
 /* These are the bits of objects.Obstacle, which explains them. */
 enum {
@@ -293,80 +332,93 @@ enum {
     P2PKV_OBSTACLE_RESERVATION = 64
 };
 
-/* Returns what would have to go for such a value to fit, or 0 if eviction can make room. */
+/* Returns what would have to go for such a value to fit, or 0 if eviction can free the memory. */
 uint32_t p2pkv_obstacles(struct p2pkv_store *store, uint64_t size, size_t key_length, uint64_t now);
 
 /* -- keys in order */
 
-/* The keys of a bucket that start with `prefix`, up to `last` unless that is empty. */
+/* A range has the keys of a bucket that start with `prefix`, up to `last` unless that is empty. */
 struct p2pkv_range {
     uint32_t bucket;
     const uint8_t *prefix, *last;
     size_t prefix_length, last_length;
 };
 
-/* Sorts up to so many new keys; whether all are in order now. */
+/* Sorts up to `steps` new keys. Returns true if all keys of the bucket are sorted now. */
 bool p2pkv_sort(struct p2pkv_store *store, uint32_t bucket, uint64_t steps);
 
-/* The first sorted object of the range behind the key `after`, even if it has expired. */
+/* Returns the first sorted object of the range behind the key `after`, even if it has expired, or 0
+ * if there is none. */
 p2pkv_ref p2pkv_next(const struct p2pkv_store *store, const struct p2pkv_range *range,
                      const uint8_t *after, size_t length);
 
-/* Shows `visit` the objects of the range, in no order, until that says false; whether it saw all.
- * It may remove the one that it is shown. */
+/* Calls `visit` for the objects of the range, in no order, until it returns false. Returns true if
+ * all objects were visited. `visit` may remove the object that it is given. */
 typedef bool p2pkv_visit(void *context, p2pkv_ref ref, const struct p2pkv_key *key);
 bool p2pkv_walk(struct p2pkv_store *store, const struct p2pkv_range *range, p2pkv_visit *visit,
                 void *context);
 
-/* Deletes, in no order, until `*count` is `limit`; whether there may be more. Yields. */
+/* Deletes objects of the range, in no order, until `*count` reaches `limit`. Returns true if more
+ * may remain. It yields. */
 bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now);
 
-/* -- hot copies. One is put as P2PKV_DECIDED, into the bucket behind the last. */
+/* -- hot copies. A copy is put with P2PKV_DECIDED into the extra bucket behind the last one. */
 
-/* Our copy of another node's value, while its loan lasts. */
-p2pkv_ref p2pkv_find_hot(const struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t now);
-/* Whether others may have copies of any key of ours; of that with this `p2pkv_chain_hash`. */
+/* Returns our copy of another node's value while its lease lasts, and 0 otherwise. */
+p2pkv_ref p2pkv_find_hot(const struct p2pkv_store *store, const struct p2pkv_key *key,
+                         uint64_t now);
+/* Returns true if other nodes may have hot copies of any of our keys. */
 bool p2pkv_has_hot_leases(const struct p2pkv_store *store);
+/* Returns true if other nodes may have hot copies of the key with this `p2pkv_chain_hash`. */
 bool p2pkv_is_hot_leased(const struct p2pkv_store *store, uint32_t hash);
 
-/* -- the disk below the memory. Without one, nothing is found or voided. */
+/* -- the disk below the memory. Without a disk, these functions find and invalidate nothing. */
 
 struct p2pkv_tier_options {
-    uint64_t disk;   /* a `struct p2pkv_disk *`, which outlives the store */
-    uint64_t ghosts; /* so many evicted keys are remembered for a second use; 0: all is written */
-    uint64_t thread; /* whether one is to call `p2pkv_tier_write` */
+    uint64_t disk; /* This is the address of a `struct p2pkv_disk`, which outlives the store. */
+    /* This many evicted keys are remembered, so that a value is written on its second use. With 0,
+     * every value is written. */
+    uint64_t ghosts;
+    uint64_t thread; /* If this is not 0, a thread is started to call `p2pkv_tier_write`. */
 };
 
-/* Before a bucket is open. False: there is no memory or thread. */
+/* Attaches the disk. Call it before any bucket is open. Returns false if it gets no memory or no
+ * thread. */
 bool p2pkv_tier_open(struct p2pkv_store *store, const struct p2pkv_tier_options *options);
-/* Writes some of what waits, giving up the lock meanwhile; whether it got on. */
+/* Writes some queued values, and releases the lock meanwhile. Returns true if it made progress. */
 bool p2pkv_tier_write(struct p2pkv_store *store, uint64_t now);
 /* Queues a value that has come with its bucket, to be written whatever the daily budget says. */
 void p2pkv_tier_take_move(struct p2pkv_store *store, p2pkv_ref ref);
 
-/* Sets `*flags` if it is, unless that is NULL. */
+/* Returns true if the key has a block on disk. In that case it sets `*flags`, unless `flags` is
+ * NULL. */
 bool p2pkv_is_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key, uint32_t *flags,
                       uint64_t now);
 void p2pkv_invalidate_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key);
-/* Also behind the range's `last`, where its next turn would go on. */
+/* Invalidates all blocks with the range's prefix. That includes those behind `last`, where the next
+ * chunk of the deletion would go on. */
 void p2pkv_invalidate_prefix_on_disk(struct p2pkv_store *store, const struct p2pkv_range *range);
-/* Without the lock, before a write is acknowledged: waits until no power cut undoes a void. */
+/* Waits until no power cut can undo an invalidation. Call it without the lock, before a write is
+ * acknowledged. */
 void p2pkv_settle(const struct p2pkv_store *store);
 bool p2pkv_is_settled(const struct p2pkv_store *store);
 
-/* Blocks on their way into memory, in these steps. Once it is started and all are read, its address
- * is written to `pipe`. The values are held until its end. NULL: there is no memory. */
+/* A load brings blocks from disk into memory, by the five calls below in their order. Once it is
+ * started and all blocks are read, its address is written to `pipe`. It holds references to the
+ * values until it ends. `p2pkv_load_new` returns NULL if there is no memory. */
 struct p2pkv_load *p2pkv_load_new(size_t keys, size_t key_bytes, int pipe);
-/* MISS: it is not on disk alone. Else as `p2pkv_allocate`. */
+/* Adds a key to the load. Returns MISS if the key is in memory or is not on disk, and otherwise the
+ * status of `p2pkv_allocate`. */
 enum p2pkv_status p2pkv_load_add(struct p2pkv_store *store, struct p2pkv_load *load,
                                  const struct p2pkv_key *key, uint64_t now);
 void p2pkv_load_start(struct p2pkv_store *store, struct p2pkv_load *load);
-/* Yields. */
+/* Commits the values that were read intact and are still current. It yields. */
 void p2pkv_load_commit(struct p2pkv_store *store, struct p2pkv_load *load, uint64_t now);
 void p2pkv_load_end(struct p2pkv_store *store, struct p2pkv_load *load);
 
-/* The first disagreement among index, extents, rings and figures, or NULL. Slow; for tests. */
+/* Returns the first inconsistency among index, extents, rings and metrics, or NULL. It is slow, and
+ * meant for tests. */
 const char *p2pkv_audit(const struct p2pkv_store *store);
 
 #endif

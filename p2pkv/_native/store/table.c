@@ -1,4 +1,4 @@
-/* Writing the index: its pages, the numbers of entries, keys in cells, and chains. */
+/* Writes the index: its pages, the numbers of entries, the keys in cells, and the chains. */
 
 #include <errno.h>
 #include <fcntl.h>
@@ -8,17 +8,24 @@
 #include "private.h"
 
 enum {
-    STEP = 1024, /* entries or cells that get their pages together */
-    SPLITS = 32, /* chains that are split together, so that their cache misses overlap */
-    POPULATE_WRITE = 23, /* MADV_POPULATE_WRITE of Linux 5.14, which older headers lack */
+    /* This many entries or cells get their pages together. */
+    STEP = 1024,
+    /* This many chains are split together, so that their cache misses overlap. */
+    SPLITS = 32,
+    /* This is MADV_POPULATE_WRITE of Linux 5.14, which older headers lack. */
+    POPULATE_WRITE = 23,
+    /* An entry holds this many bytes of its key. */
     IN_ENTRY = sizeof(((struct p2pkv_entry *)0)->key),
+    /* A cell holds this many further bytes of a key. */
     IN_CELL = sizeof(((struct p2pkv_cell *)0)->key)
 };
 
-/* -- pages: taken by a call that fails, since touching one that cannot be had ends the process */
+/* -- pages. They are allocated by a call that can fail, because touching a page that the host
+ * cannot give kills the process. */
 
-/* Through the mapping where the kernel can: fallocate would wait for the thread that takes the
- * arena's pages, which has the same file. */
+/* Allocates the pages of the array elements `from` to `to`, and returns false if there is no
+ * memory. It goes through the mapping where the kernel allows that, because fallocate would wait
+ * for the thread that allocates the arena's pages in the same file. */
 static bool take_pages(const Store *store, uint64_t at, size_t each, uint32_t from, uint32_t to) {
     uint64_t start = at + from * each, bytes = (to - from) * each;
     uint64_t before = start % (uint64_t)sysconf(_SC_PAGESIZE);
@@ -53,14 +60,14 @@ static bool grow_cells(Store *store, uint64_t more) {
     return true;
 }
 
-bool table_has_room(Store *store, size_t key_length) {
+bool table_has_capacity(Store *store, size_t key_length) {
     while (IN_ENTRY + (size_t)store->cells.spare * IN_CELL < key_length)
         if (!grow_cells(store, STEP))
             return false;
     return store->numbers.spare > 0 || grow_numbers(store, STEP);
 }
 
-/* -- numbers; those that were returned are linked by `next`, so a late reader stays in bounds */
+/* -- numbers. Returned ones are linked by `next`, so a slow reader still stays in bounds. */
 
 static uint32_t pool_take(struct pool *pool, uint32_t after_returned) {
     uint32_t taken = pool->returned ? pool->returned : pool->used++;
@@ -110,7 +117,7 @@ bool table_open(Store *store) {
     uint64_t first = store->options.objects + 2;
     if (!grow_numbers(store, first) || !grow_cells(store, first))
         return false;
-    pool_take(&store->numbers, 0); /* 0 stands for none, and stays all zero */
+    pool_take(&store->numbers, 0); /* Number 0 stands for none, and its entry stays all zero. */
     pool_take(&store->cells, 0);
     index->chains = store->numbers.backed;
     return true;
@@ -178,7 +185,7 @@ static uint32_t top_bit(uint32_t number) {
     return 1u << (31 - __builtin_clz(number));
 }
 
-/* One chain more, which takes its entries from the one that had its hashes so far. */
+/* Adds one chain, which takes its entries from the chain that had its hashes so far. */
 static void split(Store *store) {
     uint32_t count = store->index->chains, bit = top_bit(count);
     struct p2pkv_chain *to = &p2pkv_chains(store->index)[count], *from = to - bit;
@@ -219,7 +226,7 @@ void table_replace(Store *store, uint32_t old, uint32_t new) {
     if (new)
         store->entries[new].next = *link, *link = new;
     change_end(chain);
-    if (store->figures.objects > store->index->chains)
+    if (store->metrics.objects > store->index->chains)
         grow_chains(store);
 }
 

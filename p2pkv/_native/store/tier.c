@@ -1,9 +1,9 @@
 /*
- * What is written to the disk below the memory, and what is voided there.
+ * Decides what is written to the disk below the memory, and what is invalidated there.
  *
- * One rule: a block that the disk finds, of an open bucket, is its key's committed value. So each
- * change voids the key's block in the same step, and a block is begun only of a committed object,
- * both under the store's lock.
+ * There is one rule: a block that the disk finds in an open bucket is its key's committed value. So
+ * each change invalidates the key's block in the same step, and a block is begun only for a
+ * committed object. Both happen under the store's lock.
  *
  * Values are written soon after their commit. Then a crash loses little, and eviction never waits.
  */
@@ -11,9 +11,13 @@
 #include "private.h"
 
 enum {
-    QUEUE_MAX = 1 << 18,   /* what finds no place there is written as it is evicted, */
-    COPIED_MAX = 1 << 20,  /* if it has no more bytes than may be copied under the lock */
-    KEPT = P2PKV_WRITE_ONCE | P2PKV_BATCH /* flags; pins are a matter of the memory */
+    /* A write queue holds this many values. One that does not fit is written when it is evicted. */
+    QUEUE_MAX = 1 << 18,
+    /* Eviction copies a value under the lock only up to this size. The writer also ends a chunk
+     * after this many bytes. */
+    COPIED_MAX = 1 << 20,
+    /* These flags are stored with a block. Pins concern only the memory. */
+    KEPT = P2PKV_WRITE_ONCE | P2PKV_BATCH
 };
 
 bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
@@ -25,7 +29,8 @@ bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
     if (tier->queue == NULL || tier->moves == NULL || tier->ghosts == NULL)
         return false;
     tier->disk = (void *)(uintptr_t)options->disk;
-    store->entries[0].expires_at = 1; /* see index.h */
+    /* With entry 0 expired, readers trust no miss. See index.h. */
+    store->entries[0].expires_at = 1;
     return !options->thread || writer_start(store);
 }
 
@@ -48,13 +53,14 @@ bool p2pkv_is_on_disk(const Store *store, const struct p2pkv_key *key, uint32_t 
     return found;
 }
 
-/* -- voiding */
+/* -- invalidating */
 
 void p2pkv_invalidate_on_disk(Store *store, const struct p2pkv_key *key) {
     if (!store->tier.disk || !is_open(store, key->bucket))
         return;
     p2pkv_disk_invalidate(store->tier.disk, key->bucket, key->bytes, key->length);
-    /* Even without a block: the disk may have given it up since it was sent to a learner. */
+    /* The change is noted even without a block, because the disk may have evicted the block after
+     * it was sent to a learner. */
     if (!MUTANT(quietvoid))
         note_change(store, key);
 }
@@ -78,7 +84,8 @@ bool p2pkv_is_settled(const Store *store) {
 
 /* -- admission */
 
-/* Where a key is remembered that left without a second use, and as what. */
+/* Returns the slot that remembers this key if it left without a second use, and sets `*name` to the
+ * fingerprint that the slot then holds. */
 static uint16_t *ghost_of(const Store *store, const struct p2pkv_key *key, uint16_t *name) {
     *name = (uint16_t)(key->hash >> 16) | 1;
     return &store->tier.ghosts[p2pkv_chain_hash(key) % store->tier.options.ghosts];
@@ -116,7 +123,8 @@ void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
         tier_admit(store, id);
 }
 
-/* Readers only leave marks, at which eviction would not look before the memory is full. */
+/* Readers only set reference bits, and eviction would not look at those before the memory is
+ * full. */
 void tier_sweep(Store *store, uint64_t steps) {
     struct tier *tier = &store->tier;
     for (steps = tier->options.ghosts ? min(steps, store->numbers.used) : 0; steps > 0; steps--) {
@@ -180,12 +188,13 @@ bool tier_keeps(Store *store, uint32_t id) {
 }
 
 struct write {
-    p2pkv_ref ref; /* held */
+    p2pkv_ref ref; /* The write holds a reference to this object. */
     const void *value;
     struct p2pkv_block block;
 };
 
-/* How many of a turn's worth are begun. What the disk cannot take yet stays first in its queue. */
+/* Begins the writes of one chunk of queued values, and returns how many were begun. A value that
+ * the disk cannot take yet stays first in its queue. */
 static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], uint64_t now) {
     struct tier_counts *counts = &store->tier.counts;
     bool moved = counts->moves_taken < counts->moves_queued;
@@ -216,13 +225,13 @@ bool p2pkv_tier_write(Store *store, uint64_t now) {
     struct write writes[STEPS_PER_YIELD];
     uint64_t before = tier->counts.taken + tier->counts.moves_taken;
     uint64_t count = begin_queued(store, writes, now);
-    tier->holds += count;
+    tier->refcount += count;
     p2pkv_unlock(store);
     for (size_t i = 0; i < count; i++)
         p2pkv_disk_fill(tier->disk, &writes[i].block, writes[i].value);
     p2pkv_lock(store);
     for (size_t i = 0; i < count; i++)
         p2pkv_release(store, writes[i].ref);
-    tier->holds -= count;
+    tier->refcount -= count;
     return tier->counts.taken + tier->counts.moves_taken > before;
 }

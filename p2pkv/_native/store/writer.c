@@ -1,9 +1,11 @@
-/* The thread that copies admitted values to the disk's buffers. tier.c decides which. */
+/* Runs the thread that copies admitted values to the disk's buffers. tier.c decides which
+ * values. */
 
 #include "clock.h"
 #include "private.h"
 
-static const int64_t FAREWELL_NS = 10ll * SECOND; /* so long it goes on writing as the node stops */
+/* When the node stops, the thread goes on writing for at most this long. */
+static const int64_t SHUTDOWN_NS = 10ll * SECOND;
 
 static bool has_moves(const struct tier *tier) {
     return tier->counts.moves_taken < tier->counts.moves_queued;
@@ -13,8 +15,9 @@ static bool has_work(const struct tier *tier) {
     return tier->counts.taken < tier->counts.queued || has_moves(tier);
 }
 
-/* Pauses when it does not get on. So in a stream of puts, none has to wake it. */
-static void take_turn(Store *store) {
+/* Writes one chunk. If that makes no progress, it pauses before it waits for work, so that in a
+ * stream of puts none has to wake the thread. */
+static void write_chunk(Store *store) {
     if (p2pkv_tier_write(store, p2pkv_now_ns()))
         return;
     long pause = store->tier.counts.over_budget ? 10 * MILLISECOND : MILLISECOND / 2;
@@ -31,14 +34,14 @@ static void *run(void *argument) {
     pthread_setname_np(pthread_self(), "p2pkv-tier");
     p2pkv_lock(store);
     while (tier->writing)
-        take_turn(store);
+        write_chunk(store);
     tier_sweep(store, UINT64_MAX);
-    int64_t end = p2pkv_now_ns() + FAREWELL_NS;
+    int64_t end = p2pkv_now_ns() + SHUTDOWN_NS;
     uint32_t id = 0;
     do {
         while (!has_work(tier) && id < store->numbers.used)
             tier_readmit(store, id++);
-        take_turn(store);
+        write_chunk(store);
     } while ((has_work(tier) || id < store->numbers.used) &&
              (!tier->counts.over_budget || has_moves(tier)) && p2pkv_now_ns() < end);
     p2pkv_unlock(store);
