@@ -548,7 +548,7 @@ def _open(identity: DiskIdentity, folders: list[Path], held: ExitStack, **more: 
         "wall": time.time_ns(),
         "now": clock.monotonic(),
         "random": secrets.randbits(64),
-        "patience": TIMEOUT_NS,
+        "timeout_ns": TIMEOUT_NS,
         "threads": True,
     }
     release = held.pop_all().close

@@ -131,7 +131,7 @@ static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, bo
     disk = p2pkv_disk_open(&options);
     put(0, 0, 1), put(0, 1, 1);
     p2pkv_disk_close(disk);
-    options.patience = 10e6;
+    options.timeout_ns = 10e6;
     disk = p2pkv_disk_open(&options);
     struct p2pkv_disk_read read = {{keys[0], 2}, (uint8_t[VALUE_MAX]){0}};
     assert(p2pkv_disk_find(disk, &read.block, 0));
@@ -160,7 +160,7 @@ int main(void) {
         .files = {memfd_create("a", 0), memfd_create("b", 0)},
         .marks = memfd_create("marks", 0),
         .witness = -1,
-        .patience = 600e9,
+        .timeout_ns = 600e9,
         .threads = true,
     };
     for (int key = 0; key < KEYS; key++)

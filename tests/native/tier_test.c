@@ -73,7 +73,7 @@ int main(void) {
         .now = p2pkv_now_ns(),
         .wall = 1ull << 60,
         .random = 1,
-        .patience = 600e9,
+        .timeout_ns = 600e9,
         .threads = true,
     });
     const struct p2pkv_store_options options = {ARENA, 1 << 20, 1, 128, SIZE};

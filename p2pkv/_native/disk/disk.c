@@ -1,11 +1,14 @@
-/* Opening and closing, threads, and what is done every second. */
+/* Opens and closes a disk, starts its threads, and does its housekeeping every second. */
 
 #include "private.h"
 #include "uring.h"
 
-enum { BUFFERED_BYTES = 64 << 20, RING_READERS = 4 };
+enum {
+    BUFFERED_BYTES = 64 << 20, /* The write buffers aim at this size, but are at least two. */
+    RING_READERS = 4           /* With io_uring, each device gets this many reader threads. */
+};
 
-/* A bucket stays dirty for so long, so that one that keeps changing costs no more syncs. */
+/* A bucket stays dirty for this long, so that one that keeps changing costs no more syncs. */
 #define DIRTY_FOR (30 * SECOND)
 
 static void keep_house(Disk *disk, uint64_t now) {
@@ -42,7 +45,7 @@ void p2pkv_disk_work(Disk *disk, uint64_t now) {
     unlock(disk);
 }
 
-/* -- life */
+/* -- opening and closing */
 
 static bool is_shape(const struct p2pkv_disk_shape *shape) {
     uint64_t blocks = shape->segment_blocks;
@@ -114,7 +117,7 @@ Disk *p2pkv_disk_open(const struct p2pkv_disk_options *options) {
         return NULL;
     }
     bool uring = options->uring && options->threads && !options->device && allows_uring();
-    disk->figures.uring = disk->options.uring = uring;
+    disk->metrics.uring = disk->options.uring = uring;
     disk->options.device = options->device ? options->device : &disk_system;
     make_locks(disk);
     lock(disk);
@@ -155,25 +158,25 @@ void p2pkv_disk_close(Disk *disk) {
     release(disk);
 }
 
-/* -- the whole */
+/* -- the whole disk */
 
 struct p2pkv_disk_metrics p2pkv_disk_metrics(Disk *disk) {
     lock(disk);
-    struct p2pkv_disk_metrics figures = disk->figures;
-    figures.full = disk_is_full(disk);
+    struct p2pkv_disk_metrics metrics = disk->metrics;
+    metrics.full = disk_is_full(disk);
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         const struct bucket *bucket = &disk->buckets[i];
         uint64_t chains = bucket->chain_count;
-        figures.blocks += is_on(disk) * bucket->blocks;
-        figures.value_bytes += is_on(disk) * bucket->bytes;
+        metrics.blocks += is_on(disk) * bucket->blocks;
+        metrics.value_bytes += is_on(disk) * bucket->bytes;
         chains = chains > 1 ? 1ull << (64 - __builtin_clzll(chains - 1)) : chains;
-        figures.index_bytes += sizeof *bucket + chains * sizeof *bucket->chains;
+        metrics.index_bytes += sizeof *bucket + chains * sizeof *bucket->chains;
     }
     for (uint32_t i = 0; i < disk->rows; i++)
-        figures.index_bytes +=
+        metrics.index_bytes +=
             sizeof(struct segment) + disk->segments[i].count * sizeof(struct entry);
     unlock(disk);
-    return figures;
+    return metrics;
 }
 
 struct p2pkv_disk_losses p2pkv_disk_losses(Disk *disk) {

@@ -2,15 +2,17 @@
 #define P2PKV_DISK_API_H
 
 /*
- * Blocks on disk, by key: a ring of segments that are written in order, the oldest giving way.
- * It knows nothing of the store or the cluster. docs/formats.md has the bytes.
+ * The disk stores blocks by key, in a ring of segments. Segments are written in order, and the
+ * oldest is evicted. It knows nothing of the store or the cluster. docs/formats.md describes the
+ * files.
  *
- * It may lose any block, but never brings back one that was voided: not after `kill -9` once the
- * call has returned, and not after a power cut once `p2pkv_disk_settle` has. At its first error it
- * turns off: then it is empty, also after a restart. A drive without room for blocks is no error.
+ * The disk may lose any block, but never brings back one that was invalidated. That holds after
+ * `kill -9` once the invalidating call has returned, and after a power cut once `p2pkv_disk_settle`
+ * has returned. At its first error the disk turns off. It is then empty, also after a restart. A
+ * drive that has no space for blocks is not an error.
  *
- * Any thread may call anything. Only what says "Waits" waits for a device; all else may be called
- * under the store's lock. Times are those of clock.h.
+ * Any thread may call any function. Only those whose comment says that they wait will wait for a
+ * device; all others may be called under the store's lock. Times are those of clock.h.
  */
 
 #include <stdbool.h>
@@ -19,211 +21,255 @@
 
 struct p2pkv_disk;
 
-/* -- life */
+/* -- opening and closing */
 
-/* As pread, pwrite and fdatasync, but an error is returned, negative. */
+/* These functions work like pread, pwrite and fdatasync, but return an error as a negative
+ * errno. */
 struct p2pkv_device {
     int64_t (*read)(int file, void *bytes, uint64_t length, uint64_t at);
     int64_t (*write)(int file, const void *bytes, uint64_t length, uint64_t at);
     int64_t (*sync)(int file);
 };
 
-enum { P2PKV_DISK_DEVICES = 32, P2PKV_DISK_NOTE = 64 };
+enum {
+    P2PKV_DISK_DEVICES = 32, /* A disk has at most this many segment files. */
+    P2PKV_DISK_NOTE = 64     /* A bucket's note has this many bytes. */
+};
 
-/* Files that were written in another shape count as empty. */
+/* The shape is the layout of the files. Files that were written in another shape count as empty. */
 struct p2pkv_disk_shape {
     uint32_t buckets, devices, segments;
-    uint32_t segment_bytes;  /* whole pages, up to 65 MiB */
-    uint32_t segment_blocks; /* a power of two, from 32 to 65,536 */
+    uint32_t segment_bytes;  /* This is a multiple of the page size, up to 65 MiB. */
+    uint32_t segment_blocks; /* This is a power of two from 32 to 65,536. */
 };
 
 struct p2pkv_disk_options {
     struct p2pkv_disk_shape shape;
+    /* `files` hold the segments. `marks` is the marks file, which says which blocks are valid. */
     int files[P2PKV_DISK_DEVICES], marks;
-    int witness; /* a file on another drive, which remembers that these have failed; or -1 */
-    const struct p2pkv_device *device; /* NULL: the system's */
-    uint64_t bytes_per_s, bytes_per_day; /* budgets of writing; 0: none */
-    uint64_t host_boot;                  /* changes when what was not synced may be lost */
-    uint64_t now, wall;                  /* one moment by both clocks */
+    /* This file on another drive records a failure of the files above. It may be -1. */
+    int witness;
+    const struct p2pkv_device *device;   /* NULL selects the system calls. */
+    uint64_t bytes_per_s, bytes_per_day; /* These are the write budgets. 0 sets no limit. */
+    /* This number changes whenever data that was not synced may have been lost. */
+    uint64_t host_boot;
+    /* These are the same moment by the monotonic clock and by the wall clock. */
+    uint64_t now, wall;
     uint64_t random;
-    uint64_t patience; /* with threads: a drive that holds up `p2pkv_disk_settle` longer has failed */
-    bool threads; /* without them nothing happens but in `p2pkv_disk_work` and calls that wait */
-    bool uring;   /* if the kernel allows it */
-    /* Two words of memory that outlive the process, for the digest of the marks (marks.c). If this
-     * is NULL, the page cache is trusted for as long as `host_boot` stays. */
+    /* With threads, a drive that delays `p2pkv_disk_settle` for longer than this has failed. */
+    uint64_t timeout_ns;
+    /* Without threads, work is done only in `p2pkv_disk_work` and in calls that wait. */
+    bool threads;
+    bool uring; /* Reads use io_uring if this is set and the kernel allows it. */
+    /* These two words of memory outlive the process, and hold the digest of the marks file
+     * (marks.c). If this is NULL, the page cache is trusted for as long as `host_boot` is
+     * unchanged. */
     uint64_t *digests;
-    /* For each slot of the ring, its number in the file times P2PKV_DISK_DEVICES, plus the device.
-     * If this is NULL, the slots go round the devices. It remains the caller's. */
+    /* For each slot of the ring, this has its number in the file times P2PKV_DISK_DEVICES, plus the
+     * device. If it is NULL, the slots go round the devices. The caller keeps ownership. */
     const uint32_t *places;
-    uint64_t index_bytes_max; /* Beyond this the oldest segments give way. 0 sets no bound. */
+    /* If the index grows beyond this, the oldest segments are evicted. 0 sets no limit. */
+    uint64_t index_bytes_max;
 };
 
-/* Waits. NULL: no such shape, or no memory. The files remain the caller's. */
+/* Opens the disk, and waits until its index is loaded. Returns NULL if the shape is impossible or
+ * there is no memory. The caller keeps ownership of the files. */
 P2PKV_EXPORT struct p2pkv_disk *p2pkv_disk_open(const struct p2pkv_disk_options *options);
-/* Waits until all reads are done, and all is written and synced. No other call may be under way. */
+/* Waits until all reads are done and everything is written and synced, then frees the disk. No
+ * other call may be under way. */
 P2PKV_EXPORT void p2pkv_disk_close(struct p2pkv_disk *disk);
-/* Without threads: does all that they would have done by now. */
+/* Does all that the threads would have done by now, for a disk that was opened without them. */
 P2PKV_EXPORT void p2pkv_disk_work(struct p2pkv_disk *disk, uint64_t now);
 
 /* -- blocks */
 
 struct p2pkv_block {
-    const uint8_t *key; /* not owned */
+    const uint8_t *key; /* The caller owns these bytes. */
     uint32_t key_length, bucket;
     uint64_t stamp, size;
-    uint64_t expires_at; /* 0: never. Comes back up to a millisecond earlier */
-    uint64_t checksum;   /* XXH3; a write may leave it 0, and only a read tells it */
-    uint64_t position;   /* names this copy; rises with each write */
-    uint16_t flags;      /* the caller's */
-    bool moved;          /* It comes from another node, so the daily budget does not apply. */
+    /* This is 0 for no expiry. It may be read back up to a millisecond earlier. */
+    uint64_t expires_at;
+    /* This is the value's XXH3. A write may leave it 0, and only a read fills it in. */
+    uint64_t checksum;
+    /* The position identifies this copy of the block, and rises with each write. */
+    uint64_t position;
+    /* The disk stores these flags for the caller, and does not interpret them. */
+    uint16_t flags;
+    /* The block comes from another node, so the daily budget does not apply. */
+    bool moved;
 };
 
-/* Given key and bucket, fills in the rest. From memory, by 96 bits of hash. */
+/* Looks up `block`'s key and bucket. Returns true, and fills in the other fields, if there is a
+ * valid block. It consults only the index in memory, which compares 96 bits of hash. */
 P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *block, uint64_t now);
 
-/* Returns whether the block at this position goes so soon that a use should write it anew. */
+/* Returns true if the block at this position will be evicted so soon that a use should rewrite
+ * it. */
 P2PKV_EXPORT bool p2pkv_disk_is_old(struct p2pkv_disk *disk, uint64_t position);
 
-/* Returns whether new blocks take the place of others. */
+/* Returns true if new blocks evict older ones. */
 P2PKV_EXPORT bool p2pkv_disk_is_evicting(struct p2pkv_disk *disk);
 
 enum p2pkv_disk_answer {
+    /* The write has begun, and `p2pkv_disk_fill` must follow. */
     P2PKV_DISK_BEGUN,
-    P2PKV_DISK_PRESENT, /* with this stamp, end and flags; if it is old, only for want of budget */
-    P2PKV_DISK_BUSY,    /* the buffers are full for the moment */
+    /* A block with this stamp, expiry and flags is there. If it is old, it could not be rewritten
+     * now. */
+    P2PKV_DISK_PRESENT,
+    /* The buffers are full for the moment. */
+    P2PKV_DISK_BUSY,
+    /* A write budget is used up for the moment. */
     P2PKV_DISK_OVER_BUDGET,
-    P2PKV_DISK_TOO_LARGE, /* for a segment */
+    /* The block does not fit into a segment. */
+    P2PKV_DISK_TOO_LARGE,
+    /* The disk has failed and is off. */
     P2PKV_DISK_OFF
 };
 
-/* Makes it the key's block, to be found and voided from now on, and sets its position. A different
- * block of the key is voided whatever the answer. The same one is written again if it lies in the
- * oldest quarter of the ring: so offer what is in use, and it stays. */
+/* Makes this the key's block, which can be found and invalidated from now on, and sets its
+ * position. A different block of the key is invalidated whatever the answer is. An identical block
+ * is written again if it lies in the oldest quarter of the ring, so a block stays if the caller
+ * offers it whenever it is used. */
 P2PKV_EXPORT enum p2pkv_disk_answer p2pkv_disk_begin(struct p2pkv_disk *disk,
                                                      struct p2pkv_block *block, uint64_t now);
-/* Must follow BEGUN soon, best outside the store's lock: copies the value to a buffer, which is
- * written within 50 ms. The key is not looked at. A value that fails its checksum is voided. */
+/* Copies the value to a buffer, which is written within 50 ms. This must follow BEGUN soon,
+ * preferably outside the store's lock. The key is not read. A value that fails its checksum is
+ * invalidated. */
 P2PKV_EXPORT void p2pkv_disk_fill(struct p2pkv_disk *disk, const struct p2pkv_block *block,
                                   const void *value);
-/* Waits until all that was begun would outlive the process, or finds the drive full. */
+/* Waits until all begun blocks would survive the end of the process, or the drive is found full. */
 P2PKV_EXPORT void p2pkv_disk_flush(struct p2pkv_disk *disk);
 
 /* -- reading */
 
 enum p2pkv_read_status {
+    /* The read has not finished. */
     P2PKV_READ_QUEUED,
-    P2PKV_READ_OK,     /* key and checksum are right, and it was not void a moment ago */
-    P2PKV_READ_GONE,   /* here and below, the target holds anything */
-    P2PKV_READ_CORRUPT /* it is void now */
+    /* Key and checksum are right, and the block was still valid a moment ago. */
+    P2PKV_READ_OK,
+    /* The block was evicted or invalidated. The target may hold anything. */
+    P2PKV_READ_GONE,
+    /* The block was damaged, and is now invalidated. The target may hold anything. */
+    P2PKV_READ_CORRUPT
 };
 
-/* The caller's memory, as are key and target, until it is done. */
+/* The caller owns a read, its key and its target, and must keep them until the read is done. */
 struct p2pkv_disk_read {
-    struct p2pkv_block block; /* as it was found */
-    void *target;             /* aligned or not */
-    /* Called once, under no lock, never from within `p2pkv_disk_read`. NULL: it is waited for. */
+    struct p2pkv_block block; /* This is the block as `p2pkv_disk_find` returned it. */
+    void *target;             /* The value is copied here. It need not be aligned. */
+    /* This is called once, under no lock, and never from within `p2pkv_disk_read`. If it is NULL,
+     * the caller waits with `p2pkv_disk_wait`. */
     void (*done)(struct p2pkv_disk_read *read);
     void *context;
     enum p2pkv_read_status status;
 
-    uint32_t offset, length; /* from here on the disk's own */
+    /* The remaining fields are private to the disk. */
+    uint32_t offset, length;
     struct p2pkv_disk_read *left, *right;
     bool (*copy)(const struct p2pkv_disk *disk, struct p2pkv_disk_read *read, const uint8_t *bytes);
 };
 
-/* Queues them. All callers' reads are sorted, and neighbours are joined. */
+/* Queues the reads. The reads of all callers are sorted, and neighbouring ones are joined. */
 P2PKV_EXPORT void p2pkv_disk_read(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads, size_t n);
-/* Waits for reads that have no `done`. */
+/* Waits for reads that have no `done` callback. */
 P2PKV_EXPORT void p2pkv_disk_wait(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads, size_t n);
-/* Both, so that no exception of Python comes between. */
+/* Queues the reads and waits for them in one call, so that no Python exception comes between. */
 P2PKV_EXPORT void p2pkv_disk_read_now(struct p2pkv_disk *disk, struct p2pkv_disk_read *reads,
                                       size_t n);
-/* Nanoseconds that so many bytes would take if they were queued now, by recent reads. */
+/* Returns the nanoseconds that `bytes` would take if they were queued now, judged by recent
+ * reads. */
 P2PKV_EXPORT uint64_t p2pkv_disk_estimate(struct p2pkv_disk *disk, uint64_t bytes);
 
-/* -- voiding: where there is something to void, a few bytes go to the page cache */
+/* -- invalidating. If there is something to invalidate, a few bytes go to the page cache. */
 
-/* Whether the key had a block, be it expired. */
-P2PKV_EXPORT bool p2pkv_disk_invalidate(struct p2pkv_disk *disk, uint32_t bucket, const uint8_t *key,
-                                  uint32_t key_length);
+/* Invalidates the key's block. Returns true if there was one, even if it had expired. */
+P2PKV_EXPORT bool p2pkv_disk_invalidate(struct p2pkv_disk *disk, uint32_t bucket,
+                                        const uint8_t *key, uint32_t key_length);
 
-/* The keys that start with `prefix`, up to `last` unless that is empty. */
+/* A range has the keys that start with `prefix`, up to `last` unless that is empty. */
 struct p2pkv_disk_range {
     const uint8_t *prefix, *last;
     uint32_t prefix_length, last_length;
 };
 
-/* Voids the range's blocks that were begun by now, with stamps up to this, by one mark. Until that
- * is swept, in a second or so, they are still counted. A bucket whose unswept marks exceed a page
- * loses all its blocks if it is opened anew meanwhile, and at once if they exceed 256 KiB. */
+/* Invalidates the range's blocks that were begun by now and have stamps up to `stamp`, by writing
+ * one range tombstone. They are still counted until that is swept, in a second or so. If a bucket's
+ * unswept tombstones exceed a page, it loses all its blocks when the disk is reopened meanwhile. If
+ * they exceed 256 KiB, it loses them at once. */
 P2PKV_EXPORT void p2pkv_disk_invalidate_range(struct p2pkv_disk *disk, uint32_t bucket,
-                                        const struct p2pkv_disk_range *range, uint64_t stamp);
-/* Voids all its blocks and zeroes its note, in constant time. */
+                                              const struct p2pkv_disk_range *range, uint64_t stamp);
+/* Invalidates all blocks of the bucket and zeroes its note, in constant time. */
 P2PKV_EXPORT void p2pkv_disk_drop(struct p2pkv_disk *disk, uint32_t bucket);
 
+/* A ring of removed key hashes has this many slots. */
 enum { P2PKV_REMOVALS = 65536 };
-/* Adds to a ring of so many key hashes, from position `at` on, those of the blocks that gave way or
- * were voided one by one since the last call. Returns the next position. That is more than a ring
- * further on if they were too many, or the disk has turned off. */
+/* Adds to `ring`, from position `at` on, the key hashes of the blocks that were evicted or
+ * invalidated one by one since the last call. Returns the next position. That is more than a whole
+ * ring further on if there were too many, or if the disk has turned off. */
 P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, uint64_t *ring, uint64_t at);
 
-/* Whether no power cut can undo a void or a note. Takes no lock. False only after a bucket's first
- * change in some seconds, whose dirty bit must be synced. */
+/* Returns true if no power cut can undo an invalidation or a note. It takes no lock. It returns
+ * false only after a bucket's first change in some seconds, whose dirty bit must be synced. */
 P2PKV_EXPORT bool p2pkv_disk_is_settled(const struct p2pkv_disk *disk);
-/* Waits until that holds for all changes so far: call it before one is acknowledged. */
+/* Waits until all changes so far are settled. Call it before acknowledging a change. */
 P2PKV_EXPORT void p2pkv_disk_settle(struct p2pkv_disk *disk);
-/* While one is awaited, a failure that no file records is settled by the next call, or after
- * `patience`. That says that it is recorded elsewhere, and the files will not be opened again. */
+/* Sets whether a witness is awaited. While one is, a failure that no file records is settled only
+ * by `p2pkv_disk_witnessed`, or after `timeout_ns`. */
 P2PKV_EXPORT void p2pkv_disk_await_witness(struct p2pkv_disk *disk, bool awaited);
+/* Declares that the failure is recorded elsewhere, and that the files will not be opened again. */
 P2PKV_EXPORT void p2pkv_disk_witnessed(struct p2pkv_disk *disk);
-/* Waits until it is off (true), or no witness is awaited. */
+/* Waits until the disk turns off (returns true) or no witness is awaited (returns false). */
 P2PKV_EXPORT bool p2pkv_disk_await_failure(struct p2pkv_disk *disk);
 
 /* -- buckets */
 
 struct p2pkv_disk_bucket {
     uint64_t blocks, bytes;
-    uint8_t note[P2PKV_DISK_NOTE]; /* the caller's; zero if it was dropped, as by a power cut */
+    /* The caller sets this note. It is zero if the bucket was dropped, as by a power cut. */
+    uint8_t note[P2PKV_DISK_NOTE];
 };
 P2PKV_EXPORT struct p2pkv_disk_bucket p2pkv_disk_bucket(struct p2pkv_disk *disk, uint32_t bucket);
 P2PKV_EXPORT void p2pkv_disk_set_note(struct p2pkv_disk *disk, uint32_t bucket,
                                       const uint8_t note[P2PKV_DISK_NOTE]);
 
-/* Hides the blocks that it has now: they are voided, but not found, counted or listed. An opening
- * knows nothing of this. */
+/* Hides the bucket's present blocks. They can still be invalidated, but are not found, counted or
+ * listed. This is not stored, so the next opening knows nothing of it. */
 P2PKV_EXPORT void p2pkv_disk_mark_unverified(struct p2pkv_disk *disk, uint32_t bucket);
-/* Given key, bucket and stamp: whether there is such a block, without an end. It is shown again. */
+/* Shows a block again, and returns true, if it has this key, bucket and stamp, and no expiry. */
 P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
-/* Returns how many blocks it has voided. */
+/* Invalidates the bucket's blocks that are still hidden, and returns their number. */
 P2PKV_EXPORT uint64_t p2pkv_disk_drop_unverified(struct p2pkv_disk *disk, uint32_t bucket);
 
-/* MessagePack, to be freed. No bytes: there was no memory, and the disk is off. */
+/* A listing is MessagePack, which the caller frees with `p2pkv_disk_free`. If it has no bytes,
+ * there was no memory, and the disk is off. */
 struct p2pkv_disk_listing {
     uint8_t *bytes;
     size_t length;
 };
 P2PKV_EXPORT void p2pkv_disk_free(struct p2pkv_disk_listing listing);
 
-/* Waits, as keys are only on disk. Gives the disk.Block of one bucket from a position on, reading a
- * page of each. */
+/* Lists one bucket's blocks from position `from` on, each as a blocks.Block. It waits to read a
+ * page of each block, since keys are only on disk. */
 P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list_bucket(struct p2pkv_disk *disk,
                                                               uint32_t bucket, uint64_t from,
                                                               const struct p2pkv_disk_range *range,
                                                               uint64_t now);
 
-/* The same for many buckets, by footers; `wanted` has a byte for each. A call goes through some
- * segments, oldest first. `*cursor` is 0 at first and at the end. */
+/* Lists the blocks of many buckets, and waits to read the footers for that. `wanted` has a byte for
+ * each bucket. One call covers some segments, oldest first. `*cursor` is 0 before the first call
+ * and after the last. */
 P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list(struct p2pkv_disk *disk,
                                                        const uint8_t *wanted,
                                                        const struct p2pkv_disk_range *range,
                                                        uint64_t *cursor, uint64_t now);
 
-/* Returns true if all footers are less to read than the heads of so many blocks. */
+/* Returns true if all footers together are less to read than the heads of this many blocks. */
 P2PKV_EXPORT bool p2pkv_disk_prefers_footers(struct p2pkv_disk *disk, uint64_t blocks);
 
-/* -- the whole */
+/* -- the whole disk */
 
-struct p2pkv_disk_metrics { /* disk.Figures says what they mean */
+/* blocks.DiskMetrics explains these fields. */
+struct p2pkv_disk_metrics {
     uint64_t blocks, value_bytes, index_bytes, queued_bytes;
     uint64_t written_blocks, written_bytes, rewritten, read_blocks, read_bytes, reads, syncs;
     uint64_t evicted, voided, corrupt, refused_busy, refused_budget, refused_size, dirty_dropped;
@@ -232,16 +278,18 @@ struct p2pkv_disk_metrics { /* disk.Figures says what they mean */
 };
 P2PKV_EXPORT struct p2pkv_disk_metrics p2pkv_disk_metrics(struct p2pkv_disk *disk);
 
-struct p2pkv_disk_losses { /* disk.Losses says what they mean */
+/* blocks.Losses explains these fields. */
+struct p2pkv_disk_losses {
     uint64_t unsynced, expired, unindexed, damaged, damaged_marks;
     bool no_header, failed;
 };
-/* Returns what the opening has dropped. */
+/* Returns what was dropped when the disk was opened. */
 P2PKV_EXPORT struct p2pkv_disk_losses p2pkv_disk_losses(struct p2pkv_disk *disk);
 
-/* Waits. Gives these bytes of a file back to the file system, if that can take them. */
+/* Returns these bytes of a file to the file system, if that supports it. It waits. */
 P2PKV_EXPORT void p2pkv_disk_punch(int file, uint64_t at, uint64_t length);
-/* Waits. Gives segments without blocks back to the file system. Not while blocks are written. */
+/* Returns the space of segments without valid blocks to the file system. It waits, and must not be
+ * called while blocks are written. */
 P2PKV_EXPORT void p2pkv_disk_trim(struct p2pkv_disk *disk);
 
 #endif

@@ -1,14 +1,15 @@
 /*
- * The index. Entries lie in arrays, one for each segment. Each bucket chains its own in a table
- * that grows by one chain at a time, as that of index.h does. So a bucket is dropped by forgetting
- * its table: what is left of it in the arrays lies below its floor.
+ * This is the disk's index. Entries lie in arrays, one for each segment. Each bucket chains its
+ * entries in a table that grows by one chain at a time, like that of index.h. So a bucket is
+ * dropped by forgetting its table, since its remaining entries in the arrays lie below its floor.
  */
 
 #include "private.h"
 
+/* An opening prefetches the chains of this many entries together. */
 enum { WARMED = 64 };
 
-/* Links are 32 bits: row and ordinal, plus 1. */
+/* Returns the 32-bit link to a position. It is made of the row and the ordinal, plus 1. */
 static uint32_t link_to(const Disk *disk, uint64_t position) {
     return serial_of(position) % disk->rows * disk->shape.segment_blocks + ordinal_of(position) + 1;
 }
@@ -59,7 +60,7 @@ static bool add_chain(Disk *disk, struct bucket *bucket) {
     return true;
 }
 
-/* NULL unless it is in the index. */
+/* Returns the entry at this position, or NULL if that block is not in the index. */
 struct entry *disk_live_entry(const Disk *disk, uint64_t position) {
     const struct segment *segment = segment_of(disk, serial_of(position));
     if (!is_on(disk) || segment->serial != serial_of(position) ||
@@ -81,7 +82,8 @@ static uint64_t search(const Disk *disk, const struct bucket *bucket, uint64_t h
     return 0;
 }
 
-/* The position of a key's block, be it expired, doubted or under a range mark; or 0. */
+/* Returns the position of the key's block, or 0. The block may be expired, unverified, or covered
+ * by a range tombstone. */
 uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size_t length) {
     const struct bucket *bucket = &disk->buckets[number];
     if (!bucket->blocks || !is_on(disk))
@@ -89,7 +91,7 @@ uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size
     return search(disk, bucket, p2pkv_hash(key, length), more_hash(disk, key, length));
 }
 
-/* Makes and counts its entry, which is then to be linked. */
+/* Creates and counts the entry of a block. The caller must link it afterwards. */
 void disk_enter(Disk *disk, uint64_t position, const struct description *block) {
     *entry_of(disk, link_to(disk, position)) = (struct entry){
         .hash = p2pkv_hash(block->key, block->key_length),
@@ -107,8 +109,9 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *block) 
     disk->has_ends |= block->ends != 0;
 }
 
-/* An earlier block of the key must be the same write. So it may come back for as long as this one
- * is not voided, and the bucket stays clean. */
+/* Links an entry into its bucket's table, in place of any earlier block of the key. That block must
+ * be the same write. So it may safely come back for as long as this one is not invalidated, and the
+ * bucket stays clean. */
 void disk_link(Disk *disk, uint64_t position) {
     uint32_t link = link_to(disk, position);
     const struct entry *entry = entry_of(disk, link);
@@ -141,7 +144,8 @@ static void warm_chains(const Disk *disk, const struct entry *entries, uint32_t 
             }
 }
 
-/* At an opening, when all are entered: then tables have their size before they fill. */
+/* Links all entries at an opening, after all are entered, so that tables have their final size
+ * before they fill. */
 void disk_link_all(Disk *disk) {
     for (uint64_t serial = disk->oldest; serial < disk->next; serial++) {
         const struct segment *segment = segment_of(disk, serial);
@@ -168,7 +172,7 @@ void disk_unlink(Disk *disk, uint64_t position) {
     bucket->bytes -= entry->size;
 }
 
-/* Unlinks the last block of its key. */
+/* Unlinks a block that is the last of its key, and records the key as gone. */
 void disk_give_up(Disk *disk, uint64_t position) {
     const struct entry *entry = entry_of(disk, link_to(disk, position));
     if (disk->gone != NULL)
@@ -192,7 +196,7 @@ uint64_t p2pkv_disk_take_gone(Disk *disk, uint64_t *ring, uint64_t at) {
     return at;
 }
 
-/* Given key and position, fills in the rest; whether it may be served. */
+/* Fills in a block from its key and position. Returns true if the block may be served. */
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now) {
     const struct entry *entry = disk_live_entry(disk, block->position);
     if (entry == NULL || entry->unverified)
@@ -214,7 +218,7 @@ bool p2pkv_disk_find(Disk *disk, struct p2pkv_block *block, uint64_t now) {
     return found;
 }
 
-/* Of all its blocks, in no order; to be freed. */
+/* Returns the positions of all blocks of the bucket, in no order. The caller frees the array. */
 uint64_t *disk_positions(Disk *disk, uint32_t number, uint64_t *count) {
     const struct bucket *bucket = &disk->buckets[number];
     uint64_t *positions = disk_need(disk, malloc((bucket->blocks + 1) * sizeof *positions));

@@ -1,4 +1,4 @@
-/* Transfers and syncs, and what happens when one fails. */
+/* Transfers and syncs bytes, and handles the failure of a drive. */
 
 #include <fcntl.h>
 #include <sys/mman.h>
@@ -24,7 +24,7 @@ static int64_t system_sync(int file) {
 
 const struct p2pkv_device disk_system = {system_read, system_write, system_sync};
 
-/* 0 or an errno. Behind its end a file reads as zeroes. */
+/* Reads or writes `n` bytes, and returns 0 or an errno. Beyond its end a file reads as zeros. */
 int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at) {
     const struct p2pkv_device *device = disk->options.device;
     for (uint8_t *rest = bytes; n > 0;) {
@@ -57,16 +57,16 @@ bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at) {
     return transfer(disk, true, file, bytes, n, at);
 }
 
-/* Returns true, and notes it, if the error says that the drive has no room. */
-static bool note_no_room(Disk *disk, int error) {
+/* Returns true, and records it, if the error says that the drive is full. */
+static bool note_full_drive(Disk *disk, int error) {
     if (error != ENOSPC && error != EDQUOT)
         return false;
     disk->starved_since = disk->starved ? disk->starved_since : disk->now;
     return disk->starved = true;
 }
 
-/* Writes into a segment, and returns true if that is done. A drive without room leaves the disk on:
- * no live bit names these bytes yet, so they can be written again. */
+/* Writes into a segment, and returns true if that succeeded. A full drive leaves the disk on,
+ * because no live bit names these bytes yet, so they can be written again. */
 bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at) {
     if (!is_on(disk))
         return false;
@@ -74,9 +74,9 @@ bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint6
     int error =
         disk_transfer(disk, true, file_of(disk, serial), bytes, n, start_of(disk, serial) + at);
     lock(disk);
-    if (note_no_room(disk, error))
+    if (note_full_drive(disk, error))
         return false;
-    disk->figures.written_bytes += error ? 0 : n;
+    disk->metrics.written_bytes += error ? 0 : n;
     return disk_check(disk, error);
 }
 
@@ -99,14 +99,16 @@ static bool write_tombstone(const Disk *disk, int file) {
     return file >= 0 && !disk_transfer(disk, true, file, &tombstone, 8, TOMBSTONE_AT);
 }
 
-/* Turns the disk off unless `error` is 0; whether it is on. */
+/* Turns the disk off unless `error` is 0. Returns true if the disk is still on. */
 bool disk_check(Disk *disk, int error) {
     if (error && is_on(disk)) {
         bool taken = write_tombstone(disk, disk->options.witness);
-        if (!taken || error != ETIMEDOUT) /* a drive that hangs may not even take it into its cache */
+        /* A drive that hangs may not even take the tombstone into its cache, so it is written there
+         * only if the witness file has failed too. */
+        if (!taken || error != ETIMEDOUT)
             taken |= write_tombstone(disk, disk->options.marks);
-        disk->figures.error = error;
-        disk->figures.unrecorded = !taken && !disk->awaits_witness;
+        disk->metrics.error = error;
+        disk->metrics.unrecorded = !taken && !disk->awaits_witness;
         disk->syncs_asked++;
         pthread_cond_broadcast(&disk->progress);
         pthread_cond_broadcast(&disk->settled);
@@ -123,11 +125,11 @@ static void note_synced(Disk *disk, uint64_t asked) {
 static void end_tombstone_write(Disk *disk) {
     if (is_on(disk) || (disk->awaits_witness && !disk->tombstoned))
         return;
-    disk->figures.unrecorded = !disk->tombstoned;
+    disk->metrics.unrecorded = !disk->tombstoned;
     note_synced(disk, disk->syncs_asked);
 }
 
-/* Of a disk that is off: syncs its tombstones. */
+/* Writes and syncs the tombstones of a disk that is off. */
 void disk_write_tombstones(Disk *disk) {
     const int files[] = {disk->options.witness, disk->options.marks};
     for (int i = 0; i < 2; i++) {
@@ -169,11 +171,11 @@ void *disk_need(Disk *disk, void *memory) {
 
 /* -- syncing */
 
-/* Returns 0 or an errno. */
+/* Syncs the file, and returns 0 or an errno. */
 static int try_sync(Disk *disk, int file) {
     if (!is_on(disk))
-        return disk->figures.error;
-    disk->figures.syncs++;
+        return disk->metrics.error;
+    disk->metrics.syncs++;
     unlock(disk);
     int error = (int)-disk->options.device->sync(file);
     lock(disk);
@@ -184,9 +186,9 @@ static bool sync_file(Disk *disk, int file) {
     return disk_check(disk, try_sync(disk, file));
 }
 
-/* Returns true if all that was written into the segment is on the drive.
+/* Syncs a segment. Returns true if all that was written into it is on the drive.
  *
- * Some file systems find only now that they have no room, and give up the pages. That leaves the
+ * Some file systems find only now that they have no space, and discard the pages. That leaves the
  * disk on: only the segment being written has such pages, and its buffer still has their bytes.
  * Reads take them from there, and an opening checks each block of a segment without a footer.
  * One thread syncs at a time, since the kernel reports the loss only once. */
@@ -196,22 +198,24 @@ bool disk_sync_segment(Disk *disk, uint64_t serial) {
     lock(disk);
     int error = try_sync(disk, file_of(disk, serial));
     pthread_mutex_unlock(&disk->segment_sync_lock);
-    if (!note_no_room(disk, error))
+    if (!note_full_drive(disk, error))
         return disk_check(disk, error) && !disk->must_rewrite;
     disk->must_rewrite = disk->writing < disk->next;
     pthread_cond_signal(&disk->to_write);
     return false;
 }
 
-/* One at a time, since the kernel tells a lost write to only one who syncs. Unless `needed` is
- * UINT64_MAX, the sync of another thread may do. */
+/* Syncs the marks file. One thread syncs at a time, since the kernel reports a lost write to only
+ * one caller. The sync is skipped if another thread's has covered request number `needed`, which
+ * UINT64_MAX rules out. */
 void disk_sync_marks(Disk *disk, uint64_t needed) {
     unlock(disk);
     pthread_mutex_lock(&disk->sync_lock);
     lock(disk);
     uint64_t asked = disk->syncs_asked;
     if (disk->syncs_done < needed)
-        sync_file(disk, disk->options.marks) ? note_synced(disk, asked) : disk_write_tombstones(disk);
+        sync_file(disk, disk->options.marks) ? note_synced(disk, asked)
+                                             : disk_write_tombstones(disk);
     pthread_mutex_unlock(&disk->sync_lock);
 }
 
@@ -224,7 +228,8 @@ bool disk_sync(Disk *disk, int file) {
 
 /* -- the system's other services */
 
-/* For direct I/O, which has less to pin and to tell the device if the pages are huge. */
+/* Allocates aligned memory for direct I/O, or returns NULL. With huge pages the kernel has less to
+ * pin and to describe to the device. */
 void *disk_pages(uint64_t bytes) {
     uint64_t unit = bytes < HUGE_PAGE ? PAGE : HUGE_PAGE;
     void *pages = aligned_alloc(unit, round_up(bytes, unit));
@@ -233,7 +238,7 @@ void *disk_pages(uint64_t bytes) {
     return pages;
 }
 
-/* Whether it was woken. */
+/* Waits up to `ns` for the signal. Returns true if it was woken, and false on a timeout. */
 bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns) {
     struct timespec time;
     clock_gettime(CLOCK_MONOTONIC, &time);
@@ -242,7 +247,8 @@ bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns) {
     return !pthread_cond_timedwait(signal, &disk->lock, &time);
 }
 
-/* Gives the checksum. Large values go around the caches, which are for what is being served. */
+/* Copies a value, and returns its checksum. Large values bypass the processor's caches, which are
+ * better used for what is being served. */
 uint64_t disk_copy(void *target, const void *source, uint64_t size) {
     struct p2pkv_pieces to = {1, size, NULL, &(struct iovec){target, size}};
     struct p2pkv_pieces from = {1, size, NULL, &(struct iovec){(void *)source, size}};

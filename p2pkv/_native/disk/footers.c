@@ -1,4 +1,4 @@
-/* A segment's footer describes all its blocks. */
+/* Writes and reads footers. A segment's footer describes all its blocks. */
 
 #include "private.h"
 
@@ -7,8 +7,8 @@ void disk_begin_footer(struct buffer *buffer) {
     p2pkv_add_packed(&buffer->footer, &(uint64_t){0}, 8);
 }
 
-/* It counts once the row has its length, and by then the whole segment is synced.
- * Returns false if it could not be written. */
+/* Writes a segment's footer, and returns false if that fails. The footer is valid once the
+ * segment's row has its length, and by then the whole segment is synced. */
 bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer) {
     uint32_t at = footer_offset(disk, buffer->footer.length), n = disk->shape.segment_bytes - at;
     uint8_t *footer = buffer->bytes + at;
@@ -29,7 +29,7 @@ static bool copy_footer(const Disk *disk, Read *read, const uint8_t *bytes) {
     return *(const uint64_t *)bytes == sum_of(disk, bytes, read->length, read->block.position);
 }
 
-/* As reads without a key. Their targets are to be freed. */
+/* Reads the footers of these segments, as reads without a key. The caller frees their targets. */
 void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers) {
     for (size_t i = 0; i < n; i++) {
         uint64_t serial = serials[i];
@@ -50,7 +50,8 @@ void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *foot
     disk_await(disk, footers, n);
 }
 
-/* The first if `last` is NULL. NULL at the end, and where it makes no sense. */
+/* Returns the description after `last`, or the first if `last` is NULL. Returns NULL at the end of
+ * the footer, and where the footer is malformed. */
 const struct description *disk_next_description(const Disk *disk, const Read *footer,
                                                 const struct description *last) {
     const uint8_t *bytes = footer->target;

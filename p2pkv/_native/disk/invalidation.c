@@ -1,16 +1,18 @@
-/* Voiding blocks, ranges and buckets. */
+/* Invalidates blocks, ranges and buckets. */
 
 #include "private.h"
 
-enum { RANGE_BYTES_MAX = 256 << 10 }; /* of a bucket's marks, which each look-up goes through */
+/* A bucket's range tombstones take at most this many bytes, since each lookup goes through them. */
+enum { RANGE_BYTES_MAX = 256 << 10 };
 
+/* Invalidates the block at this position. Returns true if it was in the index. */
 bool disk_invalidate_at(Disk *disk, uint64_t position) {
     const struct entry *entry = disk_live_entry(disk, position);
     if (entry != NULL) {
         disk_mark_bucket_dirty(disk, entry->bucket);
         disk_give_up(disk, position);
         disk_save_live(disk, position);
-        disk->figures.voided++;
+        disk->metrics.voided++;
     }
     return entry;
 }
@@ -31,7 +33,7 @@ static void save_change(Disk *disk, uint32_t number) {
 }
 
 static void empty(Disk *disk, struct bucket *bucket) {
-    disk->figures.voided += bucket->blocks;
+    disk->metrics.voided += bucket->blocks;
     free(bucket->chains);
     free(bucket->ranges);
     *bucket = (struct bucket){bucket->record};
@@ -61,17 +63,17 @@ void p2pkv_disk_set_note(Disk *disk, uint32_t number, const uint8_t note[P2PKV_D
 
 struct p2pkv_disk_bucket p2pkv_disk_bucket(Disk *disk, uint32_t number) {
     const struct bucket *bucket = &disk->buckets[number];
-    struct p2pkv_disk_bucket told = {0};
+    struct p2pkv_disk_bucket result = {0};
     lock(disk);
     if (is_on(disk)) {
-        told = (struct p2pkv_disk_bucket){bucket->blocks - bucket->unverified, bucket->bytes};
-        memcpy(told.note, bucket->record.note, sizeof told.note);
+        result = (struct p2pkv_disk_bucket){bucket->blocks - bucket->unverified, bucket->bytes};
+        memcpy(result.note, bucket->record.note, sizeof result.note);
     }
     unlock(disk);
-    return told;
+    return result;
 }
 
-/* -- doubts */
+/* -- unverified blocks */
 
 void p2pkv_disk_mark_unverified(Disk *disk, uint32_t number) {
     lock(disk);
@@ -126,20 +128,21 @@ bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, siz
     return order < 0 || (order == 0 && length <= range->last_length);
 }
 
-/* The mark at `*at`, which is moved behind it; NULL if it reaches beyond the bucket's marks. */
-static struct range_mark *next_mark(const struct bucket *bucket, uint32_t *at) {
-    struct range_mark *mark = (void *)(bucket->ranges + *at);
+/* Returns the range tombstone at `*at`, and moves `*at` behind it. Returns NULL if it reaches
+ * beyond the end of the bucket's tombstones. */
+static struct range_tombstone *next_tombstone(const struct bucket *bucket, uint32_t *at) {
+    struct range_tombstone *mark = (void *)(bucket->ranges + *at);
     uint32_t end = bucket->record.range_bytes;
     if ((*at += sizeof *mark) > end || (*at += mark->prefix_length + mark->last_length) > end)
         return NULL;
     return mark;
 }
 
-/* Whether a range mark voids it. One that makes no sense voids all. */
+/* Returns true if a range tombstone invalidates the block. A malformed one invalidates all. */
 bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block) {
     const struct bucket *bucket = &disk->buckets[block->bucket];
     for (uint32_t at = 0; at < bucket->record.range_bytes;) {
-        const struct range_mark *mark = next_mark(bucket, &at);
+        const struct range_tombstone *mark = next_tombstone(bucket, &at);
         if (mark == NULL)
             return true;
         struct p2pkv_disk_range range = {mark->keys, mark->keys + mark->prefix_length,
@@ -151,18 +154,20 @@ bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block) {
     return false;
 }
 
-static bool is_same(const struct range_mark *mark, const struct p2pkv_disk_range *range,
+static bool is_same(const struct range_tombstone *mark, const struct p2pkv_disk_range *range,
                     uint64_t stamp) {
     return mark->stamp == stamp && mark->prefix_length == range->prefix_length &&
            !mark->last_length && !range->last_length &&
            (!range->prefix_length || !memcmp(mark->keys, range->prefix, range->prefix_length));
 }
 
-/* Each turn of a `delete_range` voids the same prefix. A mark that is being swept will go. */
-static bool renew_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
+/* Extends an equal tombstone to the blocks begun by now, and returns true if there is one. Each
+ * chunk of a `delete_range` invalidates the same prefix. A tombstone that is being swept is not
+ * extended, since it will be removed. */
+static bool renew_tombstone(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
                        uint64_t stamp) {
     for (uint32_t at = bucket->sweeping; at < bucket->record.range_bytes;) {
-        struct range_mark *mark = next_mark(bucket, &at);
+        struct range_tombstone *mark = next_tombstone(bucket, &at);
         if (mark && is_same(mark, range, stamp)) {
             mark->before = next_position(disk);
             return true;
@@ -171,15 +176,15 @@ static bool renew_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_dis
     return false;
 }
 
-static bool add_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
+static bool add_tombstone(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_range *range,
                      uint64_t stamp) {
     uint64_t at = bucket->record.range_bytes;
-    uint64_t end = at + sizeof(struct range_mark) + range->prefix_length + range->last_length;
+    uint64_t end = at + sizeof(struct range_tombstone) + range->prefix_length + range->last_length;
     uint8_t *grown = end <= RANGE_BYTES_MAX ? realloc(bucket->ranges, end) : NULL;
     if (grown == NULL)
         return false;
-    struct range_mark *mark = (void *)(grown + at);
-    *mark = (struct range_mark){next_position(disk), stamp, range->prefix_length,
+    struct range_tombstone *mark = (void *)(grown + at);
+    *mark = (struct range_tombstone){next_position(disk), stamp, range->prefix_length,
                                 range->last_length};
     if (range->prefix_length)
         memcpy(mark->keys, range->prefix, range->prefix_length);
@@ -191,11 +196,12 @@ static bool add_mark(Disk *disk, struct bucket *bucket, const struct p2pkv_disk_
 }
 
 void p2pkv_disk_invalidate_range(Disk *disk, uint32_t number, const struct p2pkv_disk_range *range,
-                           uint64_t stamp) {
+                                 uint64_t stamp) {
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
     if (bucket->blocks) {
-        if (!renew_mark(disk, bucket, range, stamp) && !add_mark(disk, bucket, range, stamp))
+        if (!renew_tombstone(disk, bucket, range, stamp) &&
+            !add_tombstone(disk, bucket, range, stamp))
             empty(disk, bucket);
         save_change(disk, number);
         disk->crowded |= bucket->record.range_bytes > PAGE / 8;
@@ -205,8 +211,9 @@ void p2pkv_disk_invalidate_range(Disk *disk, uint32_t number, const struct p2pkv
     unlock(disk);
 }
 
-/* Voids one by one what range marks cover, and removes those. The keys are read from the footers
- * of the whole disk or from the heads of these buckets' blocks, whichever is less. */
+/* Invalidates one by one the blocks that range tombstones cover, and removes the tombstones. The
+ * keys are read from the footers of the whole disk or from the heads of these buckets' blocks,
+ * whichever is less to read. */
 void disk_sweep(Disk *disk) {
     uint8_t *wanted = disk_need(disk, malloc(disk->shape.buckets));
     uint64_t cursor = 0, end = disk->next, blocks = 0, unverified = 0;

@@ -1,9 +1,12 @@
-/* The index has no keys, so a listing reads them: from footers, or from the heads of blocks. */
+/* Lists blocks. The index has no keys, so they are read from footers or from the heads of
+ * blocks. */
 
 #include "private.h"
 
+/* The heads of this many blocks are read together. */
 enum { HEADS_AT_ONCE = 256 };
-enum { SEEN_MAX = 16384 }; /* entries after which others may have the lock */
+/* A walk lets other threads have the lock after this many entries. */
+enum { SEEN_MAX = 16384 };
 
 static bool has_wanted(Disk *disk, uint64_t serial, const uint8_t *wanted) {
     const struct segment *segment = segment_of(disk, serial);
@@ -23,7 +26,8 @@ static void add_block(struct p2pkv_items *found, const struct p2pkv_block *block
     found->count++;
 }
 
-/* Without the lock. */
+/* Invalidates the block if a range tombstone covers it, and otherwise adds it to `found` if it is
+ * in the range. The caller must not hold the lock. */
 static void visit(Disk *disk, struct p2pkv_block block, const struct p2pkv_disk_range *range,
                   struct p2pkv_items *found) {
     lock(disk);
@@ -44,8 +48,9 @@ static struct p2pkv_disk_listing listing_of(Disk *disk, struct p2pkv_items *foun
 
 /* -- by footers */
 
-/* Through some segments from `cursor` on: voids what range marks cover, and adds the rest of the
- * range to `found`, if that is given. Where to go on, or 0. */
+/* Walks some segments from `cursor` on. It invalidates the blocks that range tombstones cover, and
+ * adds the range's other blocks to `found` unless that is NULL. Returns the cursor at which to go
+ * on, or 0 at the end. */
 uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
                    const struct p2pkv_disk_range *range, struct p2pkv_items *found) {
     uint64_t serials[FOOTERS_AT_ONCE] = {0};
@@ -58,11 +63,12 @@ uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
             serials[n++] = cursor;
     }
     disk_read_footers(disk, serials, n, footers);
-    /* No sweep would find the blocks of a damaged footer. */
+    /* The blocks of a damaged footer are invalidated now, since no sweep would find them. */
     for (size_t i = 0; i < n; i++)
         if (footers[i].status == P2PKV_READ_CORRUPT)
             for (uint32_t ordinal = 0; ordinal < disk->shape.segment_blocks; ordinal++)
-                disk->figures.corrupt += disk_invalidate_at(disk, first_position(serials[i]) + ordinal);
+                disk->metrics.corrupt +=
+                    disk_invalidate_at(disk, first_position(serials[i]) + ordinal);
     unlock(disk);
     for (size_t i = 0; i < n; i++) {
         const struct description *at = NULL;
@@ -95,8 +101,8 @@ struct heads {
 };
 
 static bool copy_key(const Disk *disk, Read *read, const uint8_t *bytes) {
-    uint64_t room = disk->shape.segment_bytes - read->offset;
-    const struct description *found = disk_parse_block(disk, bytes, room, read->block.position);
+    uint64_t capacity = disk->shape.segment_bytes - read->offset;
+    const struct description *found = disk_parse_block(disk, bytes, capacity, read->block.position);
     if (found != NULL)
         memcpy(read->target, found->key, read->block.key_length = found->key_length);
     return found;
@@ -110,7 +116,8 @@ static void read_heads(Disk *disk, const uint64_t *positions, size_t n, struct h
                        .copy = copy_key};
         if (entry != NULL && !entry->unverified) {
             read->offset = entry->line * LINE;
-            read->length = value_offset(P2PKV_KEY_MAX); /* the footer's page follows at least */
+            /* This stays within the segment, since at least the footer's page follows the block. */
+            read->length = value_offset(P2PKV_KEY_MAX);
         }
         disk_enqueue(disk, read);
     }
@@ -121,8 +128,8 @@ static int rising(const void *a, const void *b) {
     return (*(uint64_t *)a > *(uint64_t *)b) - (*(uint64_t *)a < *(uint64_t *)b);
 }
 
-/* Voids the blocks of one bucket that range marks cover, and those whose key cannot be read. The
- * keys of doubted blocks are not read. */
+/* Invalidates the bucket's blocks that range tombstones cover, and those whose key cannot be read.
+ * The keys of unverified blocks are not read. */
 void disk_sweep_heads(Disk *disk, uint32_t bucket) {
     struct heads *heads = disk_need(disk, malloc(sizeof *heads));
     uint64_t count, *positions = disk_positions(disk, bucket, &count);
@@ -154,7 +161,8 @@ bool p2pkv_disk_prefers_footers(Disk *disk, uint64_t blocks) {
     return prefers;
 }
 
-/* Those from a position on. Whether one has gone meanwhile, and may have been written again. */
+/* Adds the bucket's blocks from position `from` on to `found`. Returns true if one has gone
+ * meanwhile, in which case it may have been written again. */
 static bool list_heads(Disk *disk, uint32_t bucket, uint64_t from,
                        const struct p2pkv_disk_range *range, struct p2pkv_items *found) {
     struct heads *heads = disk_need(disk, malloc(sizeof *heads));

@@ -1,8 +1,9 @@
-/* Builds the index from marks and footers. A crash at any step leaves the next opening no more. */
+/* Builds the index from the marks file and the footers. A crash at any step never lets the next
+ * opening load more than this one would have. */
 
 #include "private.h"
 
-/* A life that keeps digests writes the complement of the host's boot into the header. */
+/* Returns the boot id for the header. A run that keeps digests writes its complement. */
 static uint64_t boot_to_write(const Disk *disk) {
     return disk->options.digests ? ~disk->options.host_boot : disk->options.host_boot;
 }
@@ -13,14 +14,14 @@ static void load_buckets(Disk *disk, bool has_digest) {
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         struct bucket_record *record = &disk->buckets[i].record;
         if (!disk_load_bucket(disk, i) || (record->dirty && !cache_kept)) {
-            disk->figures.dirty_dropped += record->dirty != 0;
+            disk->metrics.dirty_dropped += record->dirty != 0;
             disk->buckets[i].loss = record->dirty ? &disk->losses.unsynced : &disk->losses.damaged;
             *record = (struct bucket_record){record->sum, .floor = UINT64_MAX};
         }
     }
 }
 
-/* Once the live bits say it all. */
+/* Clears each bucket's floor, dirty bit and range tombstones, once the live bits reflect them. */
 static void reset_buckets(Disk *disk) {
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         struct bucket_record *record = &disk->buckets[i].record;
@@ -47,7 +48,7 @@ static bool recover_block(Disk *disk, struct buffer *buffer, uint32_t at, uint64
     return true;
 }
 
-/* Gives an unfinished segment a footer, for its blocks up to the first that is not whole. */
+/* Writes a footer for an unfinished segment. It covers the blocks before the first damaged one. */
 static void recover(Disk *disk, uint64_t serial) {
     struct buffer *buffer = &disk->buffers[0];
     if (!disk_get(disk, file_of(disk, serial), buffer->bytes, disk->shape.segment_bytes,
@@ -62,7 +63,8 @@ static void recover(Disk *disk, uint64_t serial) {
         disk_write_footer(disk, serial, buffer);
 }
 
-/* Of a segment without a first word of live bits. If it has a block, that word was lost. */
+/* Checks a segment whose first word of live bits is invalid. If the segment has a block, that word
+ * was lost, which is counted. */
 static void check_unmarked(Disk *disk, uint64_t serial) {
     uint8_t *bytes = disk->buffers[0].bytes;
     if (disk_get(disk, file_of(disk, serial), bytes, PAGE, start_of(disk, serial)) &&
@@ -71,7 +73,8 @@ static void check_unmarked(Disk *disk, uint64_t serial) {
     disk_save_live(disk, first_position(serial));
 }
 
-/* Leaves `footer_bytes` 0 if no block is live. */
+/* Loads the segment's row, and finds or rebuilds its footer. `footer_bytes` stays 0 if no block is
+ * live. */
 static void find_footer(Disk *disk, uint64_t serial, uint64_t *row) {
     uint64_t live = 0;
     disk_load_row(disk, serial, row);
@@ -86,8 +89,9 @@ static void find_footer(Disk *disk, uint64_t serial, uint64_t *row) {
         check_unmarked(disk, serial);
 }
 
-/* Also counts the loss, unless the block was voided. A clock that went back cannot tell how long
- * the node was away. */
+/* Returns true if the block may be loaded. Otherwise it counts the loss, unless the block was
+ * invalidated. If the wall clock went back, the downtime is unknown, so every block with an expiry
+ * counts as expired. */
 static bool is_valid(Disk *disk, const struct description *described, uint64_t position) {
     struct p2pkv_block block = disk_block_of(described, position);
     uint64_t ends = described->ends * MILLISECOND, wall = disk->options.wall;
@@ -177,7 +181,7 @@ void disk_load(Disk *disk) {
     reset_buckets(disk);
     if (!has_digest)
         disk_vouch_for_marks(disk);
-    disk->figures.corrupt += disk->losses.damaged;
+    disk->metrics.corrupt += disk->losses.damaged;
     header->host_boot = boot_to_write(disk);
     header->worn_until =
         disk->options.bytes_per_day ? min(header->worn_until, disk->options.wall + DAY) : 0;

@@ -1,11 +1,13 @@
 /*
- * The file that says which blocks count: a header, a page for each bucket, and a row of words for
- * each segment. It is written through the page cache, which outlives the process as a mapping
- * would, but answers a failure with an error instead of SIGBUS.
+ * The marks file says which blocks are valid. It has a header, a page for each bucket with its
+ * range tombstones, and a row of the live bitmap for each segment. It is written through the page
+ * cache, which outlives the process as a mapping would, but reports a failure with an error instead
+ * of SIGBUS.
  *
- * A file system can lose that cache while the host stays up, and any part of it. So a digest of the
- * whole file is kept in memory that outlives the process: while a write is under way, both the one
- * before it and the one after it. If the file has neither at an opening, writes were lost.
+ * A file system can lose any part of that cache while the host stays up. So a digest of the whole
+ * file is kept in memory that outlives the process. While a write is under way, both the digest
+ * before it and the digest after it are kept. If the file matches neither at an opening, writes
+ * were lost.
  */
 
 #include "private.h"
@@ -14,9 +16,10 @@ static uint64_t page_at(uint32_t bucket) {
     return (1 + (uint64_t)bucket) * PAGE;
 }
 
-/* -- the digest: the sum of a hash of each word that is not zero, with its offset */
+/* -- the digest. It sums a hash of each nonzero word together with its offset. */
 
-/* This is added to the digest while an opening has yet to drop what lost writes have spoilt. */
+/* This is added to the digest while an opening has yet to drop what lost writes have made
+ * unsafe. */
 enum { DISTRUST = 1 };
 
 static uint64_t digest_of(const uint64_t *words, uint64_t n, uint64_t at) {
@@ -33,7 +36,7 @@ static void keep_digests(Disk *disk, uint64_t next) {
     digests[1] = disk->digest = next;
 }
 
-/* Precedes a write of at most a page. Returns 0 or an errno. */
+/* Updates the digests before a write of at most a page. Returns 0 or an errno. */
 static int digest_write(Disk *disk, const void *bytes, uint64_t n, uint64_t at) {
     uint64_t words[PAGE / 8], length = round_up(n, 8);
     int error = disk_transfer(disk, false, disk->options.marks, words, length, at);
@@ -45,8 +48,8 @@ static int digest_write(Disk *disk, const void *bytes, uint64_t n, uint64_t at) 
     return 0;
 }
 
-/* Begins an opening. Returns true if the file has all writes that were made to it. If it has not,
- * no later opening finds that it has, until `disk_vouch_for_marks` is called. */
+/* Begins an opening. Returns true if the file has all writes that were made to it. If it does not,
+ * the check also fails in every later opening until `disk_vouch_for_marks` is called. */
 bool disk_check_digest(Disk *disk) {
     enum { CHUNK = 256 << 10 };
     const uint64_t *digests = disk->options.digests;
@@ -70,19 +73,20 @@ void disk_vouch_for_marks(Disk *disk) {
 
 /* -- writing */
 
-/* Writes land in the order in which they were made under the lock, even if they let go of it. */
-static void save(Disk *disk, void *bytes, uint64_t n, uint64_t at, bool let_go) {
+/* Writes to the marks file, and releases the lock meanwhile if `unlocks` is set. Even then, writes
+ * land in the order in which they were begun under the lock. */
+static void save(Disk *disk, void *bytes, uint64_t n, uint64_t at, bool unlocks) {
     if (!is_on(disk))
         return;
     pthread_mutex_lock(&disk->marks_lock);
-    if (let_go)
+    if (unlocks)
         unlock(disk);
     int error = disk->options.digests ? digest_write(disk, bytes, n, at) : 0;
     error = error ? error : disk_transfer(disk, true, disk->options.marks, bytes, n, at);
     if (disk->options.digests && !error)
         keep_digests(disk, disk->digest);
     pthread_mutex_unlock(&disk->marks_lock);
-    if (let_go)
+    if (unlocks)
         lock(disk);
     disk_check(disk, error);
 }
@@ -101,7 +105,8 @@ void disk_save_header(Disk *disk) {
     save(disk, &header, sizeof header, 0, true);
 }
 
-/* If it is damaged or has a tombstone, a new salt makes all that is stored fail its checksums. */
+/* Loads the header. If it is damaged or the disk has a tombstone, a new salt makes everything
+ * stored fail its checksums. */
 void disk_load_header(Disk *disk) {
     const int files[] = {disk->options.witness, disk->options.marks};
     struct header *header = &disk->header;
@@ -119,7 +124,7 @@ void disk_load_header(Disk *disk) {
         disk_save_header(disk);
         disk_sync(disk, disk->options.marks);
     }
-    /* Also takes the room for a tombstone while there is some. */
+    /* Clearing the tombstones also allocates their space while the drive has some. */
     for (int i = files[0] < 0; i < 2; i++)
         if (disk_put(disk, files[i], &none, 8, TOMBSTONE_AT) && tombstones[i])
             disk_sync(disk, files[i]);
@@ -132,7 +137,8 @@ struct bucket_page {
     uint8_t ranges[PAGE - sizeof(struct bucket_record)];
 };
 
-/* False: it was never saved, or is damaged. */
+/* Loads the bucket's record and range tombstones. Returns false if they were never saved, or are
+ * damaged. */
 bool disk_load_bucket(Disk *disk, uint32_t number) {
     struct bucket *bucket = &disk->buckets[number];
     struct bucket_page page;
@@ -148,23 +154,25 @@ bool disk_load_bucket(Disk *disk, uint32_t number) {
     return is_on(disk);
 }
 
-static void save_bucket(Disk *disk, uint32_t number, bool let_go) {
+static void save_bucket(Disk *disk, uint32_t number, bool unlocks) {
     struct bucket *bucket = &disk->buckets[number];
     struct bucket_page page = {bucket->record};
-    if (page.record.range_bytes > sizeof page.ranges) /* until they are swept, no block is loaded */
+    /* If the tombstones do not fit into the page, no block is loaded until they have been swept. */
+    if (page.record.range_bytes > sizeof page.ranges)
         page.record.floor = UINT64_MAX, page.record.range_bytes = 0;
     uint64_t length = sizeof page.record + page.record.range_bytes;
     if (page.record.range_bytes)
         memcpy(page.ranges, bucket->ranges, page.record.range_bytes);
     bucket->record.sum = page.record.sum = sum_of(disk, &page, length, number);
-    save(disk, &page, length, page_at(number), let_go);
+    save(disk, &page, length, page_at(number), unlocks);
 }
 
 void disk_save_bucket(Disk *disk, uint32_t number) {
     save_bucket(disk, number, false);
 }
 
-/* Makes it dirty; whether that is news, and its record was saved. */
+/* Marks the bucket dirty, so that its blocks are dropped if the page cache is lost before it is
+ * clean again. Returns true if it was clean, in which case this call has also saved its record. */
 bool disk_mark_bucket_dirty(Disk *disk, uint32_t number) {
     struct bucket *bucket = &disk->buckets[number];
     bucket->changed_at = disk->now;
@@ -176,7 +184,8 @@ bool disk_mark_bucket_dirty(Disk *disk, uint32_t number) {
     return true;
 }
 
-/* Of buckets that have not changed since a time, which is past unless the disk is closing. */
+/* Marks the buckets clean that have not changed since the time `before`, after a sync. That time is
+ * in the past unless the disk is closing. */
 void disk_clean(Disk *disk, uint64_t before) {
     bool synced = false;
     for (uint32_t number = 0; number < disk->shape.buckets; number++) {
@@ -193,7 +202,8 @@ void disk_clean(Disk *disk, uint64_t before) {
         disk_sync(disk, disk->options.marks);
 }
 
-/* -- rows: the length of the footer, then the live bits. Half of each word checks the other. */
+/* -- rows. A row has the length of a segment's footer, and then its live bits. Half of each word is
+ * a checksum of the other half. */
 
 static uint64_t word_at(const Disk *disk, uint64_t serial, uint32_t word) {
     return page_at(disk->shape.buckets) +
@@ -205,7 +215,7 @@ static uint64_t checked(const Disk *disk, uint64_t serial, uint32_t word, uint32
     return sum_of(disk, bytes, sizeof bytes, first_position(serial)) << 32 | value;
 }
 
-/* Words that are damaged, or left by an earlier segment, come as BAD_WORD. */
+/* Reads a segment's row. Words that are damaged, or left by an earlier segment, become BAD_WORD. */
 void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row) {
     uint32_t words = row_words(disk);
     bool read = disk_get(disk, disk->options.marks, row, 8 * words, word_at(disk, serial, 0));
@@ -215,16 +225,16 @@ void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row) {
     }
 }
 
-static void save_word(Disk *disk, uint64_t serial, uint32_t word, uint32_t value, bool let_go) {
+static void save_word(Disk *disk, uint64_t serial, uint32_t word, uint32_t value, bool unlocks) {
     uint64_t bytes = checked(disk, serial, word, value);
-    save(disk, &bytes, 8, word_at(disk, serial, word), let_go);
+    save(disk, &bytes, 8, word_at(disk, serial, word), unlocks);
 }
 
 void disk_save_footer_bytes(Disk *disk, uint64_t serial) {
     save_word(disk, serial, 0, segment_of(disk, serial)->footer_bytes, true);
 }
 
-/* Of the word that has this position's bit. */
+/* Returns the live bits of the word that has this position's bit. */
 uint32_t disk_live_bits(const Disk *disk, uint64_t position) {
     const struct segment *segment = segment_of(disk, serial_of(position));
     uint32_t first = ordinal_of(position) & -WORD_BLOCKS, bits = 0;
@@ -233,18 +243,18 @@ uint32_t disk_live_bits(const Disk *disk, uint64_t position) {
     return bits;
 }
 
-static void save_live(Disk *disk, uint64_t position, bool let_go) {
-    /* Until the header names a segment, its row is that of the oldest. */
+static void save_live(Disk *disk, uint64_t position, bool unlocks) {
+    /* Until the header names a new segment, its row still belongs to the oldest one. */
     if (serial_of(position) < disk->oldest + disk->shape.segments)
         save_word(disk, serial_of(position), 1 + ordinal_of(position) / WORD_BLOCKS,
-                  disk_live_bits(disk, position), let_go);
+                  disk_live_bits(disk, position), unlocks);
 }
 
 void disk_save_live(Disk *disk, uint64_t position) {
     save_live(disk, position, false);
 }
 
-/* The segment's first blocks, so many, are written. */
+/* Sets the live bits of the segment's first `count` blocks, which have now been written. */
 void disk_publish(Disk *disk, uint64_t serial, uint32_t count) {
     struct segment *segment = segment_of(disk, serial);
     uint32_t first = segment->written & -WORD_BLOCKS;

@@ -2,24 +2,26 @@
 #define P2PKV_DISK_PRIVATE_H
 
 /*
- * Segments have serial numbers, which never come back and seed all their checksums.
+ * Segments have serial numbers, which are never reused and seed all their checksums.
  *
  *     oldest ... finished ... | writing ... in buffers ... | next
  *
- * Why nothing void comes back
+ * Why no invalidated block comes back
  *
- * A key that is not in the index is not voided. So a block leaves the index only when no later
- * opening can load it:
+ * Invalidating a key that is not in the index does nothing. So a block leaves the index only when
+ * no later opening can load it:
  *
- * - It is loaded only if its live bit is set, which happens after it is written, if it is still in
- *   the index. A void clears the bit, or leaves a mark in the bucket's record, before it returns.
+ * - A block is loaded only if its live bit is set, which happens after it is written, if it is
+ *   still in the index. An invalidation clears the bit, or leaves a range tombstone in the bucket's
+ *   record, before it returns.
  * - A power cut may undo that, and so may a file system that loses its cache. But the bucket was
- *   made dirty first, which is synced before anybody is told, and it is clean again only after a
- *   later sync. A dirty bucket is loaded only if the digest of the marks shows that no write is lost.
+ *   marked dirty first, which is synced before anything is acknowledged, and it is clean again only
+ *   after a later sync. A dirty bucket is loaded only if the digest of the marks file shows that no
+ *   write is lost.
  * - The oldest segment leaves only when a synced header says that its place is taken, or when its
  *   live bits are cleared and synced.
- * - Opening clears and syncs the bits of all that it does not load, whatever the reason.
- * - When any of this fails, a tombstone is written before the index counts as empty.
+ * - Opening clears and syncs the bits of all blocks that it does not load, whatever the reason.
+ * - When any of this fails, the disk's tombstone is written before the index counts as empty.
  */
 
 #include <errno.h>
@@ -33,11 +35,20 @@
 typedef struct p2pkv_disk Disk;
 typedef struct p2pkv_disk_read Read;
 
-enum { PAGE = 4096, LINE = 64, HUGE_PAGE = 2 << 20, SEGMENT_MAX = 65 << 20 };
-enum { BUFFERS_MAX = 16, READERS_MAX = 16, FOOTERS_AT_ONCE = 32 };
-enum { ORDINAL_BITS = 16, WORD_BLOCKS = 32, TOMBSTONE_AT = 512 };
+enum {
+    PAGE = 4096,            /* Direct I/O transfers multiples of this size. */
+    LINE = 64,              /* Blocks and their values begin at multiples of this. */
+    HUGE_PAGE = 2 << 20,    /* Buffers of this size or more ask for huge pages. */
+    SEGMENT_MAX = 65 << 20, /* A segment has at most this many bytes. */
+    BUFFERS_MAX = 16,       /* At most this many segments are in write buffers. */
+    READERS_MAX = 16,       /* At most this many threads read. */
+    FOOTERS_AT_ONCE = 32,   /* An opening or a listing reads this many footers together. */
+    ORDINAL_BITS = 16,      /* These low bits of a position number a segment's blocks. */
+    WORD_BLOCKS = 32,       /* One word of the live bitmap covers this many blocks. */
+    TOMBSTONE_AT = 512      /* A failed disk's tombstone is at this offset of its files. */
+};
 
-/* An entry and its share of the chains take at most so many bytes. */
+/* An entry and its share of the chains take at most this many bytes. */
 enum { INDEX_BYTES_EACH = 48 };
 
 /* A word of a row that fails its check is loaded as this, which has no live bit. */
@@ -48,12 +59,13 @@ enum { INDEX_BYTES_EACH = 48 };
 #define DAY (86400 * SECOND)
 #define MAGIC 0x316b736964766b70ull /* "pkvdisk1" */
 
-/* -- what is stored; a `sum` covers what follows it */
+/* -- what is stored. Each `sum` is the checksum of what follows it. */
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "numbers are stored as they are");
 
 struct __attribute__((packed)) description {
-    uint64_t stamp, ends : 48, flags : 16; /* milliseconds of the wall clock */
+    /* `ends` is the expiry in milliseconds of the wall clock, or 0 for never. */
+    uint64_t stamp, ends : 48, flags : 16;
     uint32_t offset, size;
     uint16_t bucket, key_length;
     uint8_t key[];
@@ -70,12 +82,14 @@ struct header {
 
 struct bucket_record {
     uint64_t sum;
-    uint64_t floor; /* blocks before this position are void */
+    uint64_t floor; /* The bucket's blocks before this position are invalid. */
     uint32_t dirty, range_bytes;
     uint8_t note[P2PKV_DISK_NOTE];
 };
 
-struct __attribute__((packed)) range_mark {
+/* A range tombstone invalidates the blocks of a key range that lie before the position `before` and
+ * have stamps up to `stamp`. `keys` has the prefix, and then the last key. */
+struct __attribute__((packed)) range_tombstone {
     uint64_t before, stamp;
     uint16_t prefix_length, last_length;
     uint8_t keys[];
@@ -104,10 +118,10 @@ struct buffer {
 };
 
 struct bucket {
-    struct bucket_record record; /* `sum` is 0 until it is saved */
+    struct bucket_record record; /* Its `sum` is 0 until the record is first saved. */
     uint8_t *ranges;
     uint32_t *chains, chain_count;
-    uint32_t sweeping; /* bytes of ranges that the sweep under way will do away with */
+    uint32_t sweeping; /* The sweep that is under way will remove this many bytes of `ranges`. */
     uint64_t blocks, unverified, bytes, changed_at;
     uint64_t *loss; /* If the opening drops this bucket, it counts the blocks here. */
 };
@@ -115,11 +129,14 @@ struct bucket {
 struct p2pkv_disk {
     struct p2pkv_disk_options options;
     struct p2pkv_disk_shape shape;
-    uint64_t wall_offset; /* fixed, so that no step of the wall clock changes a running life */
+    /* This is the wall clock minus the monotonic one. It is fixed at the opening, so that no step
+     * of the wall clock changes a running time to live. */
+    uint64_t wall_offset;
     uint32_t rows, buffer_count, thread_count;
     pthread_t threads[READERS_MAX + 4];
 
-    /* In this order. `lock` covers all below, and is never held while a device is waited for. */
+    /* Locks are taken in this order. `lock` covers all fields below, and is never held while
+     * waiting for a device. */
     pthread_mutex_t segment_sync_lock, sync_lock, lock, marks_lock;
     pthread_cond_t to_read, to_write, to_keep, to_sync, to_watch, progress, settled;
     _Atomic uint64_t syncs_asked, syncs_done;
@@ -131,23 +148,26 @@ struct p2pkv_disk {
     uint64_t oldest, writing, next;
     uint64_t now, paced_until, flush_to, flushed_to;
     bool appending, unsynced, has_ends, closing;
-    bool tombstoned;  /* a tombstone is synced */
+    bool tombstoned; /* The disk's tombstone has been synced. */
     bool awaits_witness;
-    bool crowded; /* a bucket's range marks should be swept at once */
+    bool crowded; /* Some bucket has so many range tombstones that they should be swept at once. */
 
-    uint64_t digest;  /* of the marks; `marks_lock` covers it */
-    uint64_t entries; /* in all segments, live or not */
-    bool starved;     /* The last write of blocks found no room, */
-    uint64_t starved_since; /* and none has since this time. */
-    bool must_rewrite; /* A sync found no room, so the drive may lack bytes of `writing`. */
-    uint64_t drive_segments; /* So many segments filled the drive; 0 if it was never full for long. */
+    uint64_t digest;        /* This is the digest of the marks file. `marks_lock` covers it. */
+    uint64_t entries;       /* This counts the entries of all segments, live or not. */
+    bool starved;           /* The last write of blocks found the drive full. */
+    uint64_t starved_since; /* No write has found space since this time. */
+    /* A sync found the drive full, so the drive may lack bytes of the segment `writing`. */
+    bool must_rewrite;
+    /* This many segments filled the drive. It is 0 if the drive was never full for long. */
+    uint64_t drive_segments;
     struct p2pkv_disk_losses losses;
 
-    uint64_t *gone, gone_count; /* see `p2pkv_disk_take_gone`; NULL until it is called */
+    /* This is the ring for `p2pkv_disk_take_gone`. It is NULL until that is first called. */
+    uint64_t *gone, gone_count;
 
     Read *this_pass, *next_pass;
     uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;
-    struct p2pkv_disk_metrics figures;
+    struct p2pkv_disk_metrics metrics;
 };
 
 static inline uint64_t min(uint64_t a, uint64_t b) { return a < b ? a : b; }
@@ -156,7 +176,7 @@ static inline uint64_t round_up(uint64_t n, uint64_t unit) { return (n + unit - 
 
 static inline void lock(Disk *disk) { pthread_mutex_lock(&disk->lock); }
 static inline void unlock(Disk *disk) { pthread_mutex_unlock(&disk->lock); }
-static inline bool is_on(const Disk *disk) { return !disk->figures.error; }
+static inline bool is_on(const Disk *disk) { return !disk->metrics.error; }
 
 static inline uint64_t first_position(uint64_t serial) { return serial << ORDINAL_BITS; }
 static inline uint64_t serial_of(uint64_t position) { return position >> ORDINAL_BITS; }
@@ -214,52 +234,65 @@ static inline uint32_t row_words(const Disk *disk) {
     return 1 + disk->shape.segment_blocks / WORD_BLOCKS;
 }
 
-/* What the first 8 of these bytes must be. */
+/* Returns the checksum that the first 8 of these bytes must hold. `place` seeds it. */
 static inline uint64_t sum_of(const Disk *disk, const void *bytes, size_t length, uint64_t place) {
     return p2pkv_hash_seeded((const uint8_t *)bytes + 8, length - 8, disk->header.salt + place);
 }
 
-/* All functions want the lock. Those marked * let go of it meanwhile; those marked - ignore it. */
+/* The caller of each function below holds `disk->lock`, unless its group says otherwise. */
 
-/* files.c. Transfers answer whether the disk is still on. */
-extern const struct p2pkv_device disk_system;
-int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n,
-                  uint64_t at); /* - */
-bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
-bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at); /* * */
-bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at); /* * */
-bool disk_sync_segment(Disk *disk, uint64_t serial); /* * */
-void disk_punch(Disk *disk, uint64_t serial); /* * */
-bool disk_sync(Disk *disk, int file); /* * */
-void disk_sync_marks(Disk *disk, uint64_t needed); /* * */
-void disk_write_tombstones(Disk *disk); /* * */
+/* -- files.c. The transfers and syncs that return bool return false if the disk is off. */
+
+/* These keep the lock. */
 bool disk_check(Disk *disk, int error);
 void *disk_need(Disk *disk, void *memory);
-void *disk_pages(uint64_t bytes); /* - */
-uint64_t disk_copy(void *target, const void *source, uint64_t size); /* - */
-bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns); /* * */
 
-/* settling.c */
-void *disk_syncer(void *disk); /* - */
-void *disk_watchdog(void *disk); /* - */
+/* These release the lock while they wait, and take it again. */
+bool disk_get(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at);
+bool disk_put(Disk *disk, int file, void *bytes, uint64_t n, uint64_t at);
+bool disk_put_blocks(Disk *disk, uint64_t serial, void *bytes, uint64_t n, uint64_t at);
+bool disk_sync_segment(Disk *disk, uint64_t serial);
+void disk_punch(Disk *disk, uint64_t serial);
+bool disk_sync(Disk *disk, int file);
+void disk_sync_marks(Disk *disk, uint64_t needed);
+void disk_write_tombstones(Disk *disk);
+bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns);
 
-/* marks.c */
-bool disk_check_digest(Disk *disk); /* * */
+/* These do not need the lock. */
+extern const struct p2pkv_device disk_system;
+int disk_transfer(const Disk *disk, bool writes, int file, void *bytes, uint64_t n, uint64_t at);
+void *disk_pages(uint64_t bytes);
+uint64_t disk_copy(void *target, const void *source, uint64_t size);
+
+/* -- settling.c */
+
+/* The caller does not hold the lock. Each of these is the main function of a thread. */
+void *disk_syncer(void *disk);
+void *disk_watchdog(void *disk);
+
+/* -- marks.c */
+
+/* These keep the lock. */
 void disk_vouch_for_marks(Disk *disk);
-void disk_load_header(Disk *disk); /* * */
-void disk_save_header(Disk *disk); /* * */
-bool disk_load_bucket(Disk *disk, uint32_t bucket); /* * */
 void disk_save_bucket(Disk *disk, uint32_t bucket);
-void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row); /* * */
-void disk_save_footer_bytes(Disk *disk, uint64_t serial); /* * */
 uint32_t disk_live_bits(const Disk *disk, uint64_t position);
 void disk_save_live(Disk *disk, uint64_t position);
-void disk_publish(Disk *disk, uint64_t serial, uint32_t count); /* * */
-void disk_unpublish(Disk *disk, uint64_t serial); /* * */
 bool disk_mark_bucket_dirty(Disk *disk, uint32_t bucket);
-void disk_clean(Disk *disk, uint64_t before); /* * */
 
-/* entries.c */
+/* These release the lock while they wait, and take it again. */
+bool disk_check_digest(Disk *disk);
+void disk_load_header(Disk *disk);
+void disk_save_header(Disk *disk);
+bool disk_load_bucket(Disk *disk, uint32_t bucket);
+void disk_load_row(Disk *disk, uint64_t serial, uint64_t *row);
+void disk_save_footer_bytes(Disk *disk, uint64_t serial);
+void disk_publish(Disk *disk, uint64_t serial, uint32_t count);
+void disk_unpublish(Disk *disk, uint64_t serial);
+void disk_clean(Disk *disk, uint64_t before);
+
+/* -- entries.c */
+
+/* These keep the lock. */
 struct entry *disk_live_entry(const Disk *disk, uint64_t position);
 uint64_t disk_lookup(const Disk *disk, uint32_t bucket, const uint8_t *key, size_t length);
 uint64_t *disk_positions(Disk *disk, uint32_t bucket, uint64_t *count);
@@ -270,50 +303,84 @@ void disk_unlink(Disk *disk, uint64_t position);
 void disk_give_up(Disk *disk, uint64_t position);
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
 
-/* voids.c */
+/* -- invalidation.c */
+
+/* These keep the lock. */
 bool disk_invalidate_at(Disk *disk, uint64_t position);
-bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, size_t length); /* - */
 bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block);
-void disk_sweep(Disk *disk); /* * */
 
-/* footers.c */
-void disk_begin_footer(struct buffer *buffer); /* - */
-bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer); /* * */
-void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers); /* * */
+/* This releases the lock while it waits, and takes it again. */
+void disk_sweep(Disk *disk);
+
+/* This does not need the lock. */
+bool disk_in_range(const struct p2pkv_disk_range *range, const uint8_t *key, size_t length);
+
+/* -- footers.c */
+
+/* These release the lock while they wait, and take it again. */
+bool disk_write_footer(Disk *disk, uint64_t serial, struct buffer *buffer);
+void disk_read_footers(Disk *disk, const uint64_t *serials, size_t n, Read *footers);
+
+/* These do not need the lock. */
+void disk_begin_footer(struct buffer *buffer);
 const struct description *disk_next_description(const Disk *disk, const Read *footer,
-                                                const struct description *last); /* - */
-struct p2pkv_block disk_block_of(const struct description *described, uint64_t position); /* - */
+                                                const struct description *last);
+struct p2pkv_block disk_block_of(const struct description *described, uint64_t position);
 
-/* listing.c */
-uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
-                   const struct p2pkv_disk_range *range, struct p2pkv_items *found); /* * */
+/* -- listing.c */
+
+/* This keeps the lock. */
 bool disk_prefers_footers(const Disk *disk, uint64_t blocks);
-void disk_sweep_heads(Disk *disk, uint32_t bucket); /* * */
 
-/* room.c */
+/* These release the lock while they wait, and take it again. */
+uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
+                   const struct p2pkv_disk_range *range, struct p2pkv_items *found);
+void disk_sweep_heads(Disk *disk, uint32_t bucket);
+
+/* -- segment_eviction.c */
+
+/* These keep the lock. */
 void disk_forget_oldest(Disk *disk);
-void disk_retire_oldest(Disk *disk); /* * */
 bool disk_has_large_index(const Disk *disk);
-void disk_bound_index(Disk *disk); /* * */
 bool disk_is_full(const Disk *disk);
-bool disk_free_drive(Disk *disk); /* * */
 
-/* writes.c */
+/* These release the lock while they wait, and take it again. */
+void disk_retire_oldest(Disk *disk);
+void disk_bound_index(Disk *disk);
+bool disk_free_drive(Disk *disk);
+
+/* -- writes.c */
+
+/* This keeps the lock. */
 void disk_close_segment(Disk *disk);
-bool disk_await_fill(Disk *disk, uint64_t position); /* * */
-bool disk_write_some(Disk *disk); /* * */
-void disk_sync_blocks(Disk *disk); /* * */
-void *disk_writer(void *disk); /* - */
 
-/* reads.c */
-const struct description *disk_parse_block(const Disk *disk, const uint8_t *bytes, uint64_t room,
-                                           uint64_t position); /* - */
+/* These release the lock while they wait, and take it again. */
+bool disk_await_fill(Disk *disk, uint64_t position);
+bool disk_write_some(Disk *disk);
+void disk_sync_blocks(Disk *disk);
+
+/* This is the main function of a thread, which takes the lock itself. */
+void *disk_writer(void *disk);
+
+/* -- reads.c */
+
+/* This keeps the lock. */
 void disk_enqueue(Disk *disk, Read *read);
-void disk_await(Disk *disk, Read *reads, size_t n); /* * */
-void disk_read_all(Disk *disk); /* * */
-void *disk_reader(void *disk); /* - */
 
-/* loading.c */
-void disk_load(Disk *disk); /* * */
+/* These release the lock while they wait, and take it again. */
+void disk_await(Disk *disk, Read *reads, size_t n);
+void disk_read_all(Disk *disk);
+
+/* This does not need the lock. */
+const struct description *disk_parse_block(const Disk *disk, const uint8_t *bytes,
+                                           uint64_t capacity, uint64_t position);
+
+/* This is the main function of a thread, which takes the lock itself. */
+void *disk_reader(void *disk);
+
+/* -- loading.c */
+
+/* This releases the lock while it waits, and takes it again. */
+void disk_load(Disk *disk);
 
 #endif

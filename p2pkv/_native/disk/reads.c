@@ -1,25 +1,30 @@
 /*
- * Reads are served in passes, each in the order of the disk; what comes meanwhile waits for the
- * next, so none starves. Neighbours become one *run*. Direct I/O wants whole pages, so a run lands
- * in a buffer, and each value is copied to its target in the pass that checks it.
+ * Reads are served in passes, each in the order of the disk. Reads that come meanwhile wait for the
+ * next pass, so none starves. Neighbouring reads are joined into one *run*. Direct I/O needs whole
+ * pages, so a run lands in a buffer, and each value is checksummed while it is copied to its
+ * target.
  */
 
 #include "private.h"
 #include "uring.h"
 
-enum { RUN_BYTES = HUGE_PAGE, GAP_MAX = 32 << 10, DEPTH = 8 };
-enum { SEEK_BYTES = 64 << 10 }; /* what beginning a run is taken to cost */
-enum { GUESSED = 1 << 20 };     /* bytes that count as read at 1 GB/s */
+enum {
+    RUN_BYTES = HUGE_PAGE, /* Reads are joined into a run of up to this size. */
+    GAP_MAX = 32 << 10,    /* Two reads are joined if at most this many bytes lie between them. */
+    DEPTH = 8,             /* One thread has up to this many runs under way. */
+    SEEK_BYTES = 64 << 10, /* Beginning a run is assumed to cost as much as reading this. */
+    GUESSED = 1 << 20      /* Estimates pretend that this many bytes were read at 1 GB/s. */
+};
 
 struct run {
-    Read *reads; /* by `right`; NULL: the run is free */
+    Read *reads; /* The reads are linked by `right`. This is NULL if the run is free. */
     uint64_t serial;
     uint32_t start;
     struct iovec pages;
-    size_t room;
+    size_t capacity;
 };
 
-/* -- the queue: skew heaps */
+/* -- the queue, which consists of two skew heaps */
 
 static uint64_t place_of(const Read *read) {
     return serial_of(read->block.position) * SEGMENT_MAX + read->offset;
@@ -57,10 +62,10 @@ void disk_enqueue(Disk *disk, Read *read) {
     read->left = read->right = NULL;
     read->context = read->done ? read->context : NULL;
     disk->next_pass = merge(disk->next_pass, read);
-    disk->figures.queued_bytes += read->length;
+    disk->metrics.queued_bytes += read->length;
 }
 
-/* -- how long it takes */
+/* -- estimating how long reads take */
 
 static uint64_t busy_for(const Disk *disk) {
     return disk->runs_under_way && disk->options.threads ? p2pkv_now_ns() - disk->busy_since : 0;
@@ -77,28 +82,29 @@ static void count_end(Disk *disk, uint64_t bytes) {
     disk->busy_ns += ns;
     disk->busy_bytes += disk->options.threads ? bytes + SEEK_BYTES : 0;
     disk->runs_under_way--;
-    disk->figures.reads++;
-    disk->figures.read_bytes += bytes;
+    disk->metrics.reads++;
+    disk->metrics.read_bytes += bytes;
 }
 
 /* A device that has been silent for some time is expected to stay so for as long again. */
 uint64_t p2pkv_disk_estimate(Disk *disk, uint64_t bytes) {
     lock(disk);
     double per_byte = (double)(disk->busy_ns + GUESSED) / (disk->busy_bytes + GUESSED);
-    uint64_t ns = per_byte * (disk->figures.queued_bytes + bytes + SEEK_BYTES) + busy_for(disk);
+    uint64_t ns = per_byte * (disk->metrics.queued_bytes + bytes + SEEK_BYTES) + busy_for(disk);
     unlock(disk);
     return ns;
 }
 
 /* -- delivering */
 
-/* NULL unless the block of this position begins here, and is within so many bytes. */
-const struct description *disk_parse_block(const Disk *disk, const uint8_t *bytes, uint64_t room,
-                                           uint64_t position) {
+/* Returns the description of the block that begins at `bytes`. Returns NULL unless that is the
+ * intact head of this position's block, and the block fits into `capacity` bytes. */
+const struct description *disk_parse_block(const Disk *disk, const uint8_t *bytes,
+                                           uint64_t capacity, uint64_t position) {
     const struct block_head *head = (const void *)bytes;
     const struct description *block = (const void *)(bytes + sizeof *head);
-    bool sound = room >= LINE && block->key_length <= P2PKV_KEY_MAX &&
-                 block_bytes(block->key_length, block->size) <= room &&
+    bool sound = capacity >= LINE && block->key_length <= P2PKV_KEY_MAX &&
+                 block_bytes(block->key_length, block->size) <= capacity &&
                  head->sum == sum_of(disk, head, value_offset(block->key_length), position);
     return sound ? block : NULL;
 }
@@ -122,13 +128,13 @@ static enum p2pkv_read_status copy(Disk *disk, Read *read, const uint8_t *bytes)
         return whole ? P2PKV_READ_OK : P2PKV_READ_CORRUPT;
     if (!disk_describe(disk, &read->block, disk->now))
         return P2PKV_READ_GONE;
-    disk->figures.read_blocks += whole && read->copy == copy_block;
-    disk->figures.corrupt += !whole && disk_invalidate_at(disk, read->block.position);
+    disk->metrics.read_blocks += whole && read->copy == copy_block;
+    disk->metrics.corrupt += !whole && disk_invalidate_at(disk, read->block.position);
     return whole ? P2PKV_READ_OK : P2PKV_READ_CORRUPT;
 }
 
 static void end_read(Disk *disk, Read *read, enum p2pkv_read_status status) {
-    disk->figures.queued_bytes -= read->length;
+    disk->metrics.queued_bytes -= read->length;
     read->status = status;
     if (read->done != NULL) {
         unlock(disk);
@@ -167,7 +173,8 @@ static void join(Disk *disk, struct run *run, Read *last) {
     count_begin(disk);
 }
 
-/* Of the queue's first reads; false if the first needed no device, and is done. */
+/* Makes a run of the queue's first reads. Returns false if the first read needed no device, and is
+ * already done. */
 static bool take_run(Disk *disk, struct run *run) {
     if (disk->this_pass == NULL)
         disk->this_pass = disk->next_pass, disk->next_pass = NULL;
@@ -186,16 +193,16 @@ static bool take_run(Disk *disk, struct run *run) {
 static void free_pages(struct run *run) {
     free(run->pages.iov_base);
     run->pages.iov_base = NULL;
-    run->room = 0;
+    run->capacity = 0;
 }
 
-/* Whether the ring has taken it. */
+/* Gives the run a buffer, and submits it to io_uring. Returns true if the ring has taken it. */
 static bool start_run(Disk *disk, struct run *run, struct p2pkv_uring *ring) {
     unlock(disk);
-    if (run->room < run->pages.iov_len) {
+    if (run->capacity < run->pages.iov_len) {
         free_pages(run);
-        run->room = max(run->pages.iov_len, min(RUN_BYTES, disk->shape.segment_bytes));
-        run->pages.iov_base = disk_pages(run->room);
+        run->capacity = max(run->pages.iov_len, min(RUN_BYTES, disk->shape.segment_bytes));
+        run->pages.iov_base = disk_pages(run->capacity);
     }
     bool taken = ring != NULL && run->pages.iov_base != NULL &&
                  p2pkv_uring_read(ring, file_of(disk, run->serial), &run->pages,
@@ -204,7 +211,8 @@ static bool start_run(Disk *disk, struct run *run, struct p2pkv_uring *ring) {
     return taken;
 }
 
-/* Unless all has `arrived` by the ring, it is read in the plain way, which also judges errors. */
+/* Delivers the run's reads. Unless all bytes have `arrived` through the ring, they are first read
+ * with a plain system call, which also handles errors. */
 static void end_run(Disk *disk, struct run *run, bool arrived) {
     uint8_t *pages = disk_need(disk, run->pages.iov_base);
     arrived = arrived || disk_get(disk, file_of(disk, run->serial), pages, run->pages.iov_len,
@@ -217,7 +225,8 @@ static void end_run(Disk *disk, struct run *run, bool arrived) {
     count_end(disk, run->pages.iov_len);
 }
 
-/* Until nothing is queued, or under way in these runs. Without a ring the first is enough. */
+/* Serves reads until none is queued or under way in these runs. Without a ring, only the first run
+ * is used. */
 static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
     for (uint64_t under_way = 0; under_way || has_queue(disk);) {
         struct run *run = runs;
@@ -237,7 +246,8 @@ static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
             lock(disk);
             under_way -= max(run->pages.iov_len, RUN_BYTES);
             end_run(disk, run, result == (int)run->pages.iov_len);
-            if (run != runs && run->room > RUN_BYTES) /* lest each keep room for a whole segment */
+            /* Large buffers are freed, or each run might keep one for a whole segment. */
+            if (run != runs && run->capacity > RUN_BYTES)
                 free_pages(run);
         }
     }
@@ -268,7 +278,7 @@ void *disk_reader(void *argument) {
     return NULL;
 }
 
-/* -- asking */
+/* -- requesting reads */
 
 void p2pkv_disk_read(Disk *disk, Read *reads, size_t n) {
     lock(disk);
@@ -289,7 +299,8 @@ void disk_await(Disk *disk, Read *reads, size_t n) {
     pthread_cond_t done = PTHREAD_COND_INITIALIZER;
     if (!disk->options.threads || disk->closing)
         disk_read_all(disk);
-    while (n-- > 0) /* the last first, to be woken less often */
+    /* Waiting for the last read first causes fewer wake-ups. */
+    while (n-- > 0)
         while (reads[n].status == P2PKV_READ_QUEUED) {
             reads[n].context = &done;
             pthread_cond_wait(&done, &disk->lock);

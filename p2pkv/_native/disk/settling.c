@@ -1,15 +1,19 @@
 /*
- * Waiting for a drive that may hang. No system call on a file can be given a deadline, so a thread
- * syncs while callers wait for it. Time is counted in naps: a process that was paused has had one.
+ * Waits for a drive that may hang. No system call on a file can be given a deadline, so a thread
+ * syncs while callers wait for it. Time is counted in short sleeps, called naps, so that a long
+ * pause of the process counts as only one.
  */
 
 #include "private.h"
 
-enum { NAPS = 5 /* in `patience` */, READ_NAPS = 6 * NAPS };
+enum {
+    NAPS = 5,            /* `timeout_ns` is divided into this many naps. */
+    READ_NAPS = 6 * NAPS /* The drive has failed if no read ends for this many naps. */
+};
 
-/* Whether it was a whole one. */
+/* Sleeps for one nap. Returns true if it slept the whole time, and false if it was woken. */
 static bool nap(Disk *disk, pthread_cond_t *signal) {
-    return !disk_sleep(disk, signal, disk->options.patience / NAPS);
+    return !disk_sleep(disk, signal, disk->options.timeout_ns / NAPS);
 }
 
 bool p2pkv_disk_is_settled(const Disk *disk) {
@@ -28,7 +32,7 @@ static bool await_sync(Disk *disk, int naps) {
 static void give_up(Disk *disk) {
     disk_check(disk, ETIMEDOUT);
     if (!await_sync(disk, 1)) {
-        disk->figures.unrecorded = !disk->tombstoned;
+        disk->metrics.unrecorded = !disk->tombstoned;
         disk->syncs_done = disk->syncs_asked;
         pthread_cond_broadcast(&disk->settled);
     }
@@ -58,14 +62,15 @@ void *disk_syncer(void *argument) {
     return NULL;
 }
 
-/* Ends a disk whose reads stand still. Only this thread is sure to be free for the tombstones. */
+/* Turns the disk off if its reads make no progress. It also writes the tombstones after any
+ * failure, since only this thread is sure not to hang. */
 void *disk_watchdog(void *argument) {
     Disk *disk = argument;
     lock(disk);
     for (int silent = 0; !disk->closing && is_on(disk);) {
-        uint64_t reads = disk->figures.reads;
+        uint64_t reads = disk->metrics.reads;
         nap(disk, &disk->to_watch);
-        silent = disk->runs_under_way && disk->figures.reads == reads ? silent + 1 : 0;
+        silent = disk->runs_under_way && disk->metrics.reads == reads ? silent + 1 : 0;
         disk_check(disk, silent > READ_NAPS ? ETIMEDOUT : 0);
     }
     if (!is_on(disk))

@@ -15,7 +15,7 @@ struct p2pkv_uring {
     int fd;
     struct io_uring_params params;
     uint8_t *queues;
-    struct io_uring_sqe *request; /* one is enough, as the kernel takes each at once */
+    struct io_uring_sqe *request; /* One request is enough, since the kernel takes each at once. */
     size_t queue_bytes, request_bytes;
 };
 
@@ -34,11 +34,11 @@ struct p2pkv_uring *p2pkv_uring_open(unsigned depth) {
         return NULL;
     ring->fd = (int)syscall(__NR_io_uring_setup, depth, &ring->params);
     if (ring->fd >= 0 && ring->params.features & IORING_FEAT_SUBMIT_STABLE) {
-        const struct io_uring_params *told = &ring->params;
-        size_t asked = told->sq_off.array + told->sq_entries * sizeof(uint32_t);
-        size_t ended = told->cq_off.cqes + told->cq_entries * sizeof(struct io_uring_cqe);
+        const struct io_uring_params *params = &ring->params;
+        size_t asked = params->sq_off.array + params->sq_entries * sizeof(uint32_t);
+        size_t ended = params->cq_off.cqes + params->cq_entries * sizeof(struct io_uring_cqe);
         ring->queue_bytes = asked > ended ? asked : ended;
-        ring->request_bytes = told->sq_entries * sizeof *ring->request;
+        ring->request_bytes = params->sq_entries * sizeof *ring->request;
         ring->queues = map(ring->fd, ring->queue_bytes, IORING_OFF_SQ_RING);
         ring->request = map(ring->fd, ring->request_bytes, IORING_OFF_SQES);
     }
@@ -82,7 +82,7 @@ void *p2pkv_uring_wait(struct p2pkv_uring *ring, int *result) {
     return (void *)(uintptr_t)end.user_data;
 }
 
-#else /* headers from before Linux 5.5 */
+#else /* The kernel headers are older than Linux 5.5. */
 
 struct p2pkv_uring *p2pkv_uring_open(unsigned depth) { return NULL; }
 void p2pkv_uring_close(struct p2pkv_uring *ring) {}

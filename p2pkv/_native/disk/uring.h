@@ -1,7 +1,7 @@
 #ifndef P2PKV_URING_H
 #define P2PKV_URING_H
 
-/* As much of io_uring as one thread needs to keep several reads under way. */
+/* This wraps as much of io_uring as one thread needs to keep several reads under way. */
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -9,14 +9,14 @@
 
 struct p2pkv_uring;
 
-/* NULL: the kernel does not allow it. */
+/* Opens a ring for `depth` reads. Returns NULL if the kernel does not allow io_uring. */
 struct p2pkv_uring *p2pkv_uring_open(unsigned depth);
 void p2pkv_uring_close(struct p2pkv_uring *ring);
 
-/* False: it was not taken. */
+/* Submits a read. Returns false if the kernel did not take it. */
 bool p2pkv_uring_read(struct p2pkv_uring *ring, int file, const struct iovec *into, uint64_t at,
                       void *tag);
-/* Waits for the end of a read, and gives its tag. `result` is its bytes, or an error, negative. */
+/* Waits until a read ends, and returns its tag. `*result` is its bytes, or a negative errno. */
 void *p2pkv_uring_wait(struct p2pkv_uring *ring, int *result);
 
 #endif

@@ -1,11 +1,13 @@
-/* Blocks gather in a segment's buffer, and one thread writes them out in order. */
+/* Writes blocks. They gather in a segment's buffer, and one thread writes them out in order. */
 
 #include "private.h"
 
+/* One write has at most this many bytes, and the writer starts once so many have gathered. */
 enum { WRITE_BYTES = 4 << 20 };
+/* The writer waits this long for more blocks before it writes fewer bytes. */
 #define GATHER (50 * MILLISECOND)
 
-/* -- budgets: each byte moves a time ahead, which may lead the clock by one period */
+/* -- budgets. Each byte moves a time forward, which may lead the clock by at most one period. */
 
 static bool has_budget(const Disk *disk, bool moved) {
     return disk->paced_until < disk->now + SECOND &&
@@ -43,7 +45,7 @@ void disk_close_segment(Disk *disk) {
     pthread_cond_signal(&disk->to_write);
 }
 
-static bool make_room(Disk *disk, uint64_t bytes, uint64_t described) {
+static bool find_space(Disk *disk, uint64_t bytes, uint64_t described) {
     const struct buffer *buffer = buffer_of(disk, disk->next - 1);
     if (disk->appending && (segment_of(disk, disk->next - 1)->count == disk->shape.segment_blocks ||
                             !fits(disk, buffer->used + bytes, buffer->footer.length + described)))
@@ -78,10 +80,11 @@ static void append(Disk *disk, struct p2pkv_block *block) {
     buffer->used += block_bytes(block->key_length, block->size);
     if (first || buffer->used - buffer->written >= WRITE_BYTES)
         pthread_cond_signal(&disk->to_write);
-    disk->figures.written_blocks++;
+    disk->metrics.written_blocks++;
 }
 
-/* The position of the key's block if it is the same write; any other is voided. */
+/* Returns the position of the key's block if that is the same write. Otherwise it invalidates any
+ * block of the key, and returns 0. */
 static uint64_t keep_same(Disk *disk, const struct p2pkv_block *block) {
     struct p2pkv_block old = *block;
     old.position = disk_lookup(disk, block->bucket, block->key, block->key_length);
@@ -93,8 +96,9 @@ static uint64_t keep_same(Disk *disk, const struct p2pkv_block *block) {
     return 0;
 }
 
-/* On traces a quarter finds most: with a half the ring fills with second copies, and with an eighth
- * blocks go between two uses. */
+/* Returns true if the block lies in the oldest quarter of the ring. On traces a quarter gives the
+ * most hits. With a half the ring fills with second copies, and with an eighth blocks are evicted
+ * between two uses. */
 static bool is_old(const Disk *disk, uint64_t position) {
     return disk->next - serial_of(position) > disk->shape.segments - disk->shape.segments / 4;
 }
@@ -111,11 +115,11 @@ static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
         return P2PKV_DISK_TOO_LARGE;
     if (!has_budget(disk, block->moved))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_OVER_BUDGET;
-    if (!make_room(disk, bytes, described))
+    if (!find_space(disk, bytes, described))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_BUSY;
     charge(disk, bytes + described, block->moved);
     append(disk, block);
-    disk->figures.rewritten += same != 0;
+    disk->metrics.rewritten += same != 0;
     return P2PKV_DISK_BEGUN;
 }
 
@@ -123,9 +127,9 @@ enum p2pkv_disk_answer p2pkv_disk_begin(Disk *disk, struct p2pkv_block *block, u
     lock(disk);
     disk->now = max(disk->now, now);
     enum p2pkv_disk_answer answer = begin(disk, block);
-    disk->figures.refused_busy += answer == P2PKV_DISK_BUSY;
-    disk->figures.refused_budget += answer == P2PKV_DISK_OVER_BUDGET;
-    disk->figures.refused_size += answer == P2PKV_DISK_TOO_LARGE;
+    disk->metrics.refused_busy += answer == P2PKV_DISK_BUSY;
+    disk->metrics.refused_budget += answer == P2PKV_DISK_OVER_BUDGET;
+    disk->metrics.refused_size += answer == P2PKV_DISK_TOO_LARGE;
     unlock(disk);
     return answer;
 }
@@ -142,7 +146,7 @@ bool p2pkv_disk_is_evicting(Disk *disk) {
     bool evicting = false;
     /* A disk that has evicted before may be below its limit, because its drive or index is full. */
     if (is_on(disk) && disk->oldest < disk->next &&
-        (disk->figures.evicted || disk->next - disk->oldest >= disk->shape.segments))
+        (disk->metrics.evicted || disk->next - disk->oldest >= disk->shape.segments))
         for (uint32_t i = 0; !evicting && i < segment_of(disk, disk->oldest)->count; i++)
             evicting = disk_live_entry(disk, first_position(disk->oldest) + i);
     unlock(disk);
@@ -165,12 +169,13 @@ void p2pkv_disk_fill(Disk *disk, const struct p2pkv_block *block, const void *va
     lock(disk);
     entry->filled = true;
     if (block->checksum && block->checksum != head->checksum)
-        disk->figures.corrupt += disk_invalidate_at(disk, block->position);
+        disk->metrics.corrupt += disk_invalidate_at(disk, block->position);
     pthread_cond_broadcast(&disk->progress);
     unlock(disk);
 }
 
-/* Of a block in a buffer that stays. Without threads nobody would fill it meanwhile. */
+/* Waits until the block's value is in its buffer, which the caller keeps from being reused. Without
+ * threads nobody would fill it meanwhile, so it returns false instead of waiting. */
 bool disk_await_fill(Disk *disk, uint64_t position) {
     const struct segment *segment = segment_of(disk, serial_of(position));
     while (serial_of(position) >= disk->writing && !segment->entries[ordinal_of(position)].filled) {
@@ -198,8 +203,8 @@ static bool put_buffer(Disk *disk, uint64_t serial, uint32_t at, uint32_t end) {
     return true;
 }
 
-/* Repeats the segment's writes after a sync has found no room. The bytes are the same, so a torn
- * write harms no block. */
+/* Repeats the segment's writes after a sync has found the drive full. The bytes are the same, so a
+ * torn write harms no block. */
 static bool rewrite(Disk *disk, uint64_t serial) {
     disk->must_rewrite = false;
     if (put_buffer(disk, serial, 0, buffer_of(disk, serial)->written))
@@ -208,7 +213,8 @@ static bool rewrite(Disk *disk, uint64_t serial) {
     return false;
 }
 
-/* Up to a page's end: no page is written twice, so a torn write harms no earlier block. */
+/* Writes the gathered blocks, padded to the end of a page. No page is written twice, so a torn
+ * write harms no earlier block. */
 static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buffer) {
     uint64_t serial = segment->serial;
     uint32_t count = segment->count, end = round_up(buffer->used, PAGE);
@@ -229,7 +235,7 @@ static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buf
 static bool finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
     if (!disk_write_footer(disk, segment->serial, buffer))
         return false;
-    /* Not by realloc, which would keep whole pages. */
+    /* This shrinks the array by copying it, because realloc would keep whole pages. */
     struct entry *exact = malloc(segment->count * sizeof *exact);
     if (exact != NULL) {
         memcpy(exact, segment->entries, segment->count * sizeof *exact);
@@ -249,7 +255,7 @@ static bool has_closed_segment(const Disk *disk) {
     return is_on(disk) && disk->writing + disk->appending < disk->next;
 }
 
-/* One step; false if none can be made. */
+/* Does one step of writing. Returns false if no step can be made now. */
 bool disk_write_some(Disk *disk) {
     struct segment *segment = segment_of(disk, disk->writing);
     if (!has_work(disk) && !has_closed_segment(disk))
@@ -268,7 +274,8 @@ bool disk_write_some(Disk *disk) {
     return stepped;
 }
 
-/* So that a power cut does not take a segment that fills slowly. */
+/* Syncs the blocks written so far, so that a power cut does not lose a segment that fills
+ * slowly. */
 void disk_sync_blocks(Disk *disk) {
     if (disk->unsynced) {
         disk->unsynced = false;

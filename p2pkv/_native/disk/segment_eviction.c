@@ -1,23 +1,24 @@
 /*
- * The oldest segment gives way when the ring is full, when the index is too large, and when the
- * drive has less room than the ring.
+ * Evicts segments. The oldest segment is evicted when the ring is full, when the index is too
+ * large, and when the drive has less space than the ring.
  *
- * A drive may be full only for a moment, because of another program. So writes first wait for room,
- * and no block is given up. If none comes, the segments that there are count as the size of the
- * drive, and from then on the oldest is punched out whenever a write needs room. If the drive fills
- * at another size, the wait begins again: a greedy neighbour gets little, and only slowly.
+ * A drive may be full only for a moment, because of another program. So writes first wait for
+ * space, and no block is evicted. If no space comes, the present number of segments counts as the
+ * size of the drive, and from then on the oldest is punched out whenever a write needs space. If
+ * the drive fills at another size, the wait begins again. So a greedy neighbour gets little space,
+ * and only slowly.
  */
 
 #include "private.h"
 
-/* After so many entries, other threads may have the lock. */
+/* Retiring a segment lets other threads have the lock after this many entries. */
 enum { RETIRED_AT_ONCE = 1024 };
-/* The size of a drive is taken to be unchanged within one part in so many. */
+/* The size of a drive counts as unchanged if it differs by at most 1/SIZE_SLACK. */
 enum { SIZE_SLACK = 16 };
-/* Writes wait so long for room before blocks are given up for it. */
-#define ROOM_WAIT (60 * SECOND)
+/* Writes wait this long for space before blocks are evicted for them. */
+#define SPACE_WAIT (60 * SECOND)
 
-/* Frees the entries of the oldest segment, of which none is linked. */
+/* Frees the entries of the oldest segment. None of them may be linked. */
 void disk_forget_oldest(Disk *disk) {
     struct segment *segment = segment_of(disk, disk->oldest++);
     disk->entries -= segment->count;
@@ -25,12 +26,12 @@ void disk_forget_oldest(Disk *disk) {
     *segment = (struct segment){0};
 }
 
-/* Takes the oldest segment out of the index. No opening may be able to load it. */
+/* Takes the oldest segment out of the index. The caller has ensured that no opening can load it. */
 void disk_retire_oldest(Disk *disk) {
     for (uint32_t i = 0; i < segment_of(disk, disk->oldest)->count; i++) {
         if (disk_live_entry(disk, first_position(disk->oldest) + i)) {
             disk_give_up(disk, first_position(disk->oldest) + i);
-            disk->figures.evicted++;
+            disk->metrics.evicted++;
         }
         if ((i + 1) % RETIRED_AT_ONCE == 0) {
             unlock(disk);
@@ -45,7 +46,7 @@ static bool has_finished_segment(const Disk *disk) {
     return is_on(disk) && disk->oldest < disk->writing;
 }
 
-/* Gives up the oldest segment and its bytes before the ring needs its place. */
+/* Evicts the oldest segment and frees its bytes, before the ring needs its place. */
 static void release_oldest(Disk *disk) {
     uint64_t serial = disk->oldest;
     disk_unpublish(disk, serial);
@@ -74,7 +75,8 @@ bool disk_is_full(const Disk *disk) {
     return is_on(disk) && (disk->starved || has_size_of_drive(disk));
 }
 
-/* Follows a write that found no room. Returns true if the write should be tried again at once. */
+/* Frees space after a write found the drive full. Returns true if the write should be tried again
+ * at once. */
 bool disk_free_drive(Disk *disk) {
     uint64_t oldest = disk->oldest;
     while (has_finished_segment(disk) && !segment_of(disk, disk->oldest)->count)
@@ -84,7 +86,7 @@ bool disk_free_drive(Disk *disk) {
     if (!has_finished_segment(disk))
         return false;
     if (!has_size_of_drive(disk)) {
-        if (disk->now - disk->starved_since < ROOM_WAIT)
+        if (disk->now - disk->starved_since < SPACE_WAIT)
             return false;
         disk->drive_segments = disk->writing - disk->oldest;
     }
