@@ -49,7 +49,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     p2pkv_session_begin(&node.sessions, SESSION, P2PKV_SESSION_ID, TOKEN, 0, 4);
     for (size_t at = 2, turn = 1; at < size; turn++) {
         struct iovec room;
-        assert(p2pkv_input_room(&c.in, &room, 1) == 1 && room.iov_len > 0);
+        assert(p2pkv_input_buffers(&c.in, &room, 1) == 1 && room.iov_len > 0);
         size_t n = size - at < data[0] + 1u ? size - at : data[0] + 1u;
         n = n < room.iov_len ? n : room.iov_len;
         memcpy(room.iov_base, data + at, n);

@@ -1,4 +1,5 @@
-/* Whom a primary waits for, how far each has come, and what is committed by that. */
+/* Tracks the members that a primary waits for and how far each has come, and commits what all of
+ * them have. */
 
 #include "private.h"
 
@@ -68,7 +69,7 @@ void follower_remove(Logs *logs, struct follower **link) {
     free(follower);
 }
 
-/* Queues it at its peer, if it has something to be sent. */
+/* Queues the follower at its peer if it has entries to be sent. */
 void follower_wake(struct follower *follower) {
     bool ready = follower->terms.session.epoch && follower->staging <= follower->acked;
     if (follower->due || !ready || follower->sent >= follower->log->last)
@@ -110,7 +111,7 @@ void advance(Logs *logs, struct log *log, uint64_t now) {
     for (const struct follower *follower = log->followers; follower; follower = follower->next)
         end = least(end, prepared_by(follower));
     log_commit(logs, log, end, now);
-    tell_evictions(logs, log);
+    propose_evictions(logs, log);
     if (!log->terms.serving && before < log->applied && log->applied == log->last) {
         p2pkv_add_uint(event(logs, DRAINED, 1), log->bucket);
         logs->urgent = true;
@@ -153,7 +154,7 @@ static bool follower_set(Logs *logs, struct log *log, const struct p2pkv_followe
 bool p2pkv_configure(Logs *logs, uint32_t bucket, const struct p2pkv_terms *terms,
                      const struct p2pkv_follower_terms *followers, size_t count, uint64_t now) {
     struct log *log = &logs->logs[bucket];
-    collect_losses(logs); /* they happened under the old terms */
+    collect_losses(logs); /* These losses happened under the old terms. */
     if (MUTANT(dropstaged) && terms->leading && !log->terms.leading)
         log_truncate(logs, log, 0);
     log->terms = *terms;
@@ -162,7 +163,7 @@ bool p2pkv_configure(Logs *logs, uint32_t bucket, const struct p2pkv_terms *term
     bool alone = terms->leading && !count && logs->options.min_in_sync < 2;
     p2pkv_set_alone(logs->store, bucket, alone ? terms->epoch : 0);
     if (!terms->leading)
-        entries_free(log->untold), log->untold = NULL;
+        entries_free(log->evictions), log->evictions = NULL;
     keep_only(logs, log, followers, count);
     for (size_t i = 0; i < count; i++)
         if (!follower_set(logs, log, &followers[i], now)) {

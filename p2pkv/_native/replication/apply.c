@@ -1,8 +1,12 @@
-/* What a committed entry does to the store: the same on every copy, whatever that has evicted. */
+/* Applies a committed entry to the store. The effect is the same on every copy, whatever that copy
+ * has evicted. */
 
 #include "private.h"
 
-enum { SLICE_BYTES = 3, SLICE_BITS_MAX = 16 }; /* digests.Slice */
+enum {
+    SLICE_BYTES = 3,    /* An encoded digests.Slice has this many bytes. */
+    SLICE_BITS_MAX = 16 /* A slice is selected by at most this many bits, as in digests.py. */
+};
 
 static void remove_key(Logs *logs, const struct p2pkv_key *key, enum p2pkv_reason reason) {
     p2pkv_delete(logs->store, key, reason, 0);
@@ -15,20 +19,22 @@ static void apply_put(Logs *logs, const struct entry *entry, uint64_t now) {
     }
     p2pkv_ref none = 0, *parent = entry->waiting ? &entry->waiting->outcome->parent : &none;
     if (p2pkv_commit(logs->store, entry->op.value, stamp_of(entry), *parent, now))
-        remove_key(logs, &entry->op.key, P2PKV_EVICTED); /* the old value must not stay */
+        remove_key(logs, &entry->op.key, P2PKV_EVICTED); /* The old value must not stay. */
     *parent = entry->op.value;
 }
 
-/* The value ended while its entry was under way, and readers may have seen that. So it stays gone,
- * also for the backups, which cannot tell and prolong it. */
+/* Handles an EXPIRE whose value expired while the entry was uncommitted. Readers may have seen
+ * that, so the value stays gone. It is evicted from the backups too, which cannot tell and would
+ * prolong it. */
 static void miss_expiry(Logs *logs, struct log *log, const struct entry *entry) {
     p2pkv_remove(logs->store, p2pkv_find(logs->store, &entry->op.key, 0), P2PKV_EXPIRED);
-    note_untold(log, &entry->op.key);
+    queue_eviction(log, &entry->op.key);
     if (entry->waiting)
         entry->waiting->status = P2PKV_MISS;
 }
 
-/* A backup hears of it later than it was decided, maybe when the old time is over. */
+/* Sets a key's time to live. A backup hears of that later than it was decided, and maybe after the
+ * old time is over. */
 static void apply_expiry(Logs *logs, struct log *log, const struct entry *entry, uint64_t now) {
     const struct p2pkv_op *op = &entry->op;
     uint64_t late = log->terms.serving ? 0 : least(now, logs->options.lapsed_kept_ns);
@@ -38,7 +44,7 @@ static void apply_expiry(Logs *logs, struct log *log, const struct entry *entry,
         return;
     }
     if (!MUTANT(keepend))
-        p2pkv_invalidate_on_disk(logs->store, &op->key); /* a block's end cannot be changed */
+        p2pkv_invalidate_on_disk(logs->store, &op->key); /* A block's expiry cannot be changed. */
     if (log->terms.leading)
         miss_expiry(logs, log, entry);
 }
@@ -48,14 +54,15 @@ static bool remove_object(void *store, p2pkv_ref ref, const struct p2pkv_key *ke
     return true;
 }
 
-/* Not by `p2pkv_delete_range`, which would let other threads see half of this entry. */
+/* Deletes a range. It does not use `p2pkv_delete_range`, which yields the lock and would let other
+ * threads see half of this entry. */
 static void apply_range(Logs *logs, const struct p2pkv_op *op) {
     struct p2pkv_range range = range_of(op);
     p2pkv_walk(logs->store, &range, remove_object, logs->store);
     p2pkv_invalidate_prefix_on_disk(logs->store, &range);
 }
 
-/* Who pins what, and until when, is for Python to know. */
+/* Reports a PIN or UNPIN as an event, because only Python tracks who pins what, and until when. */
 static void apply_pin(Logs *logs, const struct p2pkv_op *op, uint64_t now) {
     p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now);
     if (!ref)
@@ -68,12 +75,12 @@ static void apply_pin(Logs *logs, const struct p2pkv_op *op, uint64_t now) {
     add_op(out, op);
 }
 
-/* Hashes of the keys of which this node may be ahead of its log. */
+/* Appends the hashes of the keys for which this node may be ahead of its log. */
 static void add_unsettled(struct p2pkv_packer *out, const struct log *log) {
     struct p2pkv_items hashes = {0};
     for (uint64_t seq = log->applied + 1; seq <= log->last; seq++, hashes.count++)
         p2pkv_add_uint(&hashes.packed, entry_at(log, seq)->op.key.hash);
-    for (const struct entry *entry = log->untold; entry; entry = entry->next, hashes.count++)
+    for (const struct entry *entry = log->evictions; entry; entry = entry->next, hashes.count++)
         p2pkv_add_uint(&hashes.packed, entry->op.key.hash);
     out->failed |= hashes.packed.failed;
     p2pkv_add_items(out, &hashes);

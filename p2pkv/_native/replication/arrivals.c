@@ -2,16 +2,19 @@
  * A backup takes operations in two steps, between which their bytes arrive without the lock. The
  * terms may change meanwhile, so the second step checks everything again.
  *
- * Without room for a value it goes on without that key, says so, and is not counted as a copy.
+ * If the backup has no memory for a value, it goes on without that key, reports that, and is not
+ * counted as a copy of it.
  */
 
 #include <errno.h>
 
 #include "private.h"
 
-enum { PULL_THREADS = 2 }; /* a client waits, and one core does not use up the memory's bandwidth */
+/* This many threads copy the values, since a client waits, and one core cannot use the memory's
+ * whole bandwidth. */
+enum { PULL_THREADS = 2 };
 
-/* The log, if it is in step with the sender (I2). */
+/* Returns the prepare's log if that is in step with the sender (I2), and NULL otherwise. */
 static struct log *following(Logs *logs, p2pkv_member from, const struct prepare *prepare) {
     struct log *log = log_of(logs, prepare->bucket);
     if (log == NULL || !log->terms.primary)
@@ -24,11 +27,12 @@ static bool is_wanted(const struct prepare *prepare, const struct entry *entry) 
     return prepare->from && entry->seq >= prepare->from;
 }
 
-/* -- making room */
+/* -- allocating */
 
-/* What the primary has given up goes first, though that is not committed: a backup may give up
- * anything, and would give up something else instead. */
-static void make_way(Logs *logs, struct log *log, struct prepare *prepare, uint64_t now) {
+/* Commits what the primary has committed, and removes the values that it has evicted. Those
+ * evictions are not committed yet, but a backup may evict anything, and would otherwise evict
+ * something else. */
+static void commit_and_evict(Logs *logs, struct log *log, struct prepare *prepare, uint64_t now) {
     log_commit(logs, log, prepare->commit, now);
     if (prepare->entries && (prepare->entries->seq <= log->last + 1 || MUTANT(gap)))
         prepare->from = log->last + 1;
@@ -47,7 +51,8 @@ static enum p2pkv_status allocate(Logs *logs, const struct p2pkv_op *op,
     return made.status;
 }
 
-/* A batch has few entries of each of many buckets, and commits those of an earlier one. */
+/* Prefetches these logs and their first uncommitted entries. A batch has few entries for each of
+ * many buckets, and commits those of an earlier batch. */
 static void prefetch_logs(Logs *logs, const struct prepare *first, size_t count) {
     const struct p2pkv_key *keys[P2PKV_PREFETCHED];
     size_t waiting = 0;
@@ -72,7 +77,7 @@ bool p2pkv_arrival_stage(Logs *logs, struct p2pkv_arrival *arrival, uint64_t now
             prefetch_logs(logs, prepare, least(P2PKV_PREFETCHED, (size_t)(end - prepare)));
         struct log *log = following(logs, arrival->from, prepare);
         if (log)
-            make_way(logs, log, prepare, now);
+            commit_and_evict(logs, log, prepare, now);
     }
     bool stalled = false;
     struct p2pkv_arriving *value = arrival->values;
@@ -103,7 +108,8 @@ int p2pkv_arrival_pull(uintptr_t address, uintptr_t arena, uintptr_t source,
     P2PKV_EACH_VALUE(v, arrival)
         if (v->ref && v->source_offset)
             pulled[count++] = (p2pkv_pulled){v->source_offset, v->offset, v->size, v->version};
-    /* Around the caches, whatever the size: nobody reads a copy soon. */
+    /* The copies bypass the caches whatever their size, since nobody reads a backup's value
+     * soon. */
     int error = 0;
     if (count)
         error = p2pkv_pull(source, source_bytes, arena, UINT64_MAX, pulled, count, PULL_THREADS, 0);
@@ -126,11 +132,11 @@ static bool accept_put(Logs *logs, struct log *log, struct entry *entry,
                        struct p2pkv_arriving *value) {
     if (!value->ref || value->corrupt) {
         struct p2pkv_op *op = &entry->op;
-        *op = (struct p2pkv_op){P2PKV_OP_EVICT, op->key, .flags = NO_ROOM, .extra = op->extra};
+        *op = (struct p2pkv_op){P2PKV_OP_EVICT, op->key, .flags = NO_MEMORY, .extra = op->extra};
         note_lost(logs, &op->key, stamp_of(entry), 0);
         return log_append(log, entry);
     }
-    /* It is not, if the bucket was dropped and learned anew meanwhile. */
+    /* The value is no longer allocated if the bucket was dropped and learned anew meanwhile. */
     if (!p2pkv_is_allocated(logs->store, value->ref) || !log_append(log, entry))
         return false;
     p2pkv_seal(logs->store, value->ref, value->checksum);

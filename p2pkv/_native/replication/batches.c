@@ -1,8 +1,11 @@
-/* What one member has not been sent, of all buckets together, as the body of REPLICATE. */
+/* Builds the body of a REPLICATE from the entries of all buckets that one member has not been
+ * sent. */
 
 #include "private.h"
 
-enum { OP_BYTES = 128 }; /* of a head, beside key and extra: an operation and all told with it */
+/* An operation and its other fields take at most this many bytes of a head, beside key and
+ * extra. */
+enum { OP_BYTES = 128 };
 
 struct filling {
     Logs *logs;
@@ -21,8 +24,8 @@ static bool is_oversized(const struct filling *f, const struct p2pkv_op *op) {
     return op->size > f->logs->options.message_bytes_max && !is_located(f, op->size);
 }
 
-/* Counts it in, if it fits. The first one always does. */
-static bool take_room(struct filling *f, const struct p2pkv_op *op) {
+/* Counts the operation into the batch, and returns true, if it fits. The first one always fits. */
+static bool add_if_fits(struct filling *f, const struct p2pkv_op *op) {
     const struct p2pkv_log_options *options = &f->logs->options;
     uint64_t head_bytes = f->head_bytes + OP_BYTES + op->key.length + op->extra_length;
     uint64_t value_bytes = f->value_bytes + op->size;
@@ -33,7 +36,8 @@ static bool take_room(struct filling *f, const struct p2pkv_op *op) {
     return true;
 }
 
-/* Held, since it may be committed without this member, and be gone, before it is sent. */
+/* Adds a put's value to the batch, with a reference. Without one the put might be committed without
+ * this member, and the value be gone, before it is sent. */
 static void add_value(struct filling *f, struct p2pkv_op *op) {
     if (!p2pkv_acquire(f->logs->store, op->value)) {
         *op = (struct p2pkv_op){P2PKV_OP_EVICT, op->key, .extra = op->extra};
@@ -68,12 +72,13 @@ static void add_prepare(struct filling *f, const struct log *log, uint64_t first
         p2pkv_add_uint(out, entry_at(log, first + i)->origin);
 }
 
-/* How many entries from `first` on go with this batch. */
+/* Returns how many entries from `first` on go into this batch. */
 static uint64_t choose(struct filling *f, struct follower *follower, uint64_t first,
                        enum p2pkv_batching which) {
     const struct log *log = follower->log;
     if (is_oversized(f, &entry_at(log, first)->op)) {
-        /* It may take another connection, so nothing of its bucket is under way beside it. */
+        /* The value may take another connection, so no other entry of its bucket may be in
+         * flight. */
         bool ready = follower->acked + 1 >= first;
         f->logs->urgent |= ready && !(which & P2PKV_SEND_STAGED);
         f->staged = ready && which & P2PKV_SEND_STAGED && !f->ops;
@@ -82,12 +87,12 @@ static uint64_t choose(struct filling *f, struct follower *follower, uint64_t fi
     }
     uint64_t count = 0, limit = least(log->last + 1 - first, f->logs->options.entries_max);
     while (which & P2PKV_SEND_MESSAGES && count < limit &&
-           take_room(f, &entry_at(log, first + count)->op))
+           add_if_fits(f, &entry_at(log, first + count)->op))
         count++;
     return count;
 }
 
-/* Whether it has more to be sent. */
+/* Adds the follower's unsent entries to the batch. Returns true if it has more to be sent. */
 static bool add_follower(struct filling *f, struct follower *follower, enum p2pkv_batching which,
                          uint64_t now) {
     const struct log *log = follower->log;
@@ -99,7 +104,8 @@ static bool add_follower(struct filling *f, struct follower *follower, enum p2pk
         return true;
     add_prepare(f, log, first, count);
     if (follower->tried <= follower->acked)
-        follower->progress_at = now; /* it had everything; only now it has something to do */
+        /* The follower had everything, so its time without progress begins only now. */
+        follower->progress_at = now;
     if (follower->sent <= follower->acked)
         follower->owing_since = now;
     follower->sent = first + count - 1;
@@ -123,7 +129,8 @@ static void add_places(struct filling *f, struct p2pkv_packer *out) {
         p2pkv_add_uint(out, p2pkv_object_of(f->logs->store, f->batch->values[i].ref).version);
 }
 
-/* Who had a turn and has more goes to the end of the queue, so that no bucket starves. */
+/* Fills the batch from the peer's queue. A follower that was served and has more goes to the end of
+ * the queue, so that no bucket starves. */
 static void fill(struct filling *f, struct peer *peer, enum p2pkv_batching which, uint64_t now) {
     struct follower **link = &peer->due, *follower, *again = NULL;
     while ((follower = *link) && !f->staged) {
@@ -150,7 +157,8 @@ bool p2pkv_next_batch(Logs *logs, p2pkv_member to, struct iovec source, enum p2p
     struct peer *peer = peer_of(logs, to);
     if (peer == NULL || peer->due == NULL)
         return false;
-    collect_losses(logs); /* they go along with what they made room for */
+    /* Evictions travel in the same batch as the puts that caused them. */
+    collect_losses(logs);
     struct filling f = {logs, batch, source, .head_bytes = OP_BYTES + source.iov_len};
     batch->count = 0;
     fill(&f, peer, which, now);
@@ -163,7 +171,8 @@ bool p2pkv_next_batch(Logs *logs, p2pkv_member to, struct iovec source, enum p2p
     p2pkv_add_packed(&batch->body, f.staged ? "\xc3" : "\xc2", 1);
     if (!batch->body.failed)
         return true;
-    while (batch->count) /* as if it was lost on the way */
+    /* Without memory for the body, the batch is treated as lost on the way. */
+    while (batch->count)
         p2pkv_release(logs->store, batch->values[--batch->count].ref);
     free(batch->body.bytes);
     p2pkv_not_delivered(logs, to);

@@ -1,4 +1,4 @@
-/* Entries come and go: appended, then committed or discarded. And who waits for them. */
+/* Appends, commits and discards log entries, and answers the writers that wait for them. */
 
 #include "private.h"
 
@@ -41,17 +41,19 @@ struct p2pkv_outcome *p2pkv_take_finished(Logs *logs) {
     return outcome;
 }
 
-/* A write that too few members have is reported, though it is done. */
+/* Sets a result. A write that too few members have gets NOT_ENOUGH_REPLICAS, although it is
+ * done. */
 void result_set(struct p2pkv_result *result, enum p2pkv_status status, uint8_t copies) {
     bool few = !status && copies < result->outcome->min_replicas;
     result->status = (uint8_t)(few ? P2PKV_NOT_ENOUGH_REPLICAS : status);
     result->copies = copies;
 }
 
-static void tell_committed(Logs *logs, struct log *log, struct entry *entry) {
+static void answer_committed(Logs *logs, struct log *log, struct entry *entry) {
     for (struct p2pkv_result *result; (result = entry->waiting);) {
         entry->waiting = result->next;
-        /* What was under way when a copy was lost is committed in the end by who is left. */
+        /* An entry that was in flight when a copy was lost is committed by the remaining
+         * members. */
         if (!result->status && copies_without(log, 0) < logs->options.min_in_sync)
             result->status = P2PKV_NOT_ENOUGH_REPLICAS;
         result_set(result, result->status, copies_without(log, entry->without));
@@ -59,7 +61,7 @@ static void tell_committed(Logs *logs, struct log *log, struct entry *entry) {
     }
 }
 
-static void tell_unknown(Logs *logs, struct entry *entry) {
+static void answer_unknown(Logs *logs, struct entry *entry) {
     for (struct p2pkv_result *result; (result = entry->waiting);) {
         entry->waiting = result->next;
         if (MUTANT(abandonok))
@@ -73,10 +75,10 @@ static void tell_unknown(Logs *logs, struct entry *entry) {
 void p2pkv_abandon(Logs *logs, uint32_t bucket) {
     struct log *log = &logs->logs[bucket];
     for (uint64_t seq = log->applied + 1; seq <= log->last; seq++)
-        tell_unknown(logs, entry_at(log, seq));
+        answer_unknown(logs, entry_at(log, seq));
 }
 
-/* -- coming */
+/* -- appending */
 
 void p2pkv_prefetch_log(Logs *logs, uint64_t bucket, int depth) {
     const struct log *log = log_of(logs, bucket);
@@ -131,12 +133,12 @@ bool log_append(struct log *log, struct entry *entry) {
     log->ring[entry->seq & (log->capacity - 1)] = entry;
     if (entry->op.kind == P2PKV_OP_DELETE_RANGE)
         log->last_range = entry->seq;
-    if (entry->op.flags & NO_ROOM)
-        log->last_no_room = entry->seq;
+    if (entry->op.flags & NO_MEMORY)
+        log->last_no_memory = entry->seq;
     return true;
 }
 
-/* -- going */
+/* -- committing and discarding */
 
 void add_entry(struct p2pkv_packer *out, const struct entry *entry) {
     p2pkv_add_array(out, 3);
@@ -159,7 +161,8 @@ static void entry_end(Logs *logs, struct log *log, struct entry *entry, bool com
     free(entry);
 }
 
-/* So that the cache misses of the next entries overlap. Returns the last of them. */
+/* Prefetches for the next entries, so that their cache misses overlap. Returns the last one's
+ * `seq`. */
 static uint64_t prefetch(Logs *logs, const struct log *log, uint64_t end) {
     const struct p2pkv_key *keys[P2PKV_PREFETCHED];
     size_t count = least(end - log->applied, P2PKV_PREFETCHED);
@@ -177,7 +180,7 @@ void log_commit(Logs *logs, struct log *log, uint64_t end, uint64_t now) {
         struct entry *entry = entry_at(log, log->applied + 1);
         log->applied++;
         apply(logs, log, entry, now);
-        tell_committed(logs, log, entry);
+        answer_committed(logs, log, entry);
         entry_end(logs, log, entry, true);
     }
 }
@@ -187,7 +190,7 @@ void log_truncate(Logs *logs, struct log *log, uint64_t last) {
         struct entry *entry = entry_at(log, log->last);
         *chain_of(log, &entry->op.key) = entry->earlier;
         p2pkv_abort(logs->store, entry->op.value);
-        tell_unknown(logs, entry);
+        answer_unknown(logs, entry);
         entry_end(logs, log, entry, false);
     }
 }
@@ -212,7 +215,7 @@ void p2pkv_restart(Logs *logs, uint32_t bucket, uint64_t base) {
     struct log *log = &logs->logs[bucket];
     log_truncate(logs, log, 0);
     log->applied = log->last = base;
-    log->last_range = log->last_no_room = 0;
+    log->last_range = log->last_no_memory = 0;
     memset(log->chains, 0, sizeof log->chains);
 }
 
@@ -235,7 +238,7 @@ void p2pkv_logs_close(Logs *logs) {
             free(entry_at(log, seq));
         while (log->followers)
             follower_remove(logs, &log->followers);
-        entries_free(log->untold);
+        entries_free(log->evictions);
         free(log->ring);
     }
     while (logs->finished)

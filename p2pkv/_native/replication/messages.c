@@ -1,8 +1,13 @@
-/* REPLICATE and REPLICATED as replica_messages.py and wire.py define them, with their limits. */
+/* Encodes and parses REPLICATE and REPLICATED, with the fields and limits that replica_messages.py
+ * and wire.py define. */
 
 #include "private.h"
 
-enum { ITEMS_MAX = 65536, EXTRA_MAX = 1024, SOURCE_FIELDS = 3 };
+enum {
+    ITEMS_MAX = 65536, /* A REPLICATE has at most this many prepares. */
+    EXTRA_MAX = 1024,  /* An operation's `extra` has at most this many bytes. */
+    SOURCE_FIELDS = 3  /* A source consists of an arena's path, size and proof. */
+};
 static const uint64_t COUNT_MAX = (1ull << 62) - 1, TTL_MS_MAX = 1ull << 40;
 
 typedef struct p2pkv_unpacker In;
@@ -16,7 +21,8 @@ static uint64_t read_uint(In *in, uint64_t high) {
     return bounded(in, p2pkv_unpack_uint(in), 0, high);
 }
 
-/* Fields with a default may be left out at the end of a struct. */
+/* Reads an array's length, which must be from `low` to `high`. Structs have such a range because
+ * trailing fields with a default may be left out. */
 static size_t read_array(In *in, size_t low, size_t high) {
     size_t items = p2pkv_unpack_array(in);
     return bounded(in, items, low, least(high, (size_t)(in->end - in->at)));
@@ -56,7 +62,7 @@ static struct p2pkv_op read_op(In *in, uint32_t bucket) {
 
 /* -- REPLICATE */
 
-/* How many puts it has. */
+/* Reads one prepare, and returns how many puts it has. */
 static size_t read_prepare(In *in, struct prepare *prepare) {
     size_t fields = read_array(in, 5, 6), puts = 0;
     prepare->bucket = read_uint(in, UINT16_MAX);
@@ -97,7 +103,8 @@ static bool read_prepares(In *in, struct p2pkv_arrival *arrival) {
     return true;
 }
 
-/* File, bytes and proof, which are only ever compared. */
+/* Returns the encoded source: path, size and proof. They stay encoded, since they are only
+ * compared. */
 static struct iovec read_source(In *in) {
     const uint8_t *start = in->at;
     if (p2pkv_unpack_same(in, "\xc0", 1))
@@ -157,8 +164,8 @@ struct p2pkv_arrival *p2pkv_arrival_read(p2pkv_member from, struct iovec body) {
 
 void add_ack(struct p2pkv_packer *out, const struct log *log) {
     struct p2pkv_items dropped = {0};
-    for (uint64_t seq = log->applied + 1; seq <= least(log->last_no_room, log->last); seq++)
-        if (entry_at(log, seq)->op.flags & NO_ROOM)
+    for (uint64_t seq = log->applied + 1; seq <= least(log->last_no_memory, log->last); seq++)
+        if (entry_at(log, seq)->op.flags & NO_MEMORY)
             p2pkv_add_uint(&dropped.packed, seq), dropped.count++;
     p2pkv_add_array(out, 5);
     p2pkv_add_uint(out, log->bucket);

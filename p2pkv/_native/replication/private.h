@@ -1,31 +1,42 @@
 #ifndef P2PKV_REPLICATION_PRIVATE_H
 #define P2PKV_REPLICATION_PRIVATE_H
 
-/* What the files of the log share. */
+/* The files of the replication log share these declarations. */
 
 #include "replication.h"
 
 enum {
-    /* flags that travel */
+    /* These flags of an object are sent to its copies. */
     COPIED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY,
-    NO_ROOM = 8, /* an EVICT that was a PUT, on a node that had no room for the value */
+    /* This flag marks an EVICT that was a PUT, on a node that had no memory for the value. */
+    NO_MEMORY = 8,
+    /* A backup's log holds at most this many uncommitted entries. */
     LOG_ENTRIES_MAX = 16384,
+    /* Each log finds its entries by key through this many hash chains. */
     CHAINS = 32,
+    /* The table `written` in `struct p2pkv_logs` has this many slots. */
     WRITTEN_PLACES = 1 << 16,
+    /* A millisecond has this many nanoseconds. */
     MILLISECOND = 1000000
 };
 
+/* These are the tags of the events in replication_log.py, which explains them. */
 enum event { FINISHED, LOST, PINNED, NOTED, DRAINED, TRACED };
 
 struct entry {
     struct p2pkv_op op;
-    uint64_t seq, origin; /* the epoch that proposed it first; both name it for ever */
-    uint64_t earlier;     /* the entry before it in its key's chain */
-    uint64_t without;     /* bits of the followers that had no room for it */
-    bool done;            /* this node has carried it out before: a pin, or a value sent again */
-    p2pkv_ref held;       /* until the entry ends: a value sent again, or that of our EXPIRE */
+    /* `origin` is the epoch that first proposed the entry. With `seq` it names the entry for
+     * ever. */
+    uint64_t seq, origin;
+    uint64_t earlier; /* This is the `seq` of the previous entry in the key's chain. */
+    uint64_t without; /* This has the bits of the followers that had no memory for the value. */
+    /* This node has applied the operation already. It is a pin, or a value that is sent again. */
+    bool done;
+    /* The entry holds this reference until it ends. It is to a value that is sent again, or to the
+     * value of our EXPIRE. */
+    p2pkv_ref held;
     struct p2pkv_result *waiting;
-    struct entry *next; /* until it is in a log */
+    struct entry *next; /* This links entries that are not in a log yet. */
     uint8_t bytes[];
 };
 
@@ -36,38 +47,46 @@ struct follower {
     struct follower *next, *next_due;
     bool due;
     uint64_t bit;
-    uint64_t acked, sent, tried; /* `tried`: ever sent, whether or not it must be sent again */
-    uint64_t staging;            /* the entry whose value goes in pieces */
+    /* These are the last entries that were acknowledged, that count as sent, and that were ever
+     * sent. A resend lowers `sent`, but not `tried`. */
+    uint64_t acked, sent, tried;
+    uint64_t staging; /* The value of this entry is being sent in pieces. */
     uint64_t owing_since, progress_at;
 };
 
-/* A member that follows in some buckets. */
+/* A peer is a member that follows this node in some buckets. */
 struct peer {
     p2pkv_member member;
     uint64_t buckets;
-    struct follower *due, **due_end; /* where it has something to be sent, oldest first */
+    /* This queue has the peer's followers with entries to be sent, oldest first. */
+    struct follower *due, **due_end;
     struct peer *next;
 };
 
-/* The entries behind `applied` are prepared. What is committed is carried out, and leaves. */
+/* The entries after `applied`, up to `last`, are prepared. A committed entry is applied to the
+ * store, and leaves the log. */
 struct log {
     struct p2pkv_terms terms;
     uint32_t bucket;
     uint64_t applied, last;
     struct entry **ring;
-    uint64_t capacity; /* a power of two */
+    uint64_t capacity; /* The ring's capacity is a power of two. */
     struct follower *followers;
-    uint64_t last_range, last_no_room; /* no entry behind these is of that kind */
-    uint64_t last_delete;              /* of a key or a range, that this node has proposed */
-    struct entry *untold;              /* evictions that wait until the log takes writes */
-    uint64_t chains[CHAINS];           /* by key hash, the newest entry */
+    /* No later entry is a DELETE_RANGE, or has the flag NO_MEMORY, respectively. */
+    uint64_t last_range, last_no_memory;
+    /* This is the last delete of a key or a range that this node has proposed. */
+    uint64_t last_delete;
+    /* These evictions wait to be proposed until the log takes writes. */
+    struct entry *evictions;
+    /* Each chain begins with the newest entry for its key hashes. */
+    uint64_t chains[CHAINS];
 };
 
 struct prepare {
     uint64_t bucket, epoch, commit;
     struct entry *entries;
     size_t first_value;
-    uint64_t from; /* the first entry that was staged; 0: none */
+    uint64_t from; /* This is the first entry that was staged, or 0 if none was. */
 };
 
 struct p2pkv_logs {
@@ -80,8 +99,8 @@ struct p2pkv_logs {
     struct {
         uint64_t batches, batches_lost, operations, value_bytes, pulled_bytes;
     } counters;
-    /* By key hash, what clients may have written since the last COMPARE, in its bucket. A value
-     * that another copy had then must not come back over such a write. */
+    /* `written` says by key hash what clients may have written to the bucket of `compared` since
+     * its last COMPARE. A value that another copy had then must not overwrite such a write. */
     const struct log *compared;
     bool written[WRITTEN_PLACES];
     struct log logs[];
@@ -109,7 +128,7 @@ static inline uint64_t *chain_of(struct log *log, const struct p2pkv_key *key) {
     return &log->chains[p2pkv_chain_hash(key) % CHAINS];
 }
 
-/* The same on all copies: digests.py. */
+/* Returns the entry's stamp, which is the same on all copies. See digests.py. */
 static inline uint64_t stamp_of(const struct entry *entry) {
     return p2pkv_stamp(entry->origin, entry->seq);
 }
@@ -147,7 +166,7 @@ void apply(Logs *logs, struct log *log, const struct entry *entry, uint64_t now)
 
 struct entry *entry_new(const struct p2pkv_op *op);
 void entries_free(struct entry *first);
-/* False: there is no memory. */
+/* Appends the entry and sets its `seq`. Returns false if there is no memory. */
 bool log_append(struct log *log, struct entry *entry);
 void log_commit(Logs *logs, struct log *log, uint64_t end, uint64_t now);
 void log_truncate(Logs *logs, struct log *log, uint64_t last);
@@ -160,18 +179,20 @@ struct peer *peer_of(Logs *logs, p2pkv_member member);
 struct follower *follower_of(const struct log *log, p2pkv_member member);
 void follower_remove(Logs *logs, struct follower **link);
 void follower_wake(struct follower *follower);
-/* Members in sync, this node too, but for the followers with these bits. */
+/* Returns the number of in-sync members, including this node, but without the followers that have
+ * these bits. */
 uint8_t copies_without(const struct log *log, uint64_t bits);
-/* Commits what the whole ack set has. */
+/* Commits the entries that the whole ack set has acknowledged. */
 void advance(Logs *logs, struct log *log, uint64_t now);
 
 /* -- writes.c */
 
 void note_lost(Logs *logs, const struct p2pkv_key *key, uint64_t stamp, uint64_t checksum);
-/* Passes on what the store has lost: evictions of a primary to its log, the rest as events. */
+/* Passes on what the store has lost. A primary's evictions go to its log, and all other losses
+ * become events. */
 void collect_losses(Logs *logs);
-/* The other copies are to give the key up, once `tell_evictions` is called. */
-void note_untold(struct log *log, const struct p2pkv_key *key);
-void tell_evictions(Logs *logs, struct log *log);
+/* Queues an eviction of the key for the other copies. `propose_evictions` adds it to the log. */
+void queue_eviction(struct log *log, const struct p2pkv_key *key);
+void propose_evictions(Logs *logs, struct log *log);
 
 #endif

@@ -1,9 +1,11 @@
-/* The logs for replication_log.py. No rule stands here. */
+/* Binds the logs' functions for replication_log.py. This file only converts arguments and
+ * results. */
 
 #include "private.h"
 #include "store/binding.h"
 
-/* The first argument is the logs' address; the second, of a LOG, its bucket. */
+/* The first argument of each function is the logs' address. The second argument of a LOG function
+ * is its bucket. */
 #define LOGS(name)                                                          \
     static void name##_of(struct call *, Logs *);                           \
     BINDING(log, name, true) { name##_of(c, (void *)(uintptr_t)number(c)); } \
@@ -23,7 +25,8 @@ static struct iovec take_bytes(struct call *c) {
     return bytes;
 }
 
-/* An array of numbers, to be freed. NULL: the call fails. */
+/* Reads an array of numbers, which the caller frees. Returns NULL, and fails the call, if there is
+ * no memory. */
 static void *take_numbers(struct call *c, size_t *count) {
     *count = p2pkv_unpack_array(&c->in);
     uint64_t *numbers = malloc((*count + 1) * sizeof *numbers);
@@ -176,15 +179,15 @@ LOGS(submit) {
 }
 
 LOGS(submit_range) {
-    uint64_t now = number(c), token = number(c), limit = number(c), told[3] = {0};
+    uint64_t now = number(c), token = number(c), limit = number(c), answer[3] = {0};
     struct p2pkv_key prefix = row_key(c);
     struct p2pkv_outcome *outcome = c->in.failed ? NULL : p2pkv_outcome_begin(1, 1, token);
     if ((c->out.failed |= outcome == NULL))
         return;
-    told[1] = p2pkv_submit_range(logs, &prefix, limit, &told[0], outcome->results, now);
-    told[2] = outcome->results->status;
+    answer[1] = p2pkv_submit_range(logs, &prefix, limit, &answer[0], outcome->results, now);
+    answer[2] = outcome->results->status;
     p2pkv_outcome_end(logs, outcome);
-    GIVE(told);
+    GIVE(answer);
 }
 
 LOGS(repair) {

@@ -1,12 +1,13 @@
 /*
- * The primary decides what a write does by the committed objects *and* what is prepared, and
- * appends an operation that needs no condition any more. So all copies do the same, whatever each
- * has evicted. An answer that rests on an entry is given once that is committed.
+ * The primary decides what a write does from the committed objects *and* the prepared entries, and
+ * appends an operation that has no condition left. So all copies do the same, whatever each has
+ * evicted. An answer that depends on an entry is given only once that entry is committed.
  */
 
 #include "private.h"
 
-enum { RANGE_KEYS_MAX = 1024 }; /* of one turn, for which other threads wait */
+/* One chunk of a range deletion has at most this many keys, since other threads wait for it. */
+enum { RANGE_KEYS_MAX = 1024 };
 
 /* -- a key as the next operation will find it */
 
@@ -29,7 +30,8 @@ static bool changes_value(const struct entry *entry) {
     return entry->op.kind <= P2PKV_OP_EVICT && !entry->done;
 }
 
-/* The last entry that gives the key a value or takes it; with `any`, that concerns it at all. */
+/* Returns the last prepared entry that gives the key a value or removes it, or NULL. With `any`,
+ * every entry for the key counts. */
 static struct entry *under_way(struct log *log, const struct p2pkv_key *key, bool any) {
     struct entry *found = entry_at(log, *chain_of(log, key));
     while (found && !(is_of(found, key) && (any || changes_value(found))))
@@ -51,11 +53,12 @@ bool p2pkv_is_under_way(Logs *logs, const struct p2pkv_key *key) {
     return !log->terms.epoch || entry || under_way(log, key, false);
 }
 
+/* A prospect is the state that a key will have once all prepared entries are committed. */
 struct prospect {
     bool there;
     uint32_t flags;
-    struct entry *by; /* NULL: it is committed */
-    bool on_disk;     /* and not in memory */
+    struct entry *by; /* This entry causes the state. It is NULL if the state is committed. */
+    bool on_disk;     /* The value is on disk and not in memory. */
 };
 
 static struct prospect prospect_of(Logs *logs, const struct p2pkv_key *key, uint64_t now) {
@@ -82,7 +85,7 @@ enum p2pkv_status p2pkv_refusal(Logs *logs, uint32_t bucket, uint64_t min_replic
     return log->last - log->applied < logs->options.in_flight_max ? P2PKV_OK : P2PKV_STALLED;
 }
 
-/* The entry, or NULL for want of memory. */
+/* Appends the entry and wakes the followers. Returns the entry, or NULL if there is no memory. */
 static struct entry *propose(struct log *log, struct entry *entry) {
     if (entry == NULL || !log_append(log, entry)) {
         free(entry);
@@ -105,7 +108,8 @@ void p2pkv_decided(Logs *logs, uint32_t bucket, enum p2pkv_status status,
     result_set(result, status, status ? 0 : p2pkv_copies(logs, bucket));
 }
 
-/* The operation changes nothing, maybe because of an entry. */
+/* Answers an operation that changes nothing. If the answer depends on the entry `because`, it waits
+ * until that is committed. */
 static void decline(Logs *logs, const struct p2pkv_op *op, struct entry *because,
                     enum p2pkv_status status, struct p2pkv_result *result) {
     p2pkv_abort(logs->store, op->value);
@@ -119,7 +123,8 @@ static bool *written(Logs *logs, const struct p2pkv_key *key) {
     return &logs->written[p2pkv_chain_hash(key) % WRITTEN_PLACES];
 }
 
-/* For decisions that rest on more than the log: the store's refusals, and repairs. */
+/* Records the write for two decisions that depend on more than the log: the store's refusals, and
+ * repairs. */
 static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
     enum p2pkv_op_kind kind = entry->op.kind;
     if (kind == P2PKV_OP_DELETE || kind == P2PKV_OP_DELETE_RANGE) {
@@ -136,7 +141,8 @@ static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
         *written(logs, &entry->op.key) = true;
 }
 
-/* On disk its end could not be changed, so it must not be evicted before the entry is applied. */
+/* Acquires a reference to the value of an EXPIRE. A block's expiry cannot be changed on disk, so
+ * the value must not be evicted before the entry is applied. */
 static void acquire_value(Logs *logs, struct log *log, struct entry *expiry, uint64_t now) {
     const struct entry *put = under_way(log, &expiry->op.key, false);
     p2pkv_ref value = put ? put->op.value : p2pkv_find(logs->store, &expiry->op.key, now);
@@ -174,12 +180,12 @@ static struct p2pkv_op put_of(Logs *logs, const struct p2pkv_key *key, p2pkv_ref
 static void submit_put(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *result,
                        uint64_t now) {
     struct prospect old = prospect_of(logs, &op->key, now);
-    enum p2pkv_status told;
+    enum p2pkv_status status;
     if (!p2pkv_is_allocated(logs->store, op->value)) {
         result_set(result, P2PKV_CONFLICT, 0);
     } else if (old.there &&
-               p2pkv_keeps_old(old.flags, p2pkv_object_of(logs->store, op->value).flags, &told)) {
-        decline(logs, op, old.by, told, result);
+               p2pkv_keeps_old(old.flags, p2pkv_object_of(logs->store, op->value).flags, &status)) {
+        decline(logs, op, old.by, status, result);
     } else {
         p2pkv_seal(logs->store, op->value, op->checksum);
         struct p2pkv_op put = put_of(logs, &op->key, op->value, now);
@@ -196,22 +202,25 @@ void p2pkv_submit(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *re
         submit_put(logs, op, result, now);
     } else {
         struct prospect old = prospect_of(logs, &op->key, now);
-        /* What is not here is deleted too: another copy may have kept what this one evicted. */
+        /* A missing key is deleted too, because another copy may have kept what this one
+         * evicted. */
         bool missed = op->kind == P2PKV_OP_DELETE && !old.there;
-        if (op->kind == P2PKV_OP_EXPIRE && (!old.there || old.on_disk)) /* to be loaded first */
+        /* A value on disk must be loaded before its expiry can be changed. */
+        if (op->kind == P2PKV_OP_EXPIRE && (!old.there || old.on_disk))
             decline(logs, op, old.by, P2PKV_MISS, result);
         else
             append(logs, op, missed ? P2PKV_MISS : P2PKV_OK, result, now);
     }
 }
 
-/* -- ranges. An entry is one step for all threads, so a large range is first thinned key by key. */
+/* -- ranges. An entry is applied atomically, so a large range is first thinned out key by key. */
 
-/* The objects of a range that the next operation would find, up to `limit`. */
+/* A finding collects up to `limit` objects of a range that the next operation would find. */
 struct finding {
     Logs *logs;
     uint64_t now, limit;
-    uint64_t count, settled; /* all; those that nothing is under way of */
+    /* `count` counts all objects, and `settled` those that no prepared entry changes. */
+    uint64_t count, settled;
     p2pkv_ref refs[RANGE_KEYS_MAX];
 };
 
@@ -223,12 +232,14 @@ static bool find_one(void *context, p2pkv_ref ref, const struct p2pkv_key *key) 
         return true;
     if (found->count == found->limit)
         return false;
-    found->refs[found->count++ % RANGE_KEYS_MAX] = ref; /* without a limit, none is used */
+    /* The index wraps only if there is no limit, and then the refs are not used. */
+    found->refs[found->count++ % RANGE_KEYS_MAX] = ref;
     found->settled += !by;
     return true;
 }
 
-/* Entries commit in order, so `result` waits for the last. */
+/* Proposes a DELETE for each object that was found. Entries commit in order, so `result` waits only
+ * for the last. */
 static void delete_each(struct log *log, const struct finding *found, struct p2pkv_result *result) {
     Logs *logs = found->logs;
     uint8_t key[P2PKV_KEY_MAX];
@@ -264,21 +275,23 @@ bool p2pkv_submit_range(Logs *logs, const struct p2pkv_key *prefix, uint64_t lim
     }
     struct log *log = &logs->logs[prefix->bucket];
     struct p2pkv_range range = range_of(&op);
-    uint64_t room = logs->options.in_flight_max - (log->last - log->applied);
-    uint64_t turn = most(1, least(least(limit, room / 2), RANGE_KEYS_MAX));
-    struct finding found = {logs, now, limit >= P2PKV_ALL ? UINT64_MAX : turn};
+    uint64_t capacity = logs->options.in_flight_max - (log->last - log->applied);
+    uint64_t chunk = most(1, least(least(limit, capacity / 2), RANGE_KEYS_MAX));
+    struct finding found = {logs, now, limit >= P2PKV_ALL ? UINT64_MAX : chunk};
     if (p2pkv_walk(logs->store, &range, find_one, &found)) {
         *count += found.settled + count_prepared(log, &op);
         append(logs, &op, P2PKV_OK, result, now);
         return false;
     }
     *count += found.count;
-    p2pkv_invalidate_prefix_on_disk(logs->store, &range); /* as any copy may, so that no turn counts them again */
+    /* Any copy may drop blocks. Doing so now keeps the next chunk from counting these keys
+     * again. */
+    p2pkv_invalidate_prefix_on_disk(logs->store, &range);
     delete_each(log, &found, result);
     return true;
 }
 
-/* -- what nobody waits for */
+/* -- operations that nobody waits for */
 
 bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint64_t now) {
     struct log *log = log_of(logs, key->bucket);
@@ -300,17 +313,18 @@ bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint
     return entry != NULL;
 }
 
-void note_untold(struct log *log, const struct p2pkv_key *key) {
+void queue_eviction(struct log *log, const struct p2pkv_key *key) {
     struct entry *entry = entry_new(&(struct p2pkv_op){P2PKV_OP_EVICT, *key});
     if (entry)
-        entry->next = log->untold, log->untold = entry;
+        entry->next = log->evictions, log->evictions = entry;
 }
 
-/* What the primary gave up, the copies need not keep, unless the key has come back. */
-void tell_evictions(Logs *logs, struct log *log) {
-    while (log->untold && !p2pkv_refusal(logs, log->bucket, 1)) {
-        struct entry *entry = log->untold;
-        log->untold = entry->next;
+/* Proposes the queued evictions. The copies need not keep what the primary has evicted, unless the
+ * key has come back. */
+void propose_evictions(Logs *logs, struct log *log) {
+    while (log->evictions && !p2pkv_refusal(logs, log->bucket, 1)) {
+        struct entry *entry = log->evictions;
+        log->evictions = entry->next;
         if (log->followers && (!prospect_of(logs, &entry->op.key, 0).there || MUTANT(evictnew)))
             propose(log, entry);
         else
@@ -336,15 +350,16 @@ static void collect_loss(Logs *logs, struct p2pkv_unpacker *in) {
     if (p2pkv_unpack_uint(in) == P2PKV_CORRUPTED || !log->terms.leading) {
         note_lost(logs, &key, stamp, checksum);
     } else {
-        note_untold(log, &key);
-        tell_evictions(logs, log);
+        queue_eviction(log, &key);
+        propose_evictions(logs, log);
     }
 }
 
 void collect_losses(Logs *logs) {
     struct p2pkv_packer losses = {0};
     p2pkv_take_losses(logs->store, &losses);
-    if (!losses.failed) { /* else they are found when copies are compared */
+    /* Losses that cannot be read here are found when the copies are compared. */
+    if (!losses.failed) {
         struct p2pkv_unpacker in = {losses.bytes, losses.bytes + losses.length};
         for (size_t left = p2pkv_unpack_array(&in); left > 0; left--)
             collect_loss(logs, &in);

@@ -1,16 +1,18 @@
 #ifndef P2PKV_SERVER_API_H
 #define P2PKV_SERVER_API_H
 
-/* What the requests of one node are answered from. Python fills it in (server/core.py). */
+/* The service has what native code needs to answer a node's requests. Python fills it in
+ * (server/core.py). */
 struct p2pkv_service {
     struct p2pkv_store *store;
     struct p2pkv_sessions *sessions;
     uint32_t buckets;
-    uint32_t checksums; /* wire.Checksums: which values are compared as they arrive */
+    uint32_t checksums; /* This wire.Checksums says which values are verified as they arrive. */
     uint64_t batch_keys_max, key_bytes_max, value_bytes_max, head_bytes_max, message_bytes_max;
-    uint64_t revision; /* of the ring; changes while threads run */
-    uint64_t corrupt;  /* values that did not arrive as they were sent; likewise */
-    struct p2pkv_logs *logs; /* NULL: all writes that need one go to Python */
+    uint64_t revision; /* This is the ring's revision. It changes while threads run. */
+    /* This counts values that arrived damaged. It also changes while threads run. */
+    uint64_t corrupt;
+    struct p2pkv_logs *logs; /* If this is NULL, all writes that need a log go to Python. */
 };
 
 #endif

@@ -1,13 +1,17 @@
-/* A connection's requests, from its preface on: which are answered here, and which by Python. */
+/* Handles a connection's requests from its preface on, and decides which are answered here and
+ * which by Python. */
 
 #include "connection.h"
 
 typedef struct p2pkv_connection Connection;
 
 enum {
-    UNSENT_MAX = 64 << 20, /* who leaves more bytes unread is not read from */
+    /* A connection is not read from while its peer leaves more than this many bytes unread. */
+    UNSENT_MAX = 64 << 20,
+    /* The two lengths with which a frame begins take this many bytes. */
     SIZES = offsetof(struct p2pkv_frame, version),
-    NODE = 'n' /* the first byte of the sessions of nodes */
+    /* The session ids of nodes begin with this byte. */
+    NODE = 'n'
 };
 
 struct preface {
@@ -18,7 +22,8 @@ static size_t buffered(const Connection *c) {
     return c->in.end - c->in.start;
 }
 
-/* The connection's session, which has been heard from now; NULL if that has ended. */
+/* Returns the connection's session, and records that it was heard from now. Returns NULL if the
+ * session has ended. */
 static struct p2pkv_session *heard(Connection *c, uint64_t now) {
     struct p2pkv_session *session =
         p2pkv_session_named(c->service->sessions, c->session, &c->session_hint);
@@ -37,13 +42,15 @@ bool p2pkv_admit(Connection *c, const uint8_t *session) {
     return true;
 }
 
-/* Without a key. With one, challenger.py reads the preface. */
+/* Returns true if the preface has its session's token. This is for clusters without a key. With a
+ * key, challenger.py reads the preface. */
 static bool has_token(Connection *c, const struct preface *preface) {
     p2pkv_lock(c->service->store);
     const struct p2pkv_session *session =
         p2pkv_session_named(c->service->sessions, preface->session, &c->session_hint);
     uint8_t differs = session == NULL;
-    for (size_t i = 0; session != NULL && i < P2PKV_SESSION_TOKEN; i++) /* in constant time */
+    /* The comparison takes constant time. */
+    for (size_t i = 0; session != NULL && i < P2PKV_SESSION_TOKEN; i++)
         differs |= session->token[i] ^ preface->token[i];
     p2pkv_unlock(c->service->store);
     return !differs && preface->version == P2PKV_WIRE_VERSION;
@@ -62,7 +69,7 @@ static enum p2pkv_step take_preface(Connection *c) {
     return P2PKV_STEP_WENT_ON;
 }
 
-/* -- what Python sees to */
+/* -- events for Python */
 
 struct p2pkv_packer *p2pkv_add_event(Connection *c, enum p2pkv_event event, size_t fields) {
     struct p2pkv_packer *out = &c->events.packed;
@@ -87,7 +94,8 @@ static void pass_request(Connection *c, const uint8_t *message) {
     c->state = c->frame.payload_bytes ? P2PKV_AT_PAYLOAD : P2PKV_AT_HEAD;
 }
 
-/* Once for a request, which is then begun again. */
+/* Asks Python for more pages if the arena lacks them, and returns true if it did. That happens at
+ * most once for a request, which is then begun again. */
 static bool asks_for_pages(Connection *c, uint64_t bytes) {
     if (c->asked_for_pages || !p2pkv_lacks_pages(c->service->store, bytes))
         return false;
@@ -106,7 +114,8 @@ bool p2pkv_resume(Connection *c, const struct iovec *targets, size_t count) {
     return bytes == c->frame.payload_bytes;
 }
 
-/* -- requests, under the store's lock. PASSED: nothing was done. */
+/* -- requests. These functions run under the store's lock, and return PASSED if they did
+ * nothing. */
 
 static enum p2pkv_step answer(Connection *c, uint8_t kind) {
     struct iovec body = {c->body.bytes, c->body.length};
@@ -115,7 +124,8 @@ static enum p2pkv_step answer(Connection *c, uint8_t kind) {
 }
 
 static bool is_new(const Connection *c, const struct p2pkv_session *session) {
-    return session != NULL && p2pkv_recall(session, c->frame.number)->reply_state == P2PKV_WRITE_NEW;
+    return session != NULL &&
+           p2pkv_recall(session, c->frame.number)->reply_state == P2PKV_WRITE_NEW;
 }
 
 struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
@@ -132,9 +142,11 @@ static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
 }
 
 static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
-    /* A repeat is told of no reservation, which may be another's by then. */
+    /* The remembered answer names no reservation, since that may be another's when the write is
+     * repeated. */
     p2pkv_add_outcome(&c->body, &c->request, (struct p2pkv_reservation){0});
-    enum p2pkv_reply_state reply_state = c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+    enum p2pkv_reply_state reply_state =
+        c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
     p2pkv_remember(session, c->frame.number, reply_state, P2PKV_KIND_STATUSES, c->body.bytes,
                    c->body.length);
     c->acknowledges = true;
@@ -168,7 +180,8 @@ static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, 
     return answer_write(c, session, now);
 }
 
-/* The bytes follow. Python takes a put that has no room at once: it can make way, or cut it up. */
+/* Begins a put whose bytes follow as payload. A put that gets no memory at once goes to Python,
+ * which can free memory for it or split it up. */
 static enum p2pkv_step begin_put(Connection *c, uint64_t now) {
     struct p2pkv_store *store = c->service->store;
     struct p2pkv_request *put = &c->request;
@@ -189,7 +202,7 @@ static enum p2pkv_step begin_put(Connection *c, uint64_t now) {
     return P2PKV_STEP_WENT_ON;
 }
 
-/* The bytes lie in the reservation. */
+/* Begins a put whose bytes already lie in the connection's reservation. */
 static enum p2pkv_step begin_filled(Connection *c, uint64_t now) {
     struct p2pkv_reservation *from = &c->reservation;
     if (!from->ref || c->request.start != from->start || c->request.extents > from->bytes)
@@ -224,7 +237,7 @@ static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
     }
 }
 
-/* -- the end of a put, with all its bytes in the arena */
+/* -- finishing a put, once all its bytes are in the arena */
 
 static enum p2pkv_step pass_sealed(Connection *c, uint64_t now) {
     struct p2pkv_packer *out = pause_for(c, P2PKV_EVENT_SEALED, 7);
@@ -240,7 +253,8 @@ static enum p2pkv_step pass_sealed(Connection *c, uint64_t now) {
     return P2PKV_STEP_PASSED;
 }
 
-/* Looks again: since it began, it may have been cancelled or repeated, or a gate closed. */
+/* Checks everything again before the commit. Since the put began, it may have been cancelled or
+ * repeated, or a serving deadline may have ended. */
 static enum p2pkv_step finish_put(Connection *c, uint64_t now) {
     struct p2pkv_session *session = heard(c, now);
     if (!is_new(c, session) || p2pkv_touches_hot_lease(c->service->store, &c->request))
@@ -345,7 +359,7 @@ enum p2pkv_step p2pkv_step(Connection *c, uint64_t now) {
     return c->state == P2PKV_AT_HEAD ? take_head(c, now) : take_preface(c);
 }
 
-/* -- life */
+/* -- state and teardown */
 
 bool p2pkv_wants_input(const Connection *c) {
     return !c->paused && c->out.bytes <= UNSENT_MAX;

@@ -2,12 +2,13 @@
 #define P2PKV_SERVER_CONNECTION_H
 
 /*
- * The node's end of a data connection (transport/stream.py has the framing), without clock, socket
- * or thread: bytes in; bytes, and events for Python, out. One caller at a time, without the store's
- * lock.
+ * This is the node's end of a data connection; transport/stream.py describes the framing. It uses
+ * no clock, socket or thread. Bytes go in, and bytes and events for Python come out. Only one
+ * caller may drive a connection at a time, and it must not hold the store's lock.
  *
- * It answers what needs nothing but the store. All else is an event, and the connection is paused
- * until Python has seen to it, so requests take effect in their order.
+ * The connection itself answers requests that need only the store. Every other request becomes an
+ * event, and the connection is paused until Python has handled it, so requests take effect in
+ * order.
  */
 
 #include <sys/uio.h>
@@ -18,16 +19,17 @@
 
 enum { P2PKV_WIRE_VERSION = 1 };
 
-/* What begins each message; little-endian, as every host that this runs on. */
+/* Each message begins with this frame. It is little-endian, like every supported host. */
 struct __attribute__((packed)) p2pkv_frame {
-    uint32_t head_bytes; /* from `version` to the end of the body */
+    uint32_t head_bytes; /* This counts the bytes from `version` to the end of the body. */
     uint64_t payload_bytes;
     uint8_t version, kind;
     uint16_t flags;
     uint64_t number, revision;
 };
 
-enum p2pkv_event { /* the tags in server/events.py, which has their fields */
+/* These are the tags in server/events.py, which explains each event and its fields. */
+enum p2pkv_event {
     P2PKV_EVENT_REQUEST,
     P2PKV_EVENT_ARRIVED,
     P2PKV_EVENT_SEALED,
@@ -38,40 +40,50 @@ enum p2pkv_event { /* the tags in server/events.py, which has their fields */
 };
 
 enum p2pkv_step {
-    P2PKV_STEP_WAITS, /* for bytes, for Python, or for the peer to read */
+    /* The connection waits for bytes, for Python, or for the peer to read. */
+    P2PKV_STEP_WAITS,
+    /* The connection made progress, and may make more. */
     P2PKV_STEP_WENT_ON,
-    P2PKV_STEP_ANSWERED, /* `request` is done */
-    P2PKV_STEP_LOGGED,   /* it is answered when its copies have it */
-    P2PKV_STEP_PASSED,   /* a request has gone to Python */
-    P2PKV_STEP_BROKEN    /* nonsense, or no memory: it is to be ended */
+    /* `request` is done, and its answer is queued. */
+    P2PKV_STEP_ANSWERED,
+    /* The write is in the log, and is answered when its copies have it. */
+    P2PKV_STEP_LOGGED,
+    /* The request has gone to Python. */
+    P2PKV_STEP_PASSED,
+    /* The input is malformed, or there is no memory. The caller must end the connection. */
+    P2PKV_STEP_BROKEN
 };
 
-struct p2pkv_connection { /* zeroed at first, but for the first three */
+/* The creator sets the first three fields of a connection, and zeroes the others. */
+struct p2pkv_connection {
     struct p2pkv_service *service;
     uint64_t id;
-    bool nodes_only; /* its descriptor is one of the last */
+    bool nodes_only; /* Only a node may use this connection, because few descriptors are left. */
 
     enum { P2PKV_AT_PREFACE, P2PKV_AT_HEAD, P2PKV_AT_VALUES, P2PKV_AT_PAYLOAD } state;
     bool paused, asked_for_pages;
     uint8_t session[P2PKV_SESSION_ID];
     size_t session_hint;
-    /* The request in work found none. Python must not either, though it may be back by then: it
-     * could not run what needs the reservation. */
+    /* The current request found no session. Python must not find one either, even if the session is
+     * back by then, because it could not run a request that needs the reservation. */
     bool no_session;
-    /* Its client may be writing there, however long it is paused: this goes back only when the
-     * client asks for another, or the connection ends. */
+    /* The client may be writing into this reservation, however long it is paused. So it is freed
+     * only when the client asks for another, or when the connection ends. */
     struct p2pkv_reservation reservation;
 
-    struct p2pkv_frame frame; /* of the request in work */
+    struct p2pkv_frame frame; /* This is the frame of the current request. */
     struct p2pkv_request request;
     uint64_t began;
-    struct p2pkv_packer body; /* of its answer */
-    bool acknowledges;        /* a write, in this step */
+    struct p2pkv_packer body; /* This is the body of the current request's answer. */
+    /* This step acknowledges a write, so the disk must be settled first. */
+    bool acknowledges;
 
     struct p2pkv_input {
         uint8_t *bytes;
-        size_t start, end, room;
-        struct iovec *targets; /* where the payload goes; without an address it is dropped */
+        size_t start, end, capacity;
+        /* The payload goes to these targets. Bytes for a target without an address are
+         * discarded. */
+        struct iovec *targets;
         size_t target, target_count;
     } in;
 
@@ -81,66 +93,74 @@ struct p2pkv_connection { /* zeroed at first, but for the first three */
     } out;
 
     struct p2pkv_partner partner;
-    struct p2pkv_arrival *arrival; /* the REPLICATE in work */
-    struct p2pkv_stream *stream;       /* if this node is the one that asks */
-    bool needs_flush; /* the logs may have something for other connections; for the caller to clear */
+    struct p2pkv_arrival *arrival; /* This is the REPLICATE that is being received. */
+    /* This is set if this node sends REPLICATE on the connection. */
+    struct p2pkv_stream *stream;
+    /* The logs may have something to send on other connections. The caller clears this. */
+    bool needs_flush;
 
-    struct p2pkv_items events; /* for the caller to take */
+    struct p2pkv_items events; /* The caller takes these events to Python. */
 };
 
 /* -- connection.c */
 
-/* Its client has proved that the session is its own. False: there is no room for it. */
+/* Admits a client that has proved that the session is its own. Returns false if the connection is
+ * only for nodes, and the session is not a node's. */
 bool p2pkv_admit(struct p2pkv_connection *c, const uint8_t *session);
 
-/* Goes on with what has been received. `now` is read after that was. */
+/* Takes one step with the bytes that were received. `now` must be read after they were. */
 enum p2pkv_step p2pkv_step(struct p2pkv_connection *c, uint64_t now);
 
-/* Python has seen to the event. `targets`: for all of a request's payload. False: broken. */
+/* Resumes after Python has handled an event. `targets` must cover the request's whole payload.
+ * Returns false if the connection is broken. */
 bool p2pkv_resume(struct p2pkv_connection *c, const struct iovec *targets, size_t count);
 
 bool p2pkv_wants_input(const struct p2pkv_connection *c);
-/* Whether something is under way that the peer must go on with. */
+/* Returns true if a preface, a message or an answer is unfinished, so that the peer has to go
+ * on. */
 bool p2pkv_is_busy(const struct p2pkv_connection *c);
 bool p2pkv_is_client(const struct p2pkv_connection *c);
 
-/* Frees the buffers of one that is not busy. */
+/* Frees the buffers of a connection that is not busy. */
 void p2pkv_shrink(struct p2pkv_connection *c);
-/* Gives back all that it has, but its events. */
+/* Frees and releases all that the connection has, except its events. */
 void p2pkv_connection_end(struct p2pkv_connection *c);
 
-/* What the client fills next, if this request is one that tells. Under the store's lock. */
+/* Returns the reservation that the client fills next, after renewing it if needed. For a request
+ * other than FILLED or LEASE it returns an empty one. The caller holds the store's lock. */
 struct p2pkv_reservation p2pkv_next_reservation(struct p2pkv_connection *c, uint64_t now);
 
-/* Begins an event, to which so many fields are to be added. */
+/* Begins an event. The caller appends `fields` more fields to the returned packer. */
 struct p2pkv_packer *p2pkv_add_event(struct p2pkv_connection *c, enum p2pkv_event event,
                                      size_t fields);
 
 /* -- input.c */
 
-/* Where the next bytes are to be received, once `p2pkv_step` waits for them; how many pieces.
- * 0: no memory. */
-size_t p2pkv_input_room(struct p2pkv_input *in, struct iovec *pieces, size_t most);
+/* Sets `pieces` to where the next bytes are to be received, once `p2pkv_step` waits for them.
+ * Returns the number of pieces, or 0 if there is no memory. */
+size_t p2pkv_input_buffers(struct p2pkv_input *in, struct iovec *pieces, size_t most);
 void p2pkv_input_received(struct p2pkv_input *in, size_t bytes);
 
-/* So many targets, to be filled in; NULL: no memory. */
+/* Returns an array of `count` payload targets for the caller to fill in, or NULL if there is no
+ * memory. */
 struct iovec *p2pkv_input_expect(struct p2pkv_input *in, size_t count);
-/* Moves what was read ahead to the targets; whether they are full. */
+/* Moves bytes that were read ahead into the targets. Returns true if the targets are full. */
 bool p2pkv_input_fill(struct p2pkv_input *in);
 
-/* -- output.c. False: no memory. */
+/* -- output.c. The functions that queue return false if there is no memory. */
 
-/* Queues the answer to the request in work: `body`, and the values that it sends, which are held
- * until they have left. Under the store's lock. */
+/* Queues the answer to the current request, with `body` and its values. The values stay referenced
+ * until they have been sent. The caller holds the store's lock. */
 bool p2pkv_queue_values(struct p2pkv_connection *c, uint8_t kind);
 
-/* Queues any other answer. A payload is lent until the event SENT, or ENDED. */
+/* Queues any other answer. Its payload is a borrowed buffer, which must stay valid until the event
+ * SENT or ENDED. */
 bool p2pkv_queue(struct p2pkv_connection *c, uint8_t kind, uint64_t number, struct iovec body,
                  const struct iovec *payload, size_t count);
 
-/* What is to be sent next; how many pieces. */
+/* Sets `pieces` to what is to be sent next, and returns their number. */
 size_t p2pkv_output_next(const struct p2pkv_connection *c, struct iovec *pieces, size_t most);
-/* So many bytes have left, or never will. */
+/* Records that `bytes` have been sent, or never will be. */
 void p2pkv_output_sent(struct p2pkv_connection *c, uint64_t bytes);
 
 #endif

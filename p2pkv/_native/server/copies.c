@@ -1,10 +1,13 @@
-/* See copies.h. The rules are the log's; this carries them to and from connections. */
+/* Connects the replication logs to connections, as copies.h shows. The rules are those of the
+ * logs. */
 
 #include "connection.h"
 
 typedef struct p2pkv_connection Connection;
 
-enum { PULLED_MAX = 64 << 20 }; /* copying more would keep a thread from its reads for too long */
+/* A thread copies at most this many bytes from a primary's memory. More would keep it from its
+ * reads for too long. */
+enum { PULLED_MAX = 64 << 20 };
 
 /* -- a client's writes */
 
@@ -23,7 +26,9 @@ bool p2pkv_log_refuses(const Connection *c) {
 static void submit_put(struct p2pkv_service *service, struct p2pkv_item *item,
                        struct p2pkv_result *result, uint64_t now) {
     if (item->ref && !item->status) {
-        uint8_t key[P2PKV_KEY_MAX]; /* the request's bytes may have made way for its payload */
+        /* The key is copied from the store, since the payload may have overwritten the request's
+         * bytes. */
+        uint8_t key[P2PKV_KEY_MAX];
         struct p2pkv_op op = {P2PKV_OP_PUT, item->key, .checksum = item->checksum};
         p2pkv_copy_key(service->store, item->ref, key);
         op.key.bytes = key, op.value = item->ref;
@@ -54,16 +59,16 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
         else
             submit_put(service, item, result, now);
     }
-    struct p2pkv_reservation room = p2pkv_next_reservation(c, now);
-    struct p2pkv_asker asker = {c->id,      c->frame.number, c->began,     room.start,
-                                room.bytes, c->session_hint, request->kind};
+    struct p2pkv_reservation next = p2pkv_next_reservation(c, now);
+    struct p2pkv_asker asker = {c->id,      c->frame.number, c->began,     next.start,
+                                next.bytes, c->session_hint, request->kind};
     memcpy(asker.session, c->session, sizeof asker.session);
     memcpy(outcome->owner, &asker, sizeof asker);
     p2pkv_outcome_end(service->logs, outcome);
     return c->needs_flush = true;
 }
 
-/* A wire.Statuses without its room. */
+/* Appends a wire.Statuses, without its last field, the reservation. */
 static void add_results(struct p2pkv_packer *out, const struct p2pkv_outcome *outcome) {
     bool refused = false, several = false;
     for (size_t i = 0; i < outcome->count; i++)
@@ -87,20 +92,22 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
     add_results(body, outcome);
     free(outcome);
 
-    /* A repeat is told of no reservation, which may be another's by then. */
+    /* The remembered answer names no reservation, since that may be another's when the write is
+     * repeated. */
     size_t results = body->length;
     p2pkv_add_uints(body, (uint64_t[]){0, 0}, 2);
     struct p2pkv_session *session = &service->sessions->all[asker->session_hint];
-    enum p2pkv_reply_state reply_state = body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+    enum p2pkv_reply_state reply_state =
+        body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
     if (session->open && !memcmp(session->id, asker->session, sizeof session->id))
         p2pkv_remember(session, asker->number, reply_state, P2PKV_KIND_STATUSES, body->bytes,
                        body->length);
     body->length = results;
-    p2pkv_add_uints(body, (uint64_t[]){asker->reservation_start, asker->room_bytes}, 2);
+    p2pkv_add_uints(body, (uint64_t[]){asker->reservation_start, asker->reservation_bytes}, 2);
     return true;
 }
 
-/* -- a feed */
+/* -- a replication stream */
 
 static struct p2pkv_flight *flight_of(struct p2pkv_stream *stream, uint64_t number) {
     for (size_t i = 0; i < P2PKV_STREAM_BATCHES; i++)

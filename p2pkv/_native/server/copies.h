@@ -2,13 +2,14 @@
 #define P2PKV_SERVER_COPIES_H
 
 /*
- * Where connections meet the replication logs, under the store's lock:
+ * These functions connect connections to the replication logs. They run under the store's lock.
  *
  *     client's connection   p2pkv_log_write                                 p2pkv_answer_finished
- *     primary's feed             p2pkv_stream_send                    p2pkv_stream_take
+ *     primary's stream            p2pkv_stream_send                    p2pkv_stream_take
  *     backup's connection             p2pkv_backup_begin, _fill, _finish
  *
- * A *feed* is a data connection that a primary has opened to a backup, for REPLICATE alone.
+ * A *replication stream* is a data connection that a primary has opened to a backup, only for
+ * REPLICATE.
  */
 
 #include "replication/replication.h"
@@ -17,54 +18,63 @@
 struct p2pkv_connection;
 struct p2pkv_service;
 
-enum { P2PKV_STREAM_BATCHES = 4 }; /* under way at once */
+/* At most this many batches are in flight on one stream. */
+enum { P2PKV_STREAM_BATCHES = 4 };
 
-/* The node at the other end, as Python has introduced it. Python keeps what this points to. */
+/* A partner is the node at the other end, as Python has introduced it. Python keeps the memory that
+ * these fields point to. */
 struct p2pkv_partner {
     p2pkv_member member;
-    struct iovec source; /* packed: where the primary's arena is; empty: values go along */
-    struct iovec memory; /* that arena, as a backup has mapped it */
+    /* This MessagePack says where the primary's arena is. If it is empty, values go in the
+     * payload. */
+    struct iovec source;
+    struct iovec memory; /* This is that arena, as a backup has mapped it. */
 };
 
 struct p2pkv_stream {
-    uint64_t sent, answered; /* batches */
+    uint64_t sent, answered; /* These count batches. */
     struct p2pkv_flight {
-        uint64_t number; /* number 0: none */
+        uint64_t number; /* This is the request's number, or 0 if the slot is free. */
         struct p2pkv_batch batch;
     } flights[P2PKV_STREAM_BATCHES];
 };
 
 /* -- a client's writes */
 
-/* Who waits for one, and the reservation that its answer tells of. */
+/* An asker is the client that waits for a write, with the reservation that its answer will name. */
 struct p2pkv_asker {
-    uint64_t connection, number, began, reservation_start, room_bytes;
+    uint64_t connection, number, began, reservation_start, reservation_bytes;
     size_t session_hint;
     uint8_t kind, session[P2PKV_SESSION_ID];
 };
 
+/* Returns true if the log of any bucket of the current request takes no write now. */
 bool p2pkv_log_refuses(const struct p2pkv_connection *c);
-/* Submits the put or delete in work, which renews the reservation too. False: nothing was done. */
+/* Submits the current put or delete to the logs, and renews the reservation. Returns false if it
+ * did nothing. */
 bool p2pkv_log_write(struct p2pkv_connection *c, uint64_t now);
-/* Remembers the answer of a write that has finished, and makes it `body`. False: there is none. */
+/* Takes a finished write, builds its answer in `body`, and stores that in the reply cache. Returns
+ * false if no write has finished. */
 bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *asker,
                            struct p2pkv_packer *body);
 
-/* -- a feed. False: it is to be ended. */
+/* -- a replication stream. These functions return false if the connection must be ended. */
 
 bool p2pkv_stream_send(struct p2pkv_connection *c, uint64_t now);
 bool p2pkv_stream_take(struct p2pkv_connection *c, struct iovec body, uint64_t now);
 
 /* -- a backup's end */
 
-/* Makes room for a REPLICATE, and expects its payload. False: it is left to Python. */
+/* Allocates memory for a REPLICATE, and prepares to receive its payload. Returns false if the
+ * message is left to Python. */
 bool p2pkv_backup_begin(struct p2pkv_connection *c, struct iovec body, uint64_t now);
-/* Without the lock: fetches and checks the values. False: the primary has given them up. */
+/* Copies the values from the primary's memory and verifies them, without the lock. Returns false if
+ * the primary no longer has them. */
 bool p2pkv_backup_fill(struct p2pkv_connection *c);
-/* Makes the answer's body. */
+/* Appends the entries to the logs, and builds the answer's body. */
 void p2pkv_backup_finish(struct p2pkv_connection *c);
 
-/* Of any connection that ends. */
+/* Releases what a connection has of the logs. It is called for every connection that ends. */
 void p2pkv_copies_end(struct p2pkv_connection *c);
 
 #endif

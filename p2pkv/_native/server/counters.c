@@ -1,4 +1,4 @@
-/* What each poller has done, by kind of request and transport. */
+/* Counts what each poller has done, by kind of request and by transport. */
 
 #include "private.h"
 

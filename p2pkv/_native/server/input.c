@@ -1,10 +1,13 @@
-/* What a connection receives: heads into its buffer, payloads straight to where they stay. */
+/* Receives a connection's input. Heads go into its buffer, and payloads go straight to their
+ * targets. */
 
 #include "connection.h"
 
 enum {
+    /* The input buffer starts with this many bytes. */
     BUFFER = 16 << 10,
-    /* Of one receive. During it the kernel acknowledges nothing, so a long one stops the sender. */
+    /* One receive takes at most this many bytes of payload. The kernel acknowledges nothing during
+     * it, so a long one would stall the sender. */
     AT_ONCE = 64 << 10
 };
 
@@ -12,20 +15,21 @@ static bool is_direct(const struct p2pkv_input *in, size_t target) {
     return target < in->target_count && in->targets[target].iov_base != NULL;
 }
 
-/* The buffer grows by what has come, never by what was announced. */
-static bool make_room(struct p2pkv_input *in) {
+/* Makes space in the buffer, and returns false if there is no memory. The buffer grows by what has
+ * arrived, never by what was announced. */
+static bool make_space(struct p2pkv_input *in) {
     size_t left = in->end - in->start;
     if (in->start > 0)
         memmove(in->bytes, in->bytes + in->start, left);
     in->start = 0, in->end = left;
-    size_t room = left == 0 ? BUFFER : left == in->room ? 2 * left : in->room;
-    uint8_t *bytes = room == in->room ? in->bytes : realloc(in->bytes, room);
+    size_t capacity = left == 0 ? BUFFER : left == in->capacity ? 2 * left : in->capacity;
+    uint8_t *bytes = capacity == in->capacity ? in->bytes : realloc(in->bytes, capacity);
     if (bytes != NULL)
-        in->bytes = bytes, in->room = room;
+        in->bytes = bytes, in->capacity = capacity;
     return bytes != NULL;
 }
 
-size_t p2pkv_input_room(struct p2pkv_input *in, struct iovec *pieces, size_t most) {
+size_t p2pkv_input_buffers(struct p2pkv_input *in, struct iovec *pieces, size_t most) {
     size_t count = 0, left = AT_ONCE;
     for (; left > 0 && count < most && is_direct(in, in->target + count); count++) {
         pieces[count] = in->targets[in->target + count];
@@ -33,12 +37,13 @@ size_t p2pkv_input_room(struct p2pkv_input *in, struct iovec *pieces, size_t mos
             pieces[count].iov_len = left;
         left -= pieces[count].iov_len;
     }
-    if (count == 0 && make_room(in))
-        pieces[count++] = (struct iovec){in->bytes + in->end, in->room - in->end};
+    if (count == 0 && make_space(in))
+        pieces[count++] = (struct iovec){in->bytes + in->end, in->capacity - in->end};
     return count;
 }
 
-/* Passes up to so many bytes of the targets, which are copied there unless `from` is NULL. */
+/* Advances through up to `bytes` of the targets, and returns how many it passed. The bytes are
+ * copied from `from` unless that is NULL. */
 static size_t advance(struct p2pkv_input *in, const uint8_t *from, size_t bytes) {
     size_t done = 0;
     for (; in->target < in->target_count; in->target++) {

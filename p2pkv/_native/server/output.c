@@ -1,4 +1,5 @@
-/* The answers that a connection has yet to send. Values leave from where they lie. */
+/* Queues the answers that a connection has yet to send. Values are sent from the arena without a
+ * copy. */
 
 #include "connection.h"
 
@@ -10,9 +11,10 @@ struct piece {
 struct p2pkv_answer {
     struct p2pkv_answer *next;
     size_t at, count;
-    uint64_t weight; /* its payload and itself, in bytes */
-    bool lent;
-    struct piece pieces[]; /* the first is frame and body, which lie behind them */
+    uint64_t weight; /* This counts the bytes of the payload and of this struct. */
+    bool borrowed;
+    /* The first piece has the frame and the body, which are stored behind this array. */
+    struct piece pieces[];
 };
 
 /* Queues an answer to which up to `more` pieces are to be added. */
@@ -64,7 +66,9 @@ bool p2pkv_queue(struct p2pkv_connection *c, uint8_t kind, uint64_t number, stru
         return false;
     for (size_t i = 0; i < count; i++)
         answer->pieces[answer->count++] = (struct piece){payload[i], 0};
-    answer->lent = count > 0 && !c->stream; /* a feed holds its values until their answer */
+    /* A replication stream needs no event, since it keeps its values referenced until their
+     * answer. */
+    answer->borrowed = count > 0 && !c->stream;
     return true;
 }
 
@@ -78,7 +82,7 @@ size_t p2pkv_output_next(const struct p2pkv_connection *c, struct iovec *pieces,
 
 static void finish_first(struct p2pkv_connection *c) {
     struct p2pkv_answer *answer = c->out.first;
-    if (answer->lent) {
+    if (answer->borrowed) {
         p2pkv_add_event(c, P2PKV_EVENT_SENT, 0);
     } else if (answer->count > 1) {
         p2pkv_lock(c->service->store);

@@ -1,7 +1,7 @@
 #ifndef P2PKV_SERVER_PRIVATE_H
 #define P2PKV_SERVER_PRIVATE_H
 
-/* What threads.c, sockets.c, feeds.c and tallies.c share. */
+/* threads.c, sockets.c, streams.c and counters.c share these declarations. */
 
 #include <pthread.h>
 
@@ -10,9 +10,13 @@
 
 typedef struct p2pkv_server Server;
 
-enum { COUNTED_KINDS = P2PKV_KIND_REPLICATE + 1, DURATIONS = 36 };
+enum {
+    COUNTED_KINDS = P2PKV_KIND_REPLICATE + 1, /* Message kinds below this one are counted. */
+    DURATIONS = 36 /* A histogram of durations has this many bins, by powers of two. */
+};
 
-struct counter { /* events.Tally; written by one thread */
+/* Only one thread writes these counters. events.RequestCounters explains them. */
+struct counter {
     _Atomic uint64_t requests, passed, keys, misses, bytes, duration_ns;
     _Atomic uint64_t durations[DURATIONS];
 };
@@ -22,22 +26,24 @@ struct poller {
     int epoll, wake;
     pthread_t thread;
     bool started;
-    bool needs_flush; /* one of its connections was, since the last flush */
+    bool needs_flush; /* One of its connections has asked for a flush since the last one. */
     _Atomic uint64_t busy_ns;
     struct counter request_counters[COUNTED_KINDS][P2PKV_TRANSPORTS];
 };
 
-/* A connection with its socket. */
+/* A peer is a connection together with its socket. */
 struct peer {
     struct p2pkv_connection connection;
     int fd;
     enum p2pkv_transport transport;
     struct poller *watcher;
-    uint32_t watched;  /* events of epoll; 0: it is in none */
-    unsigned passed;   /* requests in a row that went to Python */
-    bool shares, patient, has_read;
-    uint64_t progress; /* when bytes last went either way */
-    int on_way;        /* bytes that the peer's kernel had not acknowledged when last asked */
+    /* epoll watches for these events. It is 0 if the socket is in no epoll set. */
+    uint32_t watched;
+    unsigned passed; /* This many requests in a row went to Python. */
+    bool shares, no_tcp_timeout, has_read;
+    uint64_t progress; /* Bytes last moved in either direction at this time. */
+    /* The peer's kernel had not acknowledged this many bytes at the last check. */
+    int on_way;
     uint64_t sent_bytes;
     struct peer *next_stream;
 };
@@ -47,7 +53,7 @@ struct peer {
 struct slot {
     pthread_mutex_t lock;
     _Atomic int waiting;
-    _Atomic uint64_t id; /* 0: free */
+    _Atomic uint64_t id; /* This is 0 if the slot is free. */
     struct peer peer;
 };
 
@@ -59,45 +65,54 @@ struct p2pkv_server {
     struct slot *slots;
     size_t slots_used, slots_max;
     uint32_t serial;
-    struct peer *streams; /* under the store's lock */
+    struct peer *streams; /* The store's lock covers this list. */
 
     pthread_mutex_t events_lock;
     struct p2pkv_items events;
-    bool loop_will_look; /* so it needs no waking */
+    bool loop_will_look; /* The event loop will look for events anyway, so it need not be woken. */
 
     size_t threads;
-    struct poller pollers[]; /* the event loop's, then those of the threads */
+    /* The event loop's poller comes first, and then those of the threads. */
+    struct poller pollers[];
 };
 
-enum ending { /* events.Ending */
+/* These are the numbers of events.Ending. */
+enum ending {
+    /* The connection has not ended. */
     GOES_ON,
-    CLOSED, /* by the peer or its kernel, so it begins no write to the arena any more */
+    /* The peer or its kernel has closed the connection, so the peer begins no more writes to the
+     * arena. */
+    CLOSED,
+    /* The socket has failed with another error, so the peer may still be running. */
     LOST,
+    /* This node has ended the connection. */
     DROPPED
 };
 
 /* -- threads.c */
 
-/* Locked, until `peer_leave`; or NULL if it has ended. */
+/* Locks the connection with this id until `peer_leave`, and returns it. Returns NULL if it has
+ * ended. */
 struct peer *peer_enter(Server *server, uint64_t id);
 void peer_leave(Server *server, struct peer *peer, enum ending ending);
 
-/* -- feeds.c */
+/* -- streams.c */
 
-/* `p2pkv_server_flush`, by any poller. False: Python has to do the rest. */
+/* Does the work of `p2pkv_server_flush` on any poller. Returns false if Python has to do the
+ * rest. */
 bool streams_flush(struct poller *by);
 void stream_forget(Server *server, struct peer *peer);
 
-/* -- sockets.c, under the slot's lock */
+/* -- sockets.c. The caller holds the slot's lock. */
 
-/* Receives, answers and sends, until nothing is there or others are to have their turn. */
+/* Receives, answers and sends, until nothing is left to do or the time slice is used up. */
 enum ending peer_serve(struct peer *peer, struct poller *by, bool readable);
 enum ending peer_send(struct peer *peer);
-/* Bytes that the peer's kernel has acknowledged. */
+/* Returns how many bytes the peer's kernel has acknowledged. */
 uint64_t peer_arrived(const struct peer *peer);
 bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now);
 
-/* -- tallies.c */
+/* -- counters.c */
 
 void count_request(struct poller *by, struct peer *peer);
 void count_duration(struct poller *by, const struct peer *peer, uint8_t kind, uint64_t ns);

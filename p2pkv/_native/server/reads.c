@@ -1,20 +1,27 @@
-/* What GET, EXISTS and MATCH are answered, whichever way they came. */
+/* Answers GET, EXISTS and MATCH, over whichever transport they came. */
 
 #include "replication/replication.h"
 #include "request.h"
 
-enum { LOCATE_MIN = 8 << 10 }; /* smaller values are sent even to who can reach the arena */
-enum { QUORUM_LEASED = 0x80 };      /* beside a refusal: as in server/admission.py */
+/* Smaller values are sent even to a client that can read the arena. */
+enum { LOCATE_MIN = 8 << 10 };
+/* This bit beside a refusal says that the copy has a quorum read lease, as in
+ * server/admission.py. */
+enum { QUORUM_LEASED = 0x80 };
 
-/* No copy that is promised, or of what is written once, can be old, unless its log says so. */
+/* Returns true if this node's copy may answer a read that accepts any copy. A copy with a quorum
+ * read lease, or of a write-once value, cannot be stale unless its log is about to change the
+ * key. */
 static bool copy_will_do(const struct p2pkv_service *service, const struct p2pkv_request *request,
                          const struct p2pkv_key *key, bool quorum_leased, uint64_t now) {
     p2pkv_ref ref = request->any_copy ? p2pkv_find(service->store, key, now) : 0;
-    return ref && (quorum_leased || p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE) &&
+    return ref &&
+           (quorum_leased || p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE) &&
            !(service->logs && p2pkv_is_under_way(service->logs, key));
 }
 
-/* While its loan lasts, it is as good as the primary's value. */
+/* Returns the key's hot copy for a GET, or 0. While its lease lasts, it is as good as the primary's
+ * value. */
 static p2pkv_ref hot_copy(const struct p2pkv_store *store, const struct p2pkv_request *request,
                           const struct p2pkv_item *item, uint64_t now) {
     return request->kind == P2PKV_KIND_GET ? p2pkv_find_hot(store, &item->key, now) : 0;
@@ -57,7 +64,8 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
 
 /* -- GET */
 
-/* Whether a value that is there is located, sent, or neither. */
+/* Decides how a found value reaches the client. It is either located, so that the client reads the
+ * arena, or sent as payload. Returns OK, or the reason why it is neither. */
 static enum p2pkv_status place(const struct p2pkv_service *service, struct p2pkv_request *get,
                                struct p2pkv_item *item) {
     struct p2pkv_object object = p2pkv_object_of(service->store, item->ref);
@@ -78,8 +86,9 @@ static enum p2pkv_status place(const struct p2pkv_service *service, struct p2pkv
     return P2PKV_OK;
 }
 
-static bool has_checksum_told(const struct p2pkv_request *get, const struct p2pkv_item *item) {
-    /* What is held crosses the network by itself. */
+static bool sends_checksum(const struct p2pkv_request *get, const struct p2pkv_item *item) {
+    /* A located value that stays referenced crosses the network by itself, so it needs its
+     * checksum. */
     return !item->status && (!item->located || get->hold || get->checksums == P2PKV_SUMS_ALL);
 }
 
@@ -89,12 +98,14 @@ static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
     p2pkv_add_bytes_length(out, count);
     for (const struct p2pkv_item *item = get->items; count--; item++) {
         uint8_t once = !item->status && p2pkv_object_of(store, item->ref).flags & P2PKV_WRITE_ONCE;
-        once += once && p2pkv_is_hot_leased(store, p2pkv_chain_hash(&item->key)); /* wire.LENT */
+        /* The byte is 1 for a write-once value, and wire.HOT_LEASED if that also has hot copies. */
+        once += once && p2pkv_is_hot_leased(store, p2pkv_chain_hash(&item->key));
         p2pkv_add_packed(out, &once, 1);
     }
 }
 
-/* A list with `value` for each item of which `has` holds, else 0; empty unless it is `wanted`. */
+/* Appends a list that has `value` for each item for which `has` is true, and 0 for the others. The
+ * list is empty unless it is `wanted`. */
 #define COLUMN(wanted, has, value)                                          \
     do {                                                                    \
         p2pkv_add_array(out, (wanted) ? get->count : 0);                    \
@@ -102,7 +113,7 @@ static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
             P2PKV_EACH(item, get) p2pkv_add_uint(out, (has) ? (value) : 0); \
     } while (0)
 
-/* A wire.Values. */
+/* Appends a wire.Values. */
 static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *service,
                        struct p2pkv_request *get) {
     const struct p2pkv_store *store = service->store;
@@ -115,17 +126,17 @@ static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *ser
     p2pkv_add_array(out, 9);
     p2pkv_add_statuses(out, get);
     COLUMN(true, !item->status, item->size);
-    p2pkv_add_array(out, 0); /* no starts: they lie back to back */
+    p2pkv_add_array(out, 0); /* No starts are needed, since the values lie back to back. */
     add_once(out, store, get);
     COLUMN(located, item->located, item->offset);
     COLUMN(located, item->located, p2pkv_object_of(store, item->ref).version);
     COLUMN(get->ranges, item->ref, p2pkv_object_of(store, item->ref).size);
-    COLUMN(get->checksums && !get->ranges, has_checksum_told(get, item),
+    COLUMN(get->checksums && !get->ranges, sends_checksum(get, item),
            p2pkv_checksum_of(store, item->ref));
-    p2pkv_add_uint(out, 0); /* the token is Python's to give */
+    p2pkv_add_uint(out, 0); /* Only Python gives out tokens. */
 }
 
-/* -- all three */
+/* -- GET, EXISTS and MATCH */
 
 static void add_matched(struct p2pkv_packer *out, const struct p2pkv_request *match) {
     size_t count = 0;
@@ -146,7 +157,8 @@ uint8_t p2pkv_answer_read(const struct p2pkv_service *service, struct p2pkv_requ
         p2pkv_add_outcome(body, request, (struct p2pkv_reservation){0});
     P2PKV_EACH(item, request) {
         bool counts = item->ref || (item->status == P2PKV_MISS && !item->on_disk);
-        if (request->prefetch) /* the get that follows is what counts */
+        /* A prefetch is no hit, since the get that follows is counted. */
+        if (request->prefetch)
             p2pkv_mark(service->store, item->ref, now);
         else if ((get || request->touch) && counts)
             p2pkv_use(service->store, item->ref, now);

@@ -2,79 +2,89 @@
 #define P2PKV_SERVER_H
 
 /*
- * Drives a node's data connections: sockets, clock and threads. What is said on them is decided in
- * connection.c.
+ * The server drives a node's data connections with sockets, a clock and threads. connection.c
+ * decides what is said on them.
  *
- * Python accepts and closes the sockets. In between, a *poller* watches each: a thread's, or the
- * event loop's where there are no threads or every request goes to Python anyway, which spares two
- * wake-ups. Whoever has a connection's lock may drive it. Locks are taken in the order connection,
- * then store or events, and nobody waits for the GIL under one.
+ * Python accepts and closes the sockets. In between, a *poller* watches each of them. That is a
+ * thread's poller as a rule. It is the event loop's if there are no threads, or if every request
+ * goes to Python anyway, which saves two wake-ups. Whoever has a connection's lock may drive it. A
+ * connection's lock is taken before that of the store or the events, and nobody waits for the GIL
+ * under a lock.
  *
- * All functions are for the event loop's thread; `p2pkv_server_answer` is for any. Those that name
- * a connection that has ended do nothing.
+ * Only the event loop's thread may call these functions, except that any thread may call
+ * `p2pkv_server_answer`. A function that is given a connection that has ended does nothing.
  */
 
 #include "connection.h"
 
 struct p2pkv_server;
 
-/* NULL with errno. A connection that stands still for `stall_ns` while it is busy is dropped. */
+/* Starts a server, or returns NULL and sets errno. A busy connection that makes no progress for
+ * `stall_ns` is dropped. */
 struct p2pkv_server *p2pkv_server_start(struct p2pkv_service *service, size_t threads,
                                         size_t connections_max, uint64_t stall_ns);
-/* Whether calls may have to wait for the disk, or for a thread that does. */
+/* Returns true if calls may have to wait for the disk, or for a thread that does. */
 bool p2pkv_server_awaits_disk(const struct p2pkv_server *server);
 /* Ends all connections, without events. Nothing uses the service any more when this returns. */
 void p2pkv_server_stop(struct p2pkv_server *server);
 
 enum p2pkv_transport { P2PKV_OVER_TCP, P2PKV_OVER_LOOPBACK, P2PKV_OVER_UNIX, P2PKV_TRANSPORTS };
 
-/* Serves a socket until the event ENDED; its id, or 0 if there are too many. `proven`: its session,
- * if the caller has read the preface; else NULL. */
+/* Serves a socket until the event ENDED. Returns its id, or 0 if there are too many connections.
+ * `proven` is its session if the caller has read the preface, and NULL otherwise. */
 uint64_t p2pkv_server_add(struct p2pkv_server *server, int fd, enum p2pkv_transport transport,
                           bool nodes_only, const uint8_t *proven);
 
-/* Readable while there is something for `p2pkv_server_poll` to do, or events to be taken. */
+/* Returns a descriptor that is readable while `p2pkv_server_poll` has work, or events wait to be
+ * taken. */
 int p2pkv_server_fd(const struct p2pkv_server *server);
-/* A turn for the event loop's connections; the id of one that had one, or 0. Take events next. */
+/* Serves the event loop's connections once. Returns the id of one that was served, or 0. The caller
+ * takes the events next. */
 uint64_t p2pkv_server_poll(struct p2pkv_server *server);
-/* Adds the events as an array. To be called until it is empty, or with `last`. */
+/* Appends the pending events as an array. Call it until the array is empty, or with `last` set. */
 void p2pkv_server_events(struct p2pkv_server *server, bool last, struct p2pkv_packer *out);
 
-/* `p2pkv_resume`. `shares`: Python has let its client at memory of the arena. */
+/* Calls `p2pkv_resume`. `shares` says that Python has given the client access to memory of the
+ * arena. */
 void p2pkv_server_resume(struct p2pkv_server *server, uint64_t id, bool shares,
                          const struct iovec *targets, size_t count);
-/* `p2pkv_queue`, and sends it. */
+/* Queues an answer with `p2pkv_queue`, and sends it. */
 void p2pkv_server_answer(struct p2pkv_server *server, uint64_t id, uint8_t kind, uint64_t number,
                          struct iovec body, const struct iovec *payload, size_t count);
 void p2pkv_server_drop(struct p2pkv_server *server, uint64_t id);
 
-/* Says which node is at the other end. `stream`: this one has connected, and sent the preface. */
+/* Records which node is at the other end. `stream` says that this node has opened the connection as
+ * a replication stream, and has sent the preface. */
 void p2pkv_server_introduce(struct p2pkv_server *server, uint64_t id, struct p2pkv_partner partner,
                             bool stream);
-/* Sends what the logs have for feeds and clients. */
+/* Sends what the logs have for replication streams and for clients. */
 void p2pkv_server_flush(struct p2pkv_server *server);
 
-struct p2pkv_stream_state { /* senders.Flow */
+/* This is the progress of a replication stream. senders.BatchProgress explains the fields. */
+struct p2pkv_stream_state {
     uint64_t sent, answered, queued, arrived;
 };
 struct p2pkv_stream_state p2pkv_server_stream_state(struct p2pkv_server *server, uint64_t id);
 
 struct p2pkv_survey {
-    uint64_t busy, reading;  /* connections; those that have had a read answered here */
-    uint64_t remote_client;  /* when bytes last went to or from a client of another host */
+    /* These count the busy connections, and those that have had a read answered here. */
+    uint64_t busy, reading;
+    uint64_t remote_client; /* Bytes last went to or from a client on another host at this time. */
 };
 
-/* Drops the connections that stand still at `now`; 0: only looks. */
+/* Drops the connections that are stalled at `now`, and returns a survey. If `now` is 0, it drops
+ * none. */
 struct p2pkv_survey p2pkv_server_sweep(struct p2pkv_server *server, uint64_t now);
 
-/* Adds an array with the session of each connection that is in the middle of a message, and when
- * its bytes last moved. */
+/* Appends an array with the session of each connection that is in the middle of a message, and the
+ * time when its bytes last moved. */
 void p2pkv_server_transfers(struct p2pkv_server *server, struct p2pkv_packer *out);
 
-/* How long a thread has worked, on average. Waiting for a core or a lock counts; polling not. */
+/* Returns how long a thread has worked, on average. Waiting for a core or a lock counts as work,
+ * and polling does not. */
 uint64_t p2pkv_server_busy_ns(const struct p2pkv_server *server);
 
-/* Adds an array of events.Tally. */
+/* Appends an array of events.RequestCounters. */
 void p2pkv_server_counters(const struct p2pkv_server *server, struct p2pkv_packer *out);
 
 #endif

@@ -3,7 +3,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-enum { CANCELS_MAX = 1024 }; /* wire.CANCELS_MAX; they take no answer's place */
+/* A session remembers this many cancels, as in wire.CANCELS_MAX. They do not count as answers. */
+enum { CANCELS_MAX = 1024 };
 
 /* -- writes */
 
@@ -40,8 +41,9 @@ const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint
     return number > 0 && number <= session->forgotten ? &forgotten : &unknown;
 }
 
-void p2pkv_remember(struct p2pkv_session *session, uint64_t number, enum p2pkv_reply_state reply_state,
-                    uint8_t kind, const void *body, size_t length) {
+void p2pkv_remember(struct p2pkv_session *session, uint64_t number,
+                    enum p2pkv_reply_state reply_state, uint8_t kind, const void *body,
+                    size_t length) {
     if (number > session->highest)
         session->highest = number;
     else

@@ -10,12 +10,16 @@
 #include "private.h"
 
 enum {
+    /* One system call sends or receives at most this many pieces. */
     PIECES = 1024,
-    SLICE_BYTES = 1 << 20, /* give or take a socket's buffer */
-    LOOK_NS = 1000000000  /* after so long without progress the kernel is asked for some */
+    /* A connection's time slice ends after this many bytes, give or take a socket's buffer. */
+    SLICE_BYTES = 1 << 20,
+    /* After this long without progress, the kernel is asked whether its send queue has moved. */
+    LOOK_NS = 1000000000
 };
 
-static const uint64_t ADMIT_NS = 5000000000; /* so long a preface may take, however it trickles */
+/* A preface may take this long in all, however slowly its bytes come. */
+static const uint64_t ADMIT_NS = 5000000000;
 
 static enum ending ending_of(int error) {
     if (error == EAGAIN || error == EINTR)
@@ -27,20 +31,20 @@ static bool shares_memory(const struct peer *peer) {
     return peer->shares || peer->connection.reservation.ref;
 }
 
-/* The kernel would end a connection whose peer is paused and does not read, and the memory that it
- * is going to write to would be used for something else. */
-static void be_patient(struct peer *peer) {
+/* Turns off the kernel's timeout. It would end a connection whose peer is paused and does not read,
+ * and the memory that the peer is about to write to would be reused. */
+static void disable_tcp_timeout(struct peer *peer) {
     if (peer->transport != P2PKV_OVER_UNIX)
         setsockopt(peer->fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &(int){0}, sizeof(int));
-    peer->patient = true;
+    peer->no_tcp_timeout = true;
 }
 
 enum ending peer_send(struct peer *peer) {
     struct iovec pieces[PIECES];
     const int flags = MSG_NOSIGNAL | MSG_DONTWAIT;
-    if (!peer->patient && shares_memory(peer))
-        be_patient(peer);
-    for (size_t turn = 0; peer->connection.out.first != NULL && turn < SLICE_BYTES;) {
+    if (!peer->no_tcp_timeout && shares_memory(peer))
+        disable_tcp_timeout(peer);
+    for (size_t moved = 0; peer->connection.out.first != NULL && moved < SLICE_BYTES;) {
         size_t count = p2pkv_output_next(&peer->connection, pieces, PIECES);
         struct msghdr message = {.msg_iov = pieces, .msg_iovlen = count};
         ssize_t sent = count > 1 ? sendmsg(peer->fd, &message, flags)
@@ -49,14 +53,14 @@ enum ending peer_send(struct peer *peer) {
             return ending_of(errno);
         p2pkv_output_sent(&peer->connection, (uint64_t)sent);
         peer->progress = p2pkv_now_ns();
-        turn += (size_t)sent, peer->sent_bytes += (size_t)sent;
+        moved += (size_t)sent, peer->sent_bytes += (size_t)sent;
     }
     return GOES_ON;
 }
 
 static enum ending receive(struct peer *peer, size_t *bytes) {
     struct iovec pieces[PIECES];
-    size_t count = p2pkv_input_room(&peer->connection.in, pieces, PIECES);
+    size_t count = p2pkv_input_buffers(&peer->connection.in, pieces, PIECES);
     if (count == 0)
         return DROPPED;
     struct msghdr message = {.msg_iov = pieces, .msg_iovlen = count};
@@ -94,10 +98,11 @@ static enum ending work(struct peer *peer, struct poller *by, uint64_t now) {
     }
 }
 
-/* Receives once, as epoll tells of more; again only for a payload, which is sure to come. */
+/* Receives and handles input. It receives only once, since epoll reports further input, except in a
+ * payload, which is sure to come. */
 static enum ending take_input(struct peer *peer, struct poller *by) {
     struct p2pkv_connection *c = &peer->connection;
-    for (size_t turn = 0; p2pkv_wants_input(c) && turn < SLICE_BYTES;) {
+    for (size_t moved = 0; p2pkv_wants_input(c) && moved < SLICE_BYTES;) {
         size_t bytes = 0;
         enum ending ending = receive(peer, &bytes);
         if (ending || bytes == 0)
@@ -108,7 +113,7 @@ static enum ending take_input(struct peer *peer, struct poller *by) {
             peer->progress = now;
         if (ending || c->in.target == c->in.target_count)
             return ending;
-        turn += bytes;
+        moved += bytes;
     }
     return GOES_ON;
 }
@@ -121,7 +126,8 @@ enum ending peer_serve(struct peer *peer, struct poller *by, bool readable) {
     bool held_back = !p2pkv_wants_input(c);
     if (!ending)
         ending = peer_send(peer);
-    if (!ending && held_back) /* no event tells of what is in the buffer already */
+    /* No event reports the bytes that are already in the buffer. */
+    if (!ending && held_back)
         ending = work(peer, by, p2pkv_now_ns());
     by->needs_flush |= c->needs_flush, c->needs_flush = false;
     return ending;
@@ -133,12 +139,15 @@ uint64_t peer_arrived(const struct peer *peer) {
     return peer->sent_bytes > (uint64_t)on_way ? peer->sent_bytes - (uint64_t)on_way : 0;
 }
 
-/* Not one that may be writing into the arena: only the kernel's word that it is gone ends that. */
+/* Returns true if the connection has made no progress for `limit`. That never holds for a peer that
+ * may be writing into the arena, whose connection ends only when the kernel reports it gone. */
 bool peer_stands_still(struct peer *peer, uint64_t limit, uint64_t now) {
     const struct p2pkv_connection *c = &peer->connection;
     if (c->state == P2PKV_AT_PREFACE && limit > ADMIT_NS)
         limit = ADMIT_NS;
-    int on_way; /* what was sent may be on a slow way for long, and that is progress */
+    /* Sent bytes may be on a slow link for a long time, so a change of the send queue counts as
+     * progress. */
+    int on_way;
     if (c->out.first != NULL && now > peer->progress + LOOK_NS &&
         ioctl(peer->fd, SIOCOUTQ, &on_way) == 0 && on_way != peer->on_way)
         peer->on_way = on_way, peer->progress = now;

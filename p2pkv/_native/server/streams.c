@@ -1,10 +1,12 @@
-/* Gets what the logs have for other connections to these: batches to feeds, answers to clients. */
+/* Passes the logs' output to other connections: batches to replication streams, and answers to
+ * clients. */
 
 #include "private.h"
 
-enum { DUE_MAX = 1024 }; /* feeds that get their batches in one go; answers bring on the rest */
+/* At most this many streams get their batches in one flush. Their answers cause the next flush. */
+enum { DUE_MAX = 1024 };
 
-/* -- which connection feeds whom, under the store's lock */
+/* -- the list of replication streams, which the store's lock covers */
 
 static uint64_t stream_to(Server *server, p2pkv_member member) {
     for (const struct peer *peer = server->streams; peer; peer = peer->next_stream)
@@ -22,7 +24,8 @@ void stream_forget(Server *server, struct peer *peer) {
     p2pkv_unlock(server->service->store);
 }
 
-void p2pkv_server_introduce(Server *server, uint64_t id, struct p2pkv_partner partner, bool stream) {
+void p2pkv_server_introduce(Server *server, uint64_t id, struct p2pkv_partner partner,
+                            bool stream) {
     struct peer *peer = peer_enter(server, id);
     if (peer == NULL)
         return;
@@ -49,7 +52,7 @@ struct p2pkv_stream_state p2pkv_server_stream_state(Server *server, uint64_t id)
     return state;
 }
 
-/* -- passing on; the store's lock is given up for the sockets */
+/* -- sending. The store's lock is released while sockets are used. */
 
 static void send_batches(Server *server, uint64_t id) {
     struct peer *peer = peer_enter(server, id);
@@ -61,7 +64,7 @@ static void send_batches(Server *server, uint64_t id) {
     peer_leave(server, peer, queued ? peer_send(peer) : DROPPED);
 }
 
-/* Whether all who are due have a feed. */
+/* Sends the batches that are due. Returns true if every member that is due has a stream. */
 static bool send_due(Server *server) {
     uint64_t due[DUE_MAX], count = 0;
     bool all = true;

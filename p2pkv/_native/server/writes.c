@@ -1,11 +1,12 @@
-/* The steps of a put, whichever way it came and wherever its bytes are; deletes; reservations. */
+/* Implements the steps of a put, for any transport and wherever its bytes are, and also deletes and
+ * reservations. */
 
 #include "native.h"
 #include "request.h"
 
 enum {
-    RESERVED_PUTS = 16,      /* a reservation has room for so many puts like the last, */
-    RESERVED_BYTES = 1 << 20 /* within so many bytes */
+    RESERVED_PUTS = 16,      /* A reservation is sized for this many puts like the last. */
+    RESERVED_BYTES = 1 << 20 /* It has at most this many bytes, unless one put needs more. */
 };
 
 bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
@@ -22,11 +23,13 @@ bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
             p2pkv_abort_values(store, put);
             return false;
         }
-        /* A reservation is cut behind a closed gate too, where the value that stays may be old. */
+        /* A reservation is also cut after the serving deadline, when the value that stays may be
+         * stale. */
         if (from && !made.ref && !p2pkv_may_serve(store, item->key.bucket, now))
             made.status = P2PKV_STALLED;
         item->ref = made.ref, item->offset = made.offset, item->status = made.status;
-        p2pkv_acquire(store, item->ref); /* its bucket may leave while the bytes come */
+        /* The reference keeps the memory if the bucket leaves while the bytes arrive. */
+        p2pkv_acquire(store, item->ref);
     }
     return true;
 }
@@ -51,8 +54,8 @@ bool p2pkv_may_commit(const struct p2pkv_store *store, const struct p2pkv_reques
     return alone && p2pkv_may_serve_request(store, write, now);
 }
 
-/* Ends an item's hold, and its allocation too if it has been refused since. */
-static void let_go(struct p2pkv_store *store, struct p2pkv_item *item) {
+/* Releases an item's reference, and aborts its allocation if it has been refused since. */
+static void release_item(struct p2pkv_store *store, struct p2pkv_item *item) {
     if (item->status)
         p2pkv_abort(store, item->ref);
     p2pkv_release(store, item->ref);
@@ -68,7 +71,7 @@ void p2pkv_commit_values(struct p2pkv_store *store, struct p2pkv_request *put, u
             item->status = p2pkv_commit(store, item->ref, 0, parent, now);
             parent = item->ref;
         }
-        let_go(store, item);
+        release_item(store, item);
     }
 }
 
@@ -80,7 +83,7 @@ void p2pkv_hand_over_values(struct p2pkv_store *store, struct p2pkv_request *put
             p2pkv_add_object(out, store, item->ref);
         else
             p2pkv_add_uint(out, item->status);
-        let_go(store, item);
+        release_item(store, item);
     }
 }
 
@@ -96,7 +99,7 @@ void p2pkv_seal_values(struct p2pkv_store *store, struct p2pkv_request *put,
 void p2pkv_abort_values(struct p2pkv_store *store, struct p2pkv_request *put) {
     P2PKV_EACH(item, put) {
         item->status = P2PKV_CONFLICT;
-        let_go(store, item);
+        release_item(store, item);
     }
 }
 
