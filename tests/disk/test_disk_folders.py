@@ -267,9 +267,9 @@ for life in range(2):
         key, value = b"%d %d" % (life, n), bytes([n]) * 200_000
         outcome = disk.write(blocks.Block(key, 0, 1, len(value)), value, now)
         assert outcome is blocks.WriteOutcome.BEGUN
-        written = disk.figures().written_bytes
+        written = disk.metrics().written_bytes
         disk.flush()
-        while disk.figures().written_bytes < written + len(value):
+        while disk.metrics().written_bytes < written + len(value):
             pauses += 1
             now += 61 * clock.SECOND_NS
             disk.work(now)
@@ -277,7 +277,7 @@ for life in range(2):
             assert pauses == 1
     found = list(disk.blocks(None, now))
     assert None not in disk.read(found, [bytearray(block.size) for block in found])
-    assert found[-1].key == key and 8 <= len(found) <= 10 and disk.figures().full
+    assert found[-1].key == key and 8 <= len(found) <= 10 and disk.metrics().full
     disk.close()
 """
 
