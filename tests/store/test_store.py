@@ -78,7 +78,7 @@ class TestPutting:
 
     @pytest.mark.parametrize(("keys", "sizes"), [([b"k"], [-1]), (["k"], [1]), ([b"k"], [1, 2])])
     def test_arguments_that_make_no_sense_raise(self, kv, keys, sizes):
-        with pytest.raises(ValueError, match=r"takes bytes|zip"):
+        with pytest.raises(ValueError, match=r"must be bytes|zip"):
             kv.store.allocate_batch([0], keys, sizes, S)
         assert kv.stats.allocated == 0
 
