@@ -79,7 +79,10 @@ class GossipSimulation:
     # -- nodes
 
     def start(self, name: str, introduce: bool = True) -> GossipNode:
-        """A node's (next) life begins. ``introduce``: all know it from etcd at once."""
+        """Starts a node's next life.
+
+        With ``introduce``, all nodes learn of it from etcd at once.
+        """
         node_id = NodeId(name)
         self._boots[node_id] += 1
         member = Member(node_id, BootId(self._boots[node_id]))
@@ -92,13 +95,13 @@ class GossipSimulation:
         return node
 
     def introduce(self, to: Iterable[GossipNode] | None = None) -> None:
-        """All that run are registered, and told so (or only ``to`` are told)."""
+        """Tells the nodes, or only those in ``to``, of all running nodes, as etcd would."""
         addresses = {n.member: f"sim://{n.member.node}" for n in self.nodes.values()}
         for node in self.nodes.values() if to is None else to:
             self._handle(node, lambda n=node: n.swim.register(addresses, self.now))  # type: ignore[misc]
 
     def kill(self, name: str, notice: bool = True) -> Member:
-        """SIGKILL. ``notice``: the kernel tells those that are connected to it."""
+        """Kills a node. With ``notice``, the kernel tells the nodes that are connected to it."""
         node = self.nodes.pop(NodeId(name))
         if notice:
             for other in self.nodes.values():
@@ -107,7 +110,7 @@ class GossipSimulation:
         return node.member
 
     def leave(self, name: str) -> Member:
-        """SIGTERM: it says good-bye, and ends some milliseconds later."""
+        """Lets a node say good-bye, and ends it some milliseconds later."""
         node = self.nodes[NodeId(name)]
         self._carry_out(node, node.swim.leave(self.now))
         self.run(0.005)
@@ -131,7 +134,7 @@ class GossipSimulation:
     # -- the network
 
     def partition(self, names: Collection[str]) -> None:
-        """Cut these off from the others, both ways."""
+        """Cuts these nodes off from the others, in both directions."""
         inside = {NodeId(n) for n in names}
         outside = self.nodes.keys() - inside
         self.cut |= {(a, b) for a in inside for b in outside}
@@ -210,7 +213,7 @@ class GossipSimulation:
     # -- what was seen
 
     def seen(self, kind: type[Event], member: Member) -> dict[NodeId, int]:
-        """Who saw such an event of a member, and when first."""
+        """Returns when each node first saw such an event of the member."""
         found: dict[NodeId, int] = {}
         for at_ns, by, event in self.log:
             if isinstance(event, kind) and event.member == member:
@@ -221,7 +224,7 @@ class GossipSimulation:
         return [entry for entry in self.log if isinstance(entry[2], kind)]
 
     def wrong(self) -> dict[NodeId, set[NodeId]]:
-        """Whom each running node does not take for alive that is, or the other way round."""
+        """Returns, by running node, the nodes about whose life it is wrong."""
         found = {}
         for node in self.nodes.values():
             alive = {e.member for e in node.swim.entries() if e.status in PRESENT}
@@ -234,7 +237,7 @@ class GossipSimulation:
 def healthy_run(
     nodes: int, duration_s: float, *, loss: float, slow: int, seed: int, config: SwimConfig
 ) -> GossipSimulation:
-    """Nothing happens but loss and slowness; the first ``slow`` nodes are slow."""
+    """Runs a cluster with only loss and slowness. The first ``slow`` nodes are slow."""
     sim = GossipSimulation(nodes, config=config, seed=seed, loss=loss)
     for i in range(slow):
         sim.nodes[NodeId(f"n{i}")].slow_ns = SLOW_NS
@@ -243,7 +246,7 @@ def healthy_run(
 
 
 def figures(sim: GossipSimulation, duration_s: float, slow: int) -> dict[str, Any]:
-    """What a healthy run cost, and whom it wronged."""
+    """Returns what a healthy run cost, and how many nodes it wrongly suspected."""
     slow_nodes = {f"n{i}" for i in range(slow)}
     suspected = [e.member.node for _, _, e in sim.log if type(e).__name__ == "Suspect"]
     dead = [e.member.node for _, _, e in sim.events(Dead)]
@@ -264,7 +267,7 @@ def figures(sim: GossipSimulation, duration_s: float, slow: int) -> dict[str, An
 
 
 def detection(nodes: int, *, notice: bool, seed: int, config: SwimConfig) -> dict[str, Any]:
-    """How long it takes until all others know of a death."""
+    """Returns how long it takes until all other nodes know of a death."""
     from p2pkv.membership.members import Suspect
 
     sim = GossipSimulation(nodes, config=config, seed=seed)

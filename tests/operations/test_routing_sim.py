@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import force_setattr
+from simcluster import LIMITS, Mishaps, SimCluster
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import ClientConfig
@@ -31,7 +32,6 @@ from p2pkv.errors import (
 from p2pkv.operations.calls import Operations, ScanCursor
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.testing.simcluster import LIMITS, Mishaps, SimCluster
 
 pytestmark = pytest.mark.slow
 

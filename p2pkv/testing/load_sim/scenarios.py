@@ -91,7 +91,7 @@ def _starts(world: LoadWorld) -> list[Start]:
 
 
 def _cheapest(pieces: Iterable[tuple[float, int]], wanted: float) -> float:
-    """Bytes of pieces whose rates add up to ``wanted``, if the last one may be cut."""
+    """Returns the fewest bytes of pieces whose rates add up to ``wanted``; the last may be cut."""
     total = 0.0
     for rate, size in sorted(pieces, key=lambda piece: -piece[0] / piece[1]):
         if wanted <= 0:
@@ -106,7 +106,9 @@ def _fewest(rates: Iterable[float], wanted: float) -> int:
 
 
 def least_bytes(starts: list[Start], load: float, filled_bytes: float = 0) -> float:
-    """To bring all nodes to ``load`` or below, and ``filled_bytes`` to those that were empty."""
+    """Returns the fewest bytes that bring all nodes to ``load``, and ``filled_bytes`` to empty
+    ones.
+    """
     shed, excesses = 0.0, [start.demand - load * start.speed for start in starts]
     for start, excess in zip(starts, excesses, strict=True):
         if excess > 0:

@@ -40,7 +40,7 @@ class LoadSimNode:
     inflow: float = 0
     evicted_age_s: float = 0
     copied_bytes: int = 0
-    """In or out, in this round."""
+    """The bytes that were copied in or out in this round."""
     told_at: int = 0
     reports: bool = True
 
@@ -95,7 +95,7 @@ class LoadWorld:
             self._plan()
 
     def add_up(self) -> None:
-        """What each node is asked for now."""
+        """Computes what each node is asked for now."""
         hot: dict[NodeId, float] = dict.fromkeys(self.nodes, 0)
         for node in self.nodes.values():
             for key, copied in node.hot.keys.items():
@@ -160,7 +160,7 @@ class LoadWorld:
                 self.writes += 1
 
     def _sample(self, node: LoadSimNode) -> Sample:
-        """Memory is full: as much is evicted as is put, at an age that follows slowly."""
+        """Returns a node's load report. Its memory is full, so that it evicts as much as is put."""
         seconds, carried = ROUND_S * node.served, {}
         noises = self.chance.choices(self._noise, k=len(node.led))
         for (bucket, led), noise in zip(node.led.items(), noises, strict=True):

@@ -50,13 +50,13 @@ class CommitHistory:
 
 
 class Auditor:
-    """Raises Violation."""
+    """Checks the invariants across all nodes of a schedule, and raises InvariantViolation."""
 
     def __init__(self, etcd: EtcdModel, disks: bool = False) -> None:
         self._disks = disks
         self.etcd = etcd
         self.lives: dict[Member, Audited] = {}
-        """Those whose process is there, paused or not."""
+        """The members whose process exists, paused or not."""
         self.histories: dict[tuple[int, int], CommitHistory] = {}
         self.committed = 0
         self.evicted: set[int] = set()
@@ -78,7 +78,7 @@ class Auditor:
     # -- committing
 
     def stepped(self, life: Audited, generations: Mapping[int, int]) -> None:
-        """Look at what a node has committed in one step, before which it had these generations."""
+        """Checks what a node has committed in one step, before which it had these generations."""
         traced, life.objects.traced = life.objects.traced, []
         for event in traced:
             if event.committed:
@@ -115,7 +115,9 @@ class Auditor:
         self._members_have(bucket, record)
 
     def compare(self, life: Audited, bucket: int) -> None:
-        """A complete copy has the objects that its place in the history asks for."""
+        """Checks that a complete replica has the objects that its place in the history
+        calls for.
+        """
         replica = life.replicas.by_bucket[bucket]
         states, seq = self._history(bucket, replica.generation).states, replica.log.applied
         if seq >= len(states):
@@ -134,7 +136,10 @@ class Auditor:
     # -- membership
 
     def booted(self, life: Audited) -> None:
-        """An etcd that was emptied knows only the boots that the living remember."""
+        """Checks that a boot is new.
+
+        An etcd that was emptied knows only the boots of the living.
+        """
         if life.me in self._booted and (self.etcd.backed_up or not self.etcd.data):
             raise InvariantViolation(f"reborn: there was a {life.me} before (I10)")
         self._booted.add(life.me)
@@ -155,7 +160,9 @@ class Auditor:
         self._members_agree(bucket, record)
 
     def _members_agree(self, bucket: int, record: BucketRecord) -> None:
-        """Those who may be promoted differ only in how much they have prepared."""
+        """Checks that the members that may be promoted differ only in how much they have
+        prepared.
+        """
         prepared: dict[int, LogEntry] = {}
         for member in self.lives.keys() & copies(record):
             replica = self.lives[member].replicas.get(bucket)
@@ -166,7 +173,7 @@ class Auditor:
                     )
 
     def in_force(self, bucket: int) -> BucketRecord:
-        """The newest record of a bucket, even if it died with all who had heard of it."""
+        """Returns the newest record of a bucket, even if it died with all who had heard of it."""
         place, etcd = BucketId(bucket), self.etcd
         newest = etcd.in_force.get(place) or etcd.read(place)
         assert newest is not None, f"bucket {bucket} has no record"
@@ -177,7 +184,7 @@ class Auditor:
             self._members_have(bucket, self.in_force(bucket))
 
     def _members_have(self, bucket: int, record: BucketRecord) -> None:
-        """Each member that may be promoted has all that was ever committed."""
+        """Checks that each member that may be promoted has all that was ever committed."""
         history = self._history(bucket, record.generation)
         if history.operations:
             for member in (*record.in_sync, *record.eligible):
@@ -193,7 +200,7 @@ class Auditor:
     # -- serving
 
     def check(self, life: Audited) -> None:
-        """After anything that may have changed who serves."""
+        """Checks a node after anything that may have changed who serves."""
         life.replicas.validate()
         for bucket, replica in life.replicas.by_bucket.items():
             self._check_quorum_leases(replica)
@@ -207,7 +214,7 @@ class Auditor:
                     self.may_read(life, bucket)
 
     def _check_quorum_leases(self, replica: Replica) -> None:
-        """It keeps what others read by, and as primary can write nothing without them."""
+        """Checks that a replica keeps the quorum leases that others read by, and waits for them."""
         bucket, me = replica.bucket, replica.me
         for life in self.lives.values():
             if life.me == me or not life.has_quorum_lease(bucket):
@@ -221,7 +228,9 @@ class Auditor:
                 raise InvariantViolation(f"promise: {me} serves {bucket} without {life.me}")
 
     def check_memory(self, life: Audited) -> None:
-        """At the end of a life: nothing is allocated or held but for the logs."""
+        """Checks at the end of a life that nothing is allocated or referenced except for
+        the logs.
+        """
         life.objects.store.validate()
         stats, logs = life.objects.store.stats(), [r.log for r in life.replicas.by_bucket.values()]
         puts = sum(entry.op.size > 0 for log in logs for entry in log.entries())
@@ -229,7 +238,7 @@ class Auditor:
             raise InvariantViolation(f"staged: {life.me} has {stats} for {puts} puts in its logs")
 
     def may_read(self, life: Audited, bucket: int) -> None:
-        """A node is about to answer a read: nobody else could."""
+        """Checks that no other node could answer the read that this node is about to answer."""
         replica = life.replicas.by_bucket[bucket]
         record = self.in_force(bucket)
         if record.generation != replica.generation:
@@ -242,7 +251,7 @@ class Auditor:
 
 
 def _lack(replica: Replica | None, generation: int, history: CommitHistory) -> str:
-    """What a member does not have that it should; empty: nothing."""
+    """Returns what a member lacks of the history, or "" if it lacks nothing."""
     if replica is None or replica.generation != generation or not replica.synced:
         return f"has nothing ({replica and (replica.generation, replica.synced)})"
     count = len(history.operations)

@@ -23,7 +23,7 @@ GIVE_WAY_NS = 2 * measures.SLOW_NS
 STAGGER_NS = measures.SLOW_NS // 5
 """The links of one fault fail within so long, and come back within it."""
 RECOVER_EVERY = 4
-"""Of so many schedules one goes on until all is well again."""
+"""One schedule in this many goes on until all is well again."""
 
 
 class BadLinks(Simulation):

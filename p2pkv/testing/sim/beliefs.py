@@ -19,7 +19,7 @@ _granted_ns = ReadLeases.granted_ns
 
 
 class Beliefs:
-    """Of one life. Raises Violation."""
+    """Compares what one primary believes with the other nodes, and raises InvariantViolation."""
 
     def __init__(self, life: Audited, auditor: Auditor) -> None:
         self._life = life
@@ -28,7 +28,7 @@ class Beliefs:
         """Buckets and epochs in which it need not wait for grants to lapse, or has done so."""
 
     def check(self, verdicts: Verdicts) -> None:
-        """Right after a tick."""
+        """Runs all comparisons. Call it right after a tick."""
         for replica in self._life.replicas.by_bucket.values():
             if replica.tenure:
                 self._check_grace(replica)
@@ -67,7 +67,7 @@ class Beliefs:
                     )
 
     def _check_learner(self, replica: Replica, copy: Copying) -> None:
-        """Who follows without being named does so by its latest copy."""
+        """Checks that a follower that the record does not name follows by its latest snapshot."""
         follower, record = replica.followers.get(copy.member), replica.record
         if not follower or not record or replica.proposing or copy.member in copies(record):
             return

@@ -53,7 +53,10 @@ class Records:
         called: int,
         who: str,
     ) -> list[Any]:
-        """An operation has begun to have effect; ``[-2]`` is its return, ``[-1]`` its result."""
+        """Records that an operation may take effect.
+
+        The row ends with its return time and result.
+        """
         row = [who, kind, value, called, None, None]
         self.histories.setdefault((bucket, generation, key), []).append(row)
         return row
@@ -193,7 +196,7 @@ class Served:
         return any(self.life.replicas.logs.settled([self.bucket], [self.key], self.life.now))
 
     def _read(self, kind: Kind, result: Any, value: Any = None) -> None:
-        """Answer at once: nothing is changed."""
+        """Answers at once, since the operation changes nothing."""
         self._row(kind, self.key, value)
         self.reply([result])
 
@@ -217,7 +220,7 @@ class Served:
         self._submit(OpKind.DELETE)
 
     def _delete_range(self) -> None:
-        """One turn."""
+        """Deletes one chunk of a range."""
         life, before = self.life, self.life.prospect(self.bucket)
         keys = [key_of(self.bucket, number) for number in range(measures.KEYS)]
         limit = keys.index(self.key) + 1 if life.plan.range_chunks else len(keys)

@@ -29,7 +29,7 @@ class SnapshotPiece(msgspec.Struct, frozen=True):
     items: dict[bytes, Any]
     base: int | None
     revision: int
-    """Of the record that the primary went by at first."""
+    """The revision of the record that the primary went by at first."""
 
 
 class SimProcess(Audited, Protocol):
@@ -76,7 +76,7 @@ class SimCopier:
             self.life.replicas.copy_failed(self.bucket, self.session, self.life.now)
 
     def _next(self) -> None:
-        """Send the next piece."""
+        """Sends the next piece."""
         objects = self.life.objects
         base: int | None = None
         if not self._keys:
@@ -141,7 +141,7 @@ class Student:
         self._complete = False
 
     def take(self, piece: SnapshotPiece) -> None:
-        """Take the next piece; one that was taken before is acknowledged again."""
+        """Takes the next piece. One that was taken before is acknowledged again."""
         self._heard_ns = self.life.now
         if piece.index > self._next:
             return

@@ -35,7 +35,7 @@ from p2pkv.types import Member
 
 WALL_NS = 10**18
 HASTE = 500
-"""So much faster time passes for a disk, whose buckets would else be dirty throughout."""
+"""Time passes this much faster for a disk, whose buckets would otherwise always be dirty."""
 FAULTS: tuple[Fault, ...] = ("kill", "kill", "kill", "kill", "short", "eio", "enospc", "broken")
 
 
@@ -47,7 +47,7 @@ class DiskObjects(SimObjects):
         return row and (*row[:3], xxh3_64_intdigest(value.to_bytes(VALUE_BYTES)))
 
     def content(self, bucket: int) -> Content:
-        """A block hides what is in memory, as it will be served once that is evicted."""
+        """Returns a bucket's values. A block on disk wins, since it is served after an eviction."""
         store, tier = self.store, self.store.tier
         found = {o.key: (bytes(store.value(o)), o.expires_at) for o in store.objects(bucket, 0)}
         for number in range(measures.KEYS):
@@ -78,7 +78,7 @@ class DiskLife(Life):
 
     @property
     def killed(self) -> bool:
-        """In the middle of a step, whose rest then has no effect."""
+        """Returns True if the node was killed in the middle of a step, whose rest has no effect."""
         return self.tier is not None and self.node.device.killed
 
     def flush(self) -> None:
@@ -132,7 +132,7 @@ class DiskLife(Life):
                 self._check_legacy(tier, replica)
 
     def _check_legacy(self, tier: Tier, replica: Replica) -> None:
-        """What the next life would find."""
+        """Checks what the node's next life would find on the disk."""
         disk, bucket = tier.disk, replica.bucket
         if not replica.active and replica.log and is_heir(disk.note(bucket), replica.tenure + 1):
             raise InvariantViolation(
@@ -205,7 +205,7 @@ class DiskNode(SimNode):
         self.device = MemoryDevice(around.world.rng)
         self.recovered = 0
         self.frail_until = 0
-        """So long it may die right after it has acknowledged a write."""
+        """Until this time the node may die right after it has acknowledged a write."""
 
     def new_life(self, member: Member) -> Life:
         return DiskLife(self, member)

@@ -74,12 +74,12 @@ class EtcdModel:
 
     @property
     def revision(self) -> Revision:
-        """As the nodes count."""
+        """Returns the revision as the nodes count it, with the history's offset."""
         return Revision(self.view.history.base + self.view.revision)
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing has to be written back."""
+        """Returns True if no record has to be written back."""
         history = self.view.history
         stands = {b: record for b in self.in_force if (record := self.read(b)) is not None}
         return (
@@ -91,11 +91,11 @@ class EtcdModel:
     # -- losing data
 
     def back_up(self) -> None:
-        """Keep what stands here."""
+        """Saves a backup of the present state."""
         self._backups.append(copy(self.view))
 
     def replace(self, empty: bool) -> None:
-        """Go back to a backup, or to nothing."""
+        """Replaces the state by a backup, or by nothing."""
         old = self.world.rng.choice(self._backups) if self._backups and not empty else None
         self.data += 1
         self.events = []
@@ -112,7 +112,7 @@ class EtcdModel:
             self._keep(member)
 
     def declare(self, known: View, before: EtcdHistory, history: EtcdHistory) -> None:
-        """Begin another history if ``before`` is the present one, with what is known."""
+        """Begins another history with what is ``known``, if ``before`` is the present one."""
         for node, boot in known.boots.items():
             if boot > self.view.boots.get(node, 0):
                 self._put("boots", node, boot)
@@ -129,7 +129,7 @@ class EtcdModel:
     # -- nodes
 
     def register(self, node: NodeId) -> Member:
-        """A new life begins."""
+        """Registers a new boot of the node, and returns its member."""
         boot = self.view.boots.get(node, 0) + 1
         self._calendar += 1  # ``Registration`` assumes that no two starts fall into one second
         if self.backed_up:
@@ -140,7 +140,10 @@ class EtcdModel:
         return member
 
     def keep_alive(self, member: Member) -> Revision:
-        """Extend the member's session, or open it again if it lapsed; the revision after it."""
+        """Extends the member's session, or reopens a lapsed one.
+
+        Returns the revision afterwards.
+        """
         boot = self.view.boots.get(member.node, 0)
         if boot < member.boot:
             self._put("boots", member.node, member.boot)
@@ -194,8 +197,11 @@ class EtcdModel:
     # -- buckets
 
     def change(self, change: BucketChange, history: EtcdHistory) -> tuple[bool, Versioned | None]:
-        """Carry out a guarded change if its guard holds. Whether the outcome is definite, and what
-        stands there after it. ``history`` is the one by which its author counts."""
+        """Applies a change if its guard holds.
+
+        Returns whether the outcome is definite, and the record afterwards. ``history`` is the one
+        by which the change's author counts.
+        """
         if history != self.view.history:
             return False, None
         current = self.read(change.bucket)
@@ -213,7 +219,7 @@ class EtcdModel:
     def restart_lost(
         self, change: BucketChange, history: EtcdHistory
     ) -> tuple[bool, Versioned | None]:
-        """A planner's change. It gives up members only while they have no session."""
+        """Applies a planner's change, which gives up members only while they have no session."""
         current = self.read(change.bucket)
         if current is not None and current.record.generation < change.record.generation:
             named = (*current.record.in_sync, *current.record.eligible)
@@ -222,7 +228,7 @@ class EtcdModel:
         return self.change(change, history)
 
     def read(self, bucket: BucketId) -> Versioned | None:
-        """What stands there of a bucket."""
+        """Returns the bucket's record, or None."""
         return _counted(self.view.buckets.get(bucket), self.view.history)
 
     def _put(self, field: str, key: Any, value: Any) -> None:
@@ -246,7 +252,7 @@ class EtcdModel:
             self.watchers.pop()()
 
     def snapshot(self, history: EtcdHistory | None = None) -> View:
-        """Everything at this moment, with revisions as the nodes count."""
+        """Returns a copy of all records, with revisions as the nodes count them."""
         view, history = copy(self.view), history or self.view.history
         view.revision = Revision(history.base + view.revision)
         view.buckets = {b: _counted(v, history) for b, v in view.buckets.items()}  # type: ignore[misc]

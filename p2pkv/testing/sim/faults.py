@@ -41,7 +41,7 @@ class Faults:
             self.begin()
 
     def _ambush(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
-        """While some have heard of the record, and others not."""
+        """Strikes while some nodes have heard of a new record, and others have not."""
         rng = self.world.rng
         kind = rng.choice(["restore", "empty", "etcd_cut", "pause", "rumour"])
         if old and old.record.in_sync != new.record.in_sync and rng.random() < 0.2:
@@ -80,7 +80,9 @@ class Faults:
         self.world.after(duration, network.mend, wires)
 
     def break_link(self, one: SimNode, other: SimNode) -> set[Wire]:
-        """In one direction or both, some connections or all, in silence or with a reset."""
+        """Breaks a link in one direction or both, on some connections or all, silently or by a
+        reset.
+        """
         rng = self.world.rng
         ends = rng.sample([(one, other), (other, one)], rng.choice([1, 2]))
         ways = rng.choice([WAYS, WAYS, (CONTROL_MESSAGES,), (REQUESTS,), (REPLIES,)])
@@ -121,7 +123,7 @@ class Faults:
         self._cut(self._pairs(group, rest) | self._pairs(rest, group), duration)
 
     def _bridge(self, duration: float) -> None:
-        """Two halves that only one node sees both of."""
+        """Splits the nodes into two halves that only one node sees both of."""
         numbers = list(range(len(self.nodes)))
         self.world.rng.shuffle(numbers)
         left, right = set(numbers[:2]), set(numbers[2:4])
@@ -188,7 +190,7 @@ class Faults:
                 self.world.after(delay, other.receive, "hear_of_death", life.me)
 
     def _is_remembered_without(self, node: SimNode) -> bool:
-        """Whether somebody else lives who knows what etcd has lost."""
+        """Returns True if another living node knows what etcd has lost."""
         etcd = self.around.etcd
         others = (other.life for other in self.nodes if other is not node)
         return etcd.is_whole or any(
@@ -197,7 +199,7 @@ class Faults:
         )
 
     def _rumour(self, duration: float) -> None:
-        """A hint of death that is wrong."""
+        """Gives some nodes a false hint that a node has died."""
         rng = self.world.rng
         life = rng.choice(self.nodes).life
         if life is not None:

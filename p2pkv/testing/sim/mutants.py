@@ -72,7 +72,7 @@ SWITCHES = {
 
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    """With the mutant of this name; "": as it should be."""
+    """Applies the mutant of this name for a while. The empty name applies none."""
     if name in SWITCHES and FLAVOUR != "mutants":
         raise RuntimeError(f"mutant {name} is native: set P2PKV_TEST_NATIVE=mutants")
     os.environ["P2PKV_TEST_MUTANT"] = name
@@ -455,7 +455,7 @@ def readstaged() -> list[Patch]:
 
 
 def _unbound(name: str) -> list[Patch]:
-    """A method of Replica that knows of no promise."""
+    """Returns a patch by which a method of Replica ignores quorum read leases."""
     method = getattr(Replica, name)
 
     def heedless(self: Any, *arguments: Any) -> Any:

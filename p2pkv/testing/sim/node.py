@@ -96,12 +96,15 @@ class SimNode:
         return self.paused_until > self.around.world.now
 
     def do(self, life: Life, what: Callable[..., None], *arguments: Any) -> None:
-        """Do something in a life, unless it is over; later, if it is paused."""
+        """Runs an action in a life and flushes.
+
+        It waits during a pause, and is dropped after death.
+        """
         if self.do_aside(life, what, arguments):
             life.flush()
 
     def do_aside(self, life: Life, what: Callable[..., None], arguments: tuple[Any, ...]) -> bool:
-        """The same for what leaves the replicas alone. Whether it was done."""
+        """Works like ``do`` without the flush, and returns True if the action ran now."""
         if life is not self.life:
             return False
         if self._waiting or self.paused_until > life.world.now:
@@ -111,7 +114,7 @@ class SimNode:
         return True
 
     def receive(self, what: str, *arguments: Any) -> None:
-        """A message for whoever lives here now."""
+        """Delivers a message to the node's present life, if it has one."""
         if (life := self.life) and self.do_aside(life, getattr(life, what), arguments):
             life.flush()
 
@@ -123,7 +126,7 @@ class SimNode:
             world.after(duration_ns, self.wake)
 
     def wake(self) -> None:
-        """All that came in the meantime is there at once; timers may run before it."""
+        """Ends a pause: all that came meanwhile arrives at once, perhaps after the timers."""
         if self.paused:
             return
         if self.life is not None and self.around.world.rng.random() < 0.5:
@@ -135,7 +138,7 @@ class SimNode:
                 self.life.flush()
 
     def boot(self) -> None:
-        """A new process starts, with empty memory, once it reaches etcd."""
+        """Starts a new process with empty memory, once the node reaches etcd."""
         if self.life is not None:
             return
         etcd = self.around.etcd
@@ -192,7 +195,7 @@ class SimProber:
             self._send(other, self._life, REPLIES, self._life.link_monitor.take_pong, member)
 
     def _write_report(self, report: LinkReport | None, sent_ns: int) -> None:
-        """A node writes one at a time: none overtakes another while etcd is prompt."""
+        """Writes a link report. While etcd is prompt, no report overtakes a later one."""
         if sent_ns >= self._reported_ns or not self._life.plan.short:
             self._reported_ns = sent_ns
             self._life.etcd.report_links(self._life.me, report)
@@ -212,7 +215,7 @@ class Life:
         self.over = False
         self.objects = objects
         self._generations: dict[int, int] = {}
-        """Of the buckets here, after the last step."""
+        """The generation of each bucket here after the last step."""
         timing = Timing(
             resend_ns=measures.RESEND_NS,
             slow_ns=measures.SLOW_NS,
@@ -290,7 +293,7 @@ class Life:
         return self.node.clock()
 
     def left_ns(self, until: int) -> float:
-        """In true time, until the clock here shows that."""
+        """Returns the true time until this node's clock shows ``until``."""
         return (until - self.now) / self.node.rate
 
     @property
@@ -375,7 +378,7 @@ class Life:
         self.call_later(measures.SESSION_NS / 4e9, self._keep_alive)
 
     def _in_contact(self, sent_ns: int, revision: int) -> None:
-        """etcd has answered. It counts once what stood there then has been read."""
+        """Notes an answer of etcd. It counts once the records of that revision have been read."""
         self._fencing.append((sent_ns, revision))
         self._count_contacts()
 
@@ -388,7 +391,7 @@ class Life:
     # -- sending
 
     def flush(self) -> None:
-        """Let everything out that wants to leave."""
+        """Sends all that the replicas have queued."""
         if self.over:
             return
         self._audit()
@@ -431,7 +434,7 @@ class Life:
             self._echoes.setdefault(bucket, {})[name] = message
 
     def _echo(self, bucket: int) -> None:
-        """Old messages come again just when they might be mistaken for new ones."""
+        """Repeats old messages just when they might be mistaken for new ones."""
         if bucket in self._echoes and self.network.twice:
             for message in self._echoes[bucket].values():
                 if self.world.rng.random() < 0.5:
@@ -515,7 +518,7 @@ class Life:
     def ask_etcd(
         self, request: Callable[[], Any], answer: Answer, lost: Answer | None = None
     ) -> None:
-        """Have ``request`` carried out in etcd. Request and answer may be late or lost."""
+        """Has ``request`` carried out in etcd. Request and answer may be late or lost."""
         self._ask(self._data, request, answer, lost)
 
     def _ask(
@@ -543,7 +546,7 @@ class Life:
         self.world.after(timeout, self.node.do_aside, self, close, (lost, None))
 
     def propose(self, change: BucketChange) -> None:
-        """Issue the change until its outcome is known."""
+        """Issues the change until its outcome is known."""
 
         history = self.view.history
 
@@ -563,7 +566,7 @@ class Life:
         )
 
     def issue(self, change: BucketChange) -> None:
-        """As the elected node: issue a change once, whatever comes of it."""
+        """Issues a planner's change once, whatever comes of it."""
         history = self.view.history
 
         def done(outcome: tuple[bool, Versioned | None]) -> None:
@@ -573,7 +576,7 @@ class Life:
         self.ask_etcd(lambda: self.etcd.restart_lost(change, history), done)
 
     def _watching(self) -> None:
-        """Follow etcd's history: in order, late, some states of a record left out."""
+        """Follows etcd's history in order, but late, and with some states of a record left out."""
         if self.over:
             return
         if not self.etcd.reached_by(self.node.number) or self.node.paused:
@@ -622,14 +625,16 @@ class Life:
     # -- when etcd's data are replaced; see p2pkv.placement.etcd_follower
 
     def _declared(self) -> None:
-        """Another history was declared while we followed this one without a break."""
+        """Takes a new history that was declared while this node followed the old one without a
+        break.
+        """
         self._seen = len(self.etcd.events)
         fresh = self.etcd.snapshot()
         newcomer, self.newcomer = self.newcomer, False
         self._take_delta(replace(difference(self.view, fresh), newcomer=newcomer))
 
     def _look_again(self) -> None:
-        """Find out what stands in etcd, and declare another history if nobody has done so."""
+        """Reads etcd anew, and declares another history if nobody has done so."""
         if self._looking:
             return
         self._looking = True
@@ -661,7 +666,7 @@ class Life:
         self._ask(data, look, found, again)
 
     def _write_back(self) -> None:
-        """What etcd has lost."""
+        """Writes back the records that etcd has lost."""
         history = self.view.history
         if not history.mark or self._data != self.etcd.data:
             return
@@ -681,7 +686,7 @@ class Life:
     # -- reading and writing
 
     def may_read(self, bucket: int) -> bool:
-        """As the read path decides it: by the limit for all buckets, else for this one."""
+        """Returns True if the read path would serve the bucket now."""
         replicas = self.replicas
         if bucket not in replicas.served or self.fenced(now := self.now):
             return False
@@ -691,7 +696,7 @@ class Life:
         return self.quorum_leases.covers(bucket, self.now)
 
     def prospect(self, bucket: int) -> Content:
-        """What a bucket will hold when all that is prepared is committed."""
+        """Returns what a bucket will hold when all that is prepared is committed."""
         ops = [entry.op for entry in self.replicas.by_bucket[bucket].log.entries()]
         return reduce(changed, ops, self.objects.content(bucket))
 

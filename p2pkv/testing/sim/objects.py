@@ -26,7 +26,7 @@ that an operation tells which one it puts."""
 
 
 def changed(content: Content, op: Op) -> Content:
-    """What an operation has to make of a bucket."""
+    """Returns the content that an operation has to leave in a bucket."""
     if op.kind == OpKind.PUT:
         return {**content, op.key: (op.checksum, False)}
     if op.kind == OpKind.EXPIRE:
@@ -35,7 +35,7 @@ def changed(content: Content, op: Op) -> Content:
 
 
 _spare: list[Store] = []
-"""Of nodes that are gone: their arenas are used again."""
+"""The stores of nodes that are gone, whose arenas are used again."""
 
 
 def _arena() -> Arena:
@@ -64,7 +64,7 @@ class SimObjects:
             self.traced.append(event)
 
     def evict(self, now: int) -> None:
-        """All that nobody holds, by asking for all memory."""
+        """Evicts all that is not referenced, by asking for all memory."""
         for bucket in sorted(self.store.buckets)[:1]:
             sizes = [ARENA_BYTES >> shift for shift in range(1, 14) for _ in range(2)]
             made = self.store.allocate_batch([bucket] * len(sizes), [b"-"] * len(sizes), sizes, now)
@@ -86,12 +86,12 @@ class SimObjects:
         return item
 
     def stage(self, bucket: int, key: bytes, value: int, flags: int = 0) -> Row | None:
-        """A put whose bytes are there. None: what is committed refuses it."""
+        """Stages a put with its bytes. Returns None if the committed value refuses it."""
         item = self._fill(bucket, key, value, flags, 0)
         return (bucket, key, item.ref, value) if item else None
 
     def learn(self, bucket: int, items: Mapping[bytes, tuple[int, bool] | None], now: int) -> None:
-        """Take objects past the log; None: it is gone."""
+        """Stores objects of a snapshot, bypassing the log. None stands for a deleted key."""
         self.store.delete_batch([bucket] * len(items), list(items), now)
         made = [self._fill(bucket, k, v[0], DECIDED, TTL_MS * v[1]) for k, v in items.items() if v]
         self.store.commit_batch(filter(None, made), now)

@@ -1,4 +1,4 @@
-"""Schedules in which etcd goes first, and nodes fail once they have given their promises."""
+"""Schedules in which etcd goes first, and nodes fail once they have granted quorum read leases."""
 
 from __future__ import annotations
 

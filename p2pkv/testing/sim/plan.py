@@ -10,7 +10,7 @@ from p2pkv.clock import MILLISECOND_NS
 
 BUCKETS = 3
 KEYS = 2
-"""In each bucket."""
+"""Each bucket has this many keys."""
 
 LEASE_NS = 120 * MILLISECOND_NS
 BEACON_NS = 30 * MILLISECOND_NS
@@ -23,7 +23,7 @@ PROMOTE_STEP_NS = 20 * MILLISECOND_NS
 TICK_NS = 15 * MILLISECOND_NS
 
 SESSION_NS = 600 * MILLISECOND_NS
-"""Of the nodes in etcd."""
+"""The time to live of a node's session in etcd."""
 FENCE_NS = 900 * MILLISECOND_NS
 """A node that long without etcd is fenced."""
 RESET_NS = 600 * MILLISECOND_NS
@@ -33,11 +33,11 @@ RESET_AFTER_NS = SESSION_NS + RESET_NS
 AWAY_NS = SESSION_NS // 2
 """A node that long without etcd lacks it."""
 TERM_NS = 4 * BEACON_NS
-"""Of a majority's word on promises."""
+"""The term of a majority's quorum read leases."""
 ETCD_TIMEOUT_NS = 150 * MILLISECOND_NS
 PREPARE_TIMEOUT_NS = 80 * MILLISECOND_NS
 PROBE_NS = 200 * MILLISECOND_NS
-"""In which a write is done everywhere when nothing goes wrong."""
+"""A write is done everywhere within this time when nothing goes wrong."""
 PIECE_TIMEOUT_NS = 50 * MILLISECOND_NS
 PIECE_TRIES_MAX = 5
 PLANNER_NS = 100 * MILLISECOND_NS
@@ -51,7 +51,7 @@ HEALING_NS = 6000 * MILLISECOND_NS
 """After that much more time everything has to be well again."""
 CHECK_NS = 40 * MILLISECOND_NS
 CALM_CHECKS = 5
-"""So many checks in a row have to find everything well."""
+"""This many checks in a row have to find everything well."""
 RATE_ERROR = 0.0099
 
 
@@ -67,25 +67,24 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     fault_gap_ns: float
     """Mean time between faults."""
     round_trips: bool
-    """Whether messages go through their encoding."""
+    """True if messages go through their encoding."""
     rebuild_ns: int
     readers: int = 0
-    """So many of the clients only get, so that no write holds them up."""
+    """This many of the clients only get, so that no write holds them up."""
     older: int = 0
-    """So many nodes are of a version that answers probes, and knows nothing else of links, or
-    of promises."""
+    """This many nodes answer probes, but know nothing else of links or of quorum read leases."""
     lull: range = range(0)
     """The times at which no client calls, so that nodes come to rest."""
     full: bool = False
-    """Whether filler takes all free memory, so that puts have to evict it."""
+    """True if filler takes all free memory, so that puts have to evict it."""
     evictions: bool = False
-    """Whether nodes also evict the clients' values. A miss then proves no loss by itself."""
+    """True if nodes also evict the clients' values. A miss then proves no loss by itself."""
     echoes: bool = False
-    """Whether old messages come again when a bucket changes hands or is copied."""
+    """True if old messages come again when a bucket changes hands or is copied."""
     ambushes: bool = False
-    """Whether faults also strike right after a record has changed."""
+    """True if faults also strike right after a record has changed."""
     range_chunks: bool = False
-    """Whether a range may have more keys than a turn takes."""
+    """True if a range may have more keys than one chunk takes."""
     short: bool = False
     """One of ``bad_links``: the planner stays, the watch is prompt, clients take their time, and
     nodes are looked at after a tenth of their ticks."""

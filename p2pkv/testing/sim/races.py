@@ -45,7 +45,9 @@ class Races(Simulation):
         self._wait(2 * measures.BEACON_NS)
 
     def _hand_over(self, primary: Life, backup: Life) -> None:
-        """Away and back, while the word that the primary has stepped down may get lost."""
+        """Hands buckets over and back, while the message that the primary stepped down may get
+        lost.
+        """
         self.network.loss = LOSS
         for draining in True, False:
             self.etcd.drain(primary.node.name, draining)

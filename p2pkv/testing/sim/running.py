@@ -39,13 +39,13 @@ class Order(NamedTuple):
 
 
 def run(order: Order) -> ScheduleVerdict:
-    """The verdict on one schedule."""
+    """Runs one schedule, and returns its verdict."""
     with planted(order.mutant):
         return order.simulation().verdict()
 
 
 def make_replayable() -> None:
-    """Let a seed mean the same in each process that has PYTHONHASHSEED=0.
+    """Makes a seed mean the same in each process that has PYTHONHASHSEED=0.
 
     The order of a set follows the hashes of what is in it, and a struct's hash is, by itself, one
     of where its class lies in memory, too.

@@ -101,7 +101,10 @@ class Simulation:
             client.stopped = True
 
     def _await_wellness(self) -> None:
-        """Everything has to be well within a time, and to stay so."""
+        """Waits until everything is well and stays so.
+
+        Raises InvariantViolation if that takes too long.
+        """
         end = self.world.now + measures.HEALING_NS
         well = 0
         while well < measures.CALM_CHECKS:
@@ -112,7 +115,7 @@ class Simulation:
                 raise InvariantViolation(f"not-well: {complaint}")
 
     def complaint(self) -> str:
-        """What is not as it should be when nothing goes wrong; empty: nothing."""
+        """Returns what is not as it should be without faults, or ""."""
         target = self.planning.planner.target
         # A planner that has not heard of all nodes yet is content with fewer copies.
         copies = min(self.plan.replication_factor, len(self.lives()))
@@ -134,7 +137,7 @@ class Simulation:
         return ""
 
     def _probe(self) -> None:
-        """Every bucket takes a write, and all copies have the same."""
+        """Checks that every bucket takes a write, and that all its replicas then agree."""
         self._stop_clients()
         self._await_wellness()
         buckets = [BucketId(b) for b in range(measures.BUCKETS)]
@@ -171,7 +174,7 @@ class Simulation:
                 )
 
     def state(self) -> str:
-        """All replicas, for a person to look at."""
+        """Returns a description of all replicas, for a person to read."""
         lines = [f"seed {self.seed}, at {self.world.now / 1e6:.3f} ms"]
         for bucket, versioned in sorted(self.etcd.view.buckets.items()):
             lines.append(f"bucket {bucket}: {versioned}")
@@ -182,7 +185,7 @@ class Simulation:
         return sorted((n.life for n in self.nodes if n.life), key=lambda life: life.me)
 
     def verdict(self) -> ScheduleVerdict:
-        """Run it all."""
+        """Runs the whole schedule, and returns its verdict."""
         try:
             self.run()
             for life in self.lives():

@@ -75,7 +75,7 @@ class Network:
         self.latency_ns = rng.choice([1, 3, 8]) * MILLISECOND_NS
 
     def calm(self) -> None:
-        """From now on everything arrives, once, soon."""
+        """Ends all faults, so that from now on every message arrives, once and soon."""
         self.cut.clear()
         self.loss = self.twice = self.straggling = 0.0
         self.latency_ns = min(self.latency_ns, 3 * MILLISECOND_NS)
@@ -88,13 +88,13 @@ class Network:
         return delay
 
     def send(self, wire: Wire, do: Callable[..., object], *arguments: Any) -> None:
-        """Have ``do(*arguments)`` done at the wire's end, or not."""
+        """Sends a message, whose arrival runs ``do(*arguments)``. It may be lost or doubled."""
         world = self.world
-        fate = world.rng.random()
-        if fate < self.loss or wire in self.cut:
+        draw = world.rng.random()
+        if draw < self.loss or wire in self.cut:
             return
         world.after(self.delay_ns(), self._arrive, wire, do, arguments)
-        if fate > 1 - self.twice:
+        if draw > 1 - self.twice:
             world.after(self.delay_ns(), self._arrive, wire, do, arguments)
 
     def _arrive(self, wire: Wire, do: Callable[..., object], arguments: tuple[Any, ...]) -> None:

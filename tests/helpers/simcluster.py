@@ -58,9 +58,11 @@ class Mishaps:
         self.lost = lost
         """The connection breaks before the message is there."""
         self.answer_lost = answer_lost
-        """It breaks after the message is handled."""
+        """The chance that a connection breaks after the message is handled."""
         self.late = late
-        """It breaks, and the message is handled later, maybe after its repeat."""
+        """The chance that a connection breaks, and the message is handled later, maybe after its
+        repeat.
+        """
         self.silence = silence
         """No answer until the deadline; with equal chance, the message was handled."""
         self.twice = twice
@@ -129,7 +131,7 @@ class SimMember:
         self.first_known = self.cluster.next_request
 
     def written_by(self, request: Request) -> list[bytes]:
-        """The keys that a write names."""
+        """Returns the keys that a write names."""
         if request.kind == Kind.COMMIT:
             return [self.allocated[request.body.ids[0]]]  # type: ignore[attr-defined]
         mutating = request.kind in wire.MUTATING
@@ -430,7 +432,7 @@ class SimCluster:
         return member
 
     def _start(self, bucket: int) -> None:
-        """The bucket begins empty, somewhere."""
+        """Starts the bucket empty on a random member."""
         owner = self.random.choice(list(self.members))
         self._deliver_late(owner)
         self.owners[bucket] = owner
@@ -456,7 +458,7 @@ class SimCluster:
         self.revision += 1
 
     def leave(self, member: Member) -> None:
-        """In good order: its buckets go to others first."""
+        """Removes a member in order, after moving its buckets to others."""
         others = [m for m in self.members if m != member]
         for bucket, owner in enumerate(self.owners):
             if owner == member:
@@ -482,7 +484,7 @@ class SimCluster:
         return None if owner is None else self.members[owner].stores[bucket].get(key)
 
     def watch(self, keys: Iterable[bytes]) -> None:
-        """Collect in ``seen`` what these keys contain from now on."""
+        """Collects in ``seen`` what these keys contain from now on."""
         self.seen = {key: {self.value(key)} for key in keys}
 
     def note(self, key: bytes) -> None:
@@ -496,7 +498,7 @@ class SimCluster:
     # -- running operations
 
     def run(self, operation: Operation[T]) -> T:
-        """Carry out an operation's effects. Raises what it raises."""
+        """Carries out an operation's effects, and returns its result or raises its error."""
         result: Any = None
         self.effects = 0
         self.unanswered.clear()
@@ -562,7 +564,7 @@ class SimCluster:
         return answer
 
     def _send_behind(self, request: Request, cancel: Request, late: bool) -> Answer:
-        """What follows a CANCEL on its connection gets no further than that."""
+        """Sends a request behind a CANCEL, so that it gets no further than the CANCEL did."""
         member = self._member_of(request.to)
         if member is None or not cancel.sent:
             return Lost("no connection")
@@ -598,7 +600,7 @@ class SimCluster:
         return self.members.get(peer)
 
     def _deliver_late(self, only: Member | None = None) -> None:
-        """To a member before it gets a bucket: that takes longer than to read what has come."""
+        """Delivers the late messages, to one member or to all. A move takes longer than they do."""
         late, self.late = self.late, []
         for to, request in late:
             if only not in (None, to):
@@ -646,7 +648,7 @@ class SimCluster:
             self.leave(random.choice(list(self.members)))
 
     def calm(self) -> None:
-        """No more mishaps; everything that is owned is served."""
+        """Ends all mishaps, so that every bucket is served."""
         self.trouble = Mishaps()
         self.restart_lost()
         for member in self.members.values():
