@@ -58,7 +58,7 @@ static void change(const uint8_t how[3], bool sealed) {
         uint64_t file, at, length, place;
     } parts[] = {
         {MARKS, 0, sizeof(struct header), p2pkv_hash((void *)&options.shape, sizeof options.shape)},
-        {MARKS, PAGE, sizeof(struct bucket_record) + sizeof(struct range_mark) + KEY, 0},
+        {MARKS, PAGE, sizeof(struct bucket_record) + sizeof(struct range_tombstone) + KEY, 0},
         {MARKS, 3 * PAGE, 48},
         {BLOCKS, SEGMENT, LINE, first_position(1)},
         {BLOCKS, 2 * SEGMENT - PAGE, 8 + 32 * described_bytes(KEY), first_position(1)},
