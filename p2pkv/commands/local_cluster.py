@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pkv.commands.fork_server import ForkServer, Launch
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure
 from p2pkv.config import BY_DEFAULT, PORTS, RUNS_HERE, ClientConfig, NodeConfig, replace
 from p2pkv.host import local_state
-from p2pkv.host.orphans import dying_with_parent
-from p2pkv.host.processes import python_command, start_time
+from p2pkv.host.processes import start_time
 from p2pkv.settings import config_sources
 from p2pkv.settings.config_sources import told
 
@@ -29,39 +28,33 @@ _LOGIN = ("etcd.user", "etcd.password", "etcd.ca_file", "etcd.cert_file", "etcd.
 
 
 class ChildNode:
-    """One ``p2pkv node`` as a child."""
+    """One node that the fork server has started."""
 
-    def __init__(self, config: NodeConfig, log: Path) -> None:
-        self.node_id = config.node_id
-        self.log = log
+    def __init__(self, server: ForkServer, pid: int, launch: Launch) -> None:
+        self.node_id = launch.node_id
+        self.log = Path(launch.log)
+        self.pid = pid
         self.reported = False
-        # By the environment, since everybody may read a password on a command line.
-        environ = config_sources.as_environment(config, os.environ)
-        with log.open("wb") as file:
-            self.process = subprocess.Popen(
-                [*python_command("p2pkv.commands.bare_node"), self.node_id],  # named for ps
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=subprocess.STDOUT,
-                env=environ,
-                # An interrupt at the terminal is for us: we end our children in order.
-                start_new_session=True,
-                preexec_fn=dying_with_parent(),
-            )
+        self._server = server
+
+    @property
+    def exit_code(self) -> int | None:
+        """None while the node runs, and negative if a signal has ended it."""
+        return self._server.exit_code(self.pid)
 
     @property
     def running(self) -> bool:
-        return self.process.poll() is None
+        return self.exit_code is None
 
     @property
     def failed(self) -> bool:
-        """Whether it ended, and not because it was asked to."""
-        return self.process.poll() not in (None, 0)
+        """True if the node has ended without being asked to."""
+        return self.exit_code not in (None, 0)
 
     def obituary(self) -> str:
         """How it ended."""
-        code = self.process.returncode
-        if code == 0:
+        code = self.exit_code
+        if not code:
             return f"node {self.node_id} has left, as it was asked to"
         how = f"exit code {code}" if code > 0 else f"signal {signal.Signals(-code).name}"
         return f"node {self.node_id} has ended ({how}); the end of {self.log}:\n{tail(self.log)}"
@@ -79,6 +72,7 @@ class LocalCluster:
         self.count = nodes
         self.endpoints = () if own_etcd else config.etcd.endpoints
         self.nodes: list[ChildNode] = []
+        self._fork_server: ForkServer | None = None
         self._etcd: EtcdCluster | None = None
         self._etcd_reported = False
 
@@ -99,10 +93,25 @@ class LocalCluster:
             no_login = dict.fromkeys(_LOGIN, "")
             self.config = replace(self.config, **no_login, **{"etcd.endpoints": self.endpoints})
         self._save(False)
+        self._start_nodes()
+
+    def _start_nodes(self) -> None:
         directory = local_state.directory(self.cluster)
-        for config in map(self._config_of, range(self.count)):
-            self.nodes.append(ChildNode(config, directory / f"{config.node_id}.log"))
-            self._save(False)
+        launches = [
+            Launch(
+                config.node_id,
+                str(directory / f"{config.node_id}.log"),
+                config_sources.as_environment(config, os.environ),
+            )
+            for config in map(self._config_of, range(self.count))
+        ]
+        server = self._fork_server = ForkServer(launches)
+        started = zip(server.pids, launches, strict=False)
+        self.nodes = [ChildNode(server, pid, launch) for pid, launch in started]
+        self._save(False)
+        if len(self.nodes) < self.count:
+            log = Path(launches[0].log)
+            raise Failure(f"the nodes could not be started; the end of {log}:\n{tail(log)}")
 
     def _config_of(self, index: int) -> NodeConfig:
         """Ports that are fixed are those of the first node; the next node's follow them."""
@@ -155,7 +164,7 @@ class LocalCluster:
         states: set[str] = set()
         while not stopped():
             for sentence in self.deaths():
-                refused = any(node.process.returncode == USAGE for node in self.nodes)
+                refused = any(node.exit_code == USAGE for node in self.nodes)
                 raise Failure(sentence, USAGE if refused else FAILED)
             view = self._view()
             waiting = self.missing(view)
@@ -224,22 +233,19 @@ class LocalCluster:
 
     def stop(self) -> None:
         """End all processes, nodes first, and forget the state."""
-        for node in self.nodes:
-            if node.running:
-                node.process.send_signal(signal.SIGINT)
-        deadline = time.monotonic() + STOP_TIMEOUT_S
-        for node in self.nodes:
-            try:
-                node.process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                node.process.kill()
-                node.process.wait()
+        if server := self._fork_server:
+            for pid in server.pids:
+                server.send_signal(pid, signal.SIGINT)
+            deadline = time.monotonic() + STOP_TIMEOUT_S
+            for pid in server.pids:
+                server.exit_code(pid, max(0.0, deadline - time.monotonic()))
+            server.close()
         if self._etcd is not None:
             self._etcd.stop()
         local_state.remove(self.cluster)
 
     def _save(self, ready: bool) -> None:
-        processes = [_noted(n.node_id, n.process.pid, str(n.log)) for n in self.nodes]
+        processes = [_noted(n.node_id, n.pid, str(n.log)) for n in self.nodes]
         server = self.own_etcd
         if server is not None and server.running:
             processes.append(_noted("etcd", server.pid, ""))
