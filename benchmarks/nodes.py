@@ -4,6 +4,7 @@
 
 start    32 processes begin at once: seconds until every copy lies as planned
 idle     3 nodes without a client: percent of a core that each uses
+trickle  1 node and Redis, each asked 100 times a second: processor time for a request
 planner  1,000 simulated nodes with 65,536 buckets: processor time of the real planner's steps
 
 Nodes have the shipped settings. They start as ``p2pkv.commands.bare_node``, in about half the time
@@ -17,10 +18,14 @@ import json
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
+from statistics import median
 
-from compare.servers import SHIPPED
+from compare.processes import Servers, StoreFailed
+from compare.servers import SHIPPED, start_redis
 from compare.suite import Row
 from compare.work import check
 from msgspec.structs import replace
@@ -37,6 +42,8 @@ from p2pkv.types import BootId, Member, NodeId, Revision
 TIMEOUT_S = 120
 QUIET_S = 5
 """From the last move until gossip has died down."""
+TRICKLE_PER_S, TRICKLE_ROUNDS, TRICKLE_REQUESTS = 100, 3, 400
+"""The rate of requests, the rounds of each store, and the requests of one round."""
 
 
 def start(copies: int, nodes: int = 32, buckets: int = 1024, idle_s: float = 0) -> Row:
@@ -52,7 +59,7 @@ def start(copies: int, nodes: int = 32, buckets: int = 1024, idle_s: float = 0) 
         row: Row = {
             "nodes": nodes,
             "in_place_s": round(time.monotonic() - began, 1),
-            "cpu_s": round(sum(map(cpu_s, cluster)), 1),
+            "cpu_s": round(sum(cpu_s(node.pid) for node in cluster), 1),
         }
         if idle_s:
             row["percent_of_a_core"] = percent_of_a_core(list(cluster), idle_s)
@@ -82,14 +89,66 @@ def idle(copies: int, nodes: int = 3, buckets: int = 1024) -> Row:
 
 def percent_of_a_core(nodes: list[NodeProcess], seconds: float) -> list[float]:
     time.sleep(QUIET_S)
-    before = {node: cpu_s(node) for node in nodes}
+    before = {node: cpu_s(node.pid) for node in nodes}
     time.sleep(seconds)
-    return sorted(round(100 * (cpu_s(node) - before[node]) / seconds, 2) for node in nodes)
+    return sorted(round(100 * (cpu_s(node.pid) - before[node]) / seconds, 2) for node in nodes)
 
 
-def cpu_s(node: NodeProcess) -> float:
-    """Of all its threads, by the clock that ``clock_getcpuclockid`` names on Linux."""
-    return time.clock_gettime(~node.pid << 3 | 2)
+def cpu_s(pid: int) -> float:
+    """Returns the processor time of all threads of a process, as ``clock_getcpuclockid`` does."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def trickle(copies: int, nodes: int = 0, buckets: int = 1024) -> Row:
+    """Reads values of 4 KiB over TCP at a low rate, where a server's periodic work counts most.
+
+    There are as many nodes as copies, and their processor time is added up.
+    """
+    nodes = nodes or copies
+    config = SHIPPED | {"replication_factor": copies, "bucket_count": buckets}
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        Servers(Path(directory)) as servers,
+        EtcdCluster(1) as etcd,
+        Cluster(0, etcd=etcd, **config) as cluster,
+    ):
+        try:
+            port = start_redis(servers)
+        except StoreFailed as e:
+            return {"left_out": str(e)}
+        import redis
+
+        for _ in range(nodes):
+            cluster.add_node(etcd={"endpoints": etcd.endpoints})
+        cluster.wait(lambda: is_in_place(cluster.view(), nodes), "in place", TIMEOUT_S)
+        pids = [node.pid for node in cluster]
+        with cluster.client(path="tcp") as kv, redis.Redis("127.0.0.1", port) as peer:
+            values = {f"key-{number}": bytes([number]) * 4096 for number in range(64)}
+            kv.batch_put(values)
+            peer.mset(values)
+            time.sleep(QUIET_S)
+            rounds = [
+                (request_us(kv.get, values, pids), request_us(peer.get, values, [servers.pid]))
+                for _ in range(TRICKLE_ROUNDS)
+            ]
+    return {
+        "nodes": nodes,
+        "p2pkv_us": round(median(ours for ours, _ in rounds)),
+        "redis_us": round(median(theirs for _, theirs in rounds)),
+        "ratio": round(median(ours / theirs for ours, theirs in rounds), 2),
+    }
+
+
+def request_us(get: Callable[[str], object], values: dict[str, bytes], pids: list[int]) -> float:
+    """Returns the servers' processor time for one request, after a second in which they wake."""
+    keys, began, before = list(values), time.monotonic(), 0.0
+    for number in range(TRICKLE_PER_S + TRICKLE_REQUESTS):
+        if number == TRICKLE_PER_S:
+            before = sum(map(cpu_s, pids))
+        key = keys[number % len(keys)]
+        check(get(key) == values[key], "get")
+        time.sleep(max(0.0, began + (number + 1) / TRICKLE_PER_S - time.monotonic()))
+    return 1e6 * (sum(map(cpu_s, pids)) - before) / TRICKLE_REQUESTS
 
 
 class Simulation:
@@ -153,7 +212,7 @@ def planner(copies: int, nodes: int = 1000, buckets: int = 65536) -> Row:
     return row
 
 
-PARTS = {"start": start, "idle": idle, "planner": planner}
+PARTS = {"start": start, "idle": idle, "trickle": trickle, "planner": planner}
 
 
 def main() -> None:
