@@ -1,4 +1,4 @@
-"""Reading by the indexes of the nodes on this host, without asking them; see index.h."""
+"""Reads through the indexes of the nodes on this host, without asking the nodes. See index.h."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 STREAMING_MIN: Final = 16 << 20
-"""From here on copies go around the caches. Smaller batches are faster through them: their targets
-are there still from the call before, and from 2 to 8 MiB that is worth up to a tenth."""
+"""Batches of this size or more are copied around the processor's caches. Smaller ones are faster
+through the caches, which still have their targets from the previous call. From 2 to 8 MiB that
+gains up to a tenth."""
 
 _MAP, _OPTIONS = Struct("@NNQq"), Struct("@II")
 _object = ctypes.py_object
@@ -35,18 +36,18 @@ _get = _native.function(
 _places = _native.function("p2pkv_py_places", _object, _object)
 
 acquire_fence = builtin("p2pkv_py_acquire_fence")
-"""To be called between copying a value and looking at its header. It keeps the GIL."""
+"""Call this between copying a value and checking its header. It does not release the GIL."""
 
 
 class Map:
-    """An index and its arena, mapped by a reader."""
+    """Holds a reader's mapping of one node's index and arena."""
 
     __slots__ = ("_arena", "_index", "arena_bytes", "packed")
 
     def __init__(self, index: Buffer, arena: Buffer, ahead_ns: int = 0) -> None:
-        """``ahead_ns``: how far the node's clock is ahead of this process's.
+        """Attaches to the index. Raises ValueError if it is no index of our layout.
 
-        Raises ValueError if no index of our layout is there.
+        The node's clock is ``ahead_ns`` ahead of this process's.
         """
         self._index, self._arena = ffi.from_buffer(index), ffi.from_buffer(arena)
         at = int(ffi.cast("uintptr_t", self._index))
@@ -58,34 +59,34 @@ class Map:
 
     @property
     def alive(self) -> bool:
-        """Whether its node lives and serves by it."""
+        """Returns True if the node is running and publishes this index."""
         return bool(lib.p2pkv_index_alive(int(ffi.cast("uintptr_t", self._index))))
 
 
 class Reader:
-    """Reads by the indexes of several nodes, without asking them. Immutable; for any thread.
+    """Reads through the indexes of several nodes. It is immutable, and any thread may use it.
 
-    Keys may be str (UTF-8) or bytes. What an index does not tell, or must not be taken from there
-    at the moment, is left to the owner; so is everything that is wrong with a key or a target.
+    Keys may be str (UTF-8) or bytes. A key is left to its owner if no index answers for it, or if
+    the answer must not be used at the moment. So is any key or target that is invalid.
     """
 
     __slots__ = ("_packed", "maps")
 
     def __init__(self, maps: Sequence[Map], hot: bool = True, verifies: bool = False) -> None:
-        """``hot``: hot copies are read, too. ``verifies``: copies are compared with checksums."""
+        """With ``hot``, hot copies are read too. With ``verifies``, checksums are verified."""
         self.maps = tuple(maps)
         self._packed = b"".join(m.packed + _OPTIONS.pack(hot, verifies) for m in self.maps)
 
     def exists(self, keys: list[Any]) -> bytes:
-        """A byte for each key: 0: it is not there; 1: it is; 2: ask its owner."""
+        """Returns a byte for each key: 0 if it is absent, 1 if present, 2 to ask its owner."""
         result: bytes = _exists(self._packed, keys)
         return result
 
     def places(self, keys: list[Any]) -> list[tuple[int, int, int, int] | None]:
-        """Where each value lies: number of its map, offset, size, version; None: ask its owner.
+        """Returns for each key its map's number, and the value's offset, size and version.
 
-        Counts as a use. Bytes that were copied from there are the value's if the header before them
-        is of this version still afterwards.
+        None means that the key's owner must be asked. The call counts as a use. Bytes copied from
+        such a place are valid if the header before them still has this version afterwards.
         """
         result: list[tuple[int, int, int, int] | None] = _places(self._packed, keys)
         return result

@@ -86,6 +86,7 @@ class DiskMetrics(msgspec.Struct, frozen=True):
     syncs: int
     evicted: int
     voided: int
+    """This counts the blocks that were invalidated."""
     corrupt: int
     refused_busy: int
     refused_budget: int

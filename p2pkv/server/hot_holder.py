@@ -68,7 +68,7 @@ class HotHolder:
         if willing and body.offers and primary not in self._holders:
             self._holders[primary] = Holder(self._store)
             self._new.put_nowait(primary)
-        return Kind.SPARE, wire.Spare(self._load(now), willing * self._store.hot_room()), ()
+        return Kind.SPARE, wire.Spare(self._load(now), willing * self._store.hot_capacity()), ()
 
     async def run(self) -> None:
         """Starts a task for each primary that offers copies, until cancelled."""

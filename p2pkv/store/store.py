@@ -529,9 +529,9 @@ class Store:
 
     # -- hot copies
 
-    def hot_room(self) -> int:
+    def hot_capacity(self) -> int:
         """Returns the size in bytes of the largest extent that a new hot copy may take now."""
-        return int(self._call("hot_room"))
+        return int(self._call("hot_capacity"))
 
     def renew(self, ends: Mapping[Object, int]) -> list[int | None]:
         """Extends the lease of each hot copy to the given time.

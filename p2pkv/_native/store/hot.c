@@ -22,7 +22,7 @@ uint64_t hot_share(const Store *store) {
     return store->lost.objects[P2PKV_EVICTED] ? memory_of(store) / HOT_SHARE : 0;
 }
 
-uint64_t hot_room(const Store *store) {
+uint64_t hot_capacity(const Store *store) {
     uint64_t used = store->hot.bytes, most = memory_of(store) / HOT_MOST, share = hot_share(store);
     uint64_t unused = free_length(store, hole_large(store)) + memory_of(store) - store->usable;
     if (store->metrics.metadata_bytes + P2PKV_METADATA + store->options.key_bytes_max >

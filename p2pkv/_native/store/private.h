@@ -413,7 +413,7 @@ uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
 /* Returns the bytes that hot copies may take before they are the first to be evicted. */
 uint64_t hot_share(const Store *store);
 /* Returns the bytes of the largest extent that a new hot copy may take now. */
-uint64_t hot_room(const Store *store);
+uint64_t hot_capacity(const Store *store);
 /* Extends a hot copy's lease to `until`. Returns how often it was read since the last call. */
 uint16_t hot_renew(Store *store, uint32_t id, uint64_t until);
 /* Sets the chain hashes of our keys that have hot copies. The store takes ownership of the

@@ -48,7 +48,7 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, enum p2pkv_sta
     bool hot = put->key.bucket == store->options.buckets && put->flags & P2PKV_DECIDED;
     if (!hot && !is_open(store, put->key.bucket))
         *status = P2PKV_NOT_PRIMARY;
-    else if (hot && p2pkv_extent_bytes(put->size) > hot_room(store))
+    else if (hot && p2pkv_extent_bytes(put->size) > hot_capacity(store))
         *status = P2PKV_QUOTA;
     else if (put->key.length == 0 || put->key.length > store->options.key_bytes_max)
         *status = P2PKV_INVALID;

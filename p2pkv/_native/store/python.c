@@ -364,8 +364,8 @@ METHOD(repin) {
 
 /* -- hot copies */
 
-METHOD(hot_room) {
-    give(c, hot_room(store));
+METHOD(hot_capacity) {
+    give(c, hot_capacity(store));
 }
 
 METHOD(renew) {
