@@ -756,7 +756,7 @@ class Node:
         return stats.counters, stats.readers, stats.allocated, asked
 
     def _digest(self) -> Digest:
-        revision = self._fencing.told_revision(clock.monotonic())
+        revision = self._fencing.reported_revision(clock.monotonic())
         return self._load.digest(int(revision), clock.monotonic())
 
     def _lineage(self) -> Lineage:

@@ -201,7 +201,7 @@ class Replica:
         """The epoch whose primary's log this log is a prefix of, or 0 if there is none."""
         self.session = SyncSession(0)
         self.log = log
-        self.tenure = 0
+        self.primary_epoch = 0
         """The epoch in which this node is primary, or 0 if it is not."""
         self._copy_floor = SyncSession(0)
         """No copy may begin with this session or an older one (invariant I11)."""
@@ -246,7 +246,7 @@ class Replica:
 
     @property
     def role(self) -> Role:
-        if self.tenure:
+        if self.primary_epoch:
             if self.handing is not None:
                 return Role.HANDING
             if self.active:
@@ -270,7 +270,7 @@ class Replica:
             followers.append((number_of(member), *session, follower.base, *standing))
         primary = number_of(record.primary) if self.in_step(record.primary, record.epoch) else 0
         self.grantors = self.rivals()
-        role = self.tenure > 0, self.serving, self._bound
+        role = self.primary_epoch > 0, self.serving, self._bound
         self.log.configure((self.synced, primary, *astuple(self.session), *role), followers, now)
 
     # == The record
@@ -307,7 +307,7 @@ class Replica:
         self.activate(now)
 
     def _lead(self, record: BucketRecord, now: int) -> None:
-        if self.tenure == record.epoch:
+        if self.primary_epoch == record.epoch:
             if self.proposing is None:
                 self._drop_shrunk(record, now)
             return
@@ -320,7 +320,7 @@ class Replica:
         self._begin_primary_epoch(record, now)
 
     def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:
-        resigned = self.tenure if self.handing == record.primary else 0
+        resigned = self.primary_epoch if self.handing == record.primary else 0
         self._end_primary_epoch(now)
         spared, self._spared = self._spared, None
         if resigned and record.epoch == resigned + 1:
@@ -354,7 +354,7 @@ class Replica:
             if current is not None and current.record != change.record:
                 self._hand_to(None, now)
         self.adopt(current, now)
-        if self.tenure and self.proposing is None and not self.inferior:
+        if self.primary_epoch and self.proposing is None and not self.inferior:
             assert self.record is not None
             self._drop_shrunk(self.record, now)
         if self.record is not None:
@@ -387,7 +387,7 @@ class Replica:
         """Returns True if ``sender`` is the primary of ``epoch`` and this log is a prefix of
         its.
         """
-        return self.synced == epoch and not self.tenure and self.is_led_by(sender, epoch)
+        return self.synced == epoch and not self.primary_epoch and self.is_led_by(sender, epoch)
 
     def _invalidate(self, now: int, lost: bool) -> None:
         """Drops the bucket's data, which no longer belongs to any primary's log."""
@@ -480,7 +480,7 @@ class Replica:
     @property
     def learning(self) -> SyncSession | None:
         """The session of the last copy that began here, or None without data or as primary."""
-        return self._copy_floor if self.generation and not self.tenure else None
+        return self._copy_floor if self.generation and not self.primary_epoch else None
 
     def stop_learning(self, session: SyncSession, now: int) -> None:
         """Drops the data of a copy that will not be completed."""
@@ -499,14 +499,14 @@ class Replica:
         return (
             self.active
             and self.handing is None
-            and 0 < self.tenure == self.epoch_seen
+            and 0 < self.primary_epoch == self.epoch_seen
             and not self.inferior
         )
 
     @property
     def inferior(self) -> bool:
         """True if the record's epoch is not the one in which this node is primary."""
-        return self.record is None or self.record.epoch != self.tenure
+        return self.record is None or self.record.epoch != self.primary_epoch
 
     def serve_until(self) -> int:
         """Returns until when this node may answer reads as primary (invariant I7), or 0.
@@ -517,7 +517,7 @@ class Replica:
             return 0
         until = _FOR_EVER
         for member in self.grantors:
-            until = min(until, self.leases.held_until(member, self.bucket, self.tenure))
+            until = min(until, self.leases.held_until(member, self.bucket, self.primary_epoch))
         return until
 
     def rivals(self) -> list[Member]:
@@ -581,13 +581,13 @@ class Replica:
 
     def activate(self, now: int) -> None:
         """Begins to serve, if all earlier operations are committed and no other node can serve."""
-        if self.active or not self.tenure or self.quorum_leased or self._unconfirmed():
+        if self.active or not self.primary_epoch or self.quorum_leased or self._unconfirmed():
             return
         if self.provisional:
             return  # invariant I17
-        released = self._released and self._released == self.tenure - 1
+        released = self._released and self._released == self.primary_epoch - 1
         if released or self.leases.lapsed(self.bucket, now):
-            self.log.note_epoch(self.tenure)
+            self.log.note_epoch(self.primary_epoch)
             self.active = True
             self._changed(now)
 
@@ -598,9 +598,9 @@ class Replica:
         no more without it. So it commits that alone, as it would have done with the others (I9).
         The node must take no message and no request any more.
         """
-        if self.tenure and not (self.active or self.inferior):
+        if self.primary_epoch and not (self.active or self.inferior):
             self.log.commit(self.log.last, now)
-            self.log.note_epoch(self.tenure)
+            self.log.note_epoch(self.primary_epoch)
 
     @property
     def _bound(self) -> bool:
@@ -613,7 +613,7 @@ class Replica:
 
     def _begin_primary_epoch(self, record: BucketRecord, now: int) -> None:
         self._end_primary_epoch(now, resumed=True)
-        self.tenure = self.synced = record.epoch
+        self.primary_epoch = self.synced = record.epoch
         self.session = SyncSession(record.epoch)
         self.followers = {m: Follower(now) for m in record.in_sync if m != self.me}
         self._configure(now)  # from here on the old primary adds nothing
@@ -626,9 +626,9 @@ class Replica:
         Callers that wait for operations are told that the outcome is unknown, unless ``resumed`` is
         set: then another epoch follows at once and commits the log.
         """
-        if not self.tenure:
+        if not self.primary_epoch:
             return
-        self.tenure = 0
+        self.primary_epoch = 0
         self.active = False
         self.followers, self._taught = {}, {}
         self.handing = self.copying = self.proposing = None
@@ -639,7 +639,7 @@ class Replica:
     def _offer_epoch(self, now: int) -> None:
         self._offered_ns = now
         origins = [e.origin for e in self.log.entries() if e.seq <= self._reconcile_to]
-        message = NewEpoch(self.bucket, self.tenure, self.log.applied, origins)
+        message = NewEpoch(self.bucket, self.primary_epoch, self.log.applied, origins)
         for member, follower in self.followers.items():
             if not (follower.confirmed or self._copied(member)):
                 self.out.append(Tell(member, message))
@@ -656,7 +656,7 @@ class Replica:
 
     def take_new_epoch_ack(self, sender: Member, ack: NewEpochAck, now: int) -> None:
         follower = self.followers.get(sender)
-        if follower is None or ack.epoch != self.tenure or follower.confirmed:
+        if follower is None or ack.epoch != self.primary_epoch or follower.confirmed:
             return
         if self._copied(sender) or ack.session.epoch != ack.epoch:
             return  # The acknowledgement was sent before the member had to be copied anew.
@@ -687,7 +687,7 @@ class Replica:
     @property
     def restless(self) -> bool:
         """True if this primary needs ticks for something other than its log."""
-        if not self.tenure:
+        if not self.primary_epoch:
             return False
         if not self.active or self.copying or self.handing or self.proposing:
             return True
@@ -708,7 +708,7 @@ class Replica:
         ``dead`` holds the members that are thought to be gone. Nothing is handed over unless
         ``etcd_answers``.
         """
-        if not self.tenure or self.inferior:
+        if not self.primary_epoch or self.inferior:
             return
         unconfirmed = any(not f.confirmed for f in self.followers.values())
         if unconfirmed and now - self._offered_ns >= self.timing.resend_ns // 4:
@@ -751,13 +751,13 @@ class Replica:
             return False
         self._nonce = (self._nonce + 1) % (1 << NONCE_BITS)
         nonce = (self.revision << NONCE_BITS) + self._nonce
-        self.copying = Copying(member, SyncSession(self.tenure, nonce))
+        self.copying = Copying(member, SyncSession(self.primary_epoch, nonce))
         self.out.append(Copy(self.bucket, member, self.copying.session))
         return True
 
     def _take_back(self, member: Member, now: int) -> None:
         """Makes an eligible member a follower. It has all data, and only confirms the epoch."""
-        self.copying = Copying(member, SyncSession(self.tenure), taken_back=True)
+        self.copying = Copying(member, SyncSession(self.primary_epoch), taken_back=True)
         self.followers[member] = Follower(now)
         self._changed(now)
         self._offer_epoch(now)
@@ -844,7 +844,7 @@ class Replica:
         It is then gone, cut off or fenced.
         """
         leases = self.leases
-        granted_ns = leases.held_until(member, self.bucket, self.tenure) - leases.lease_ns
+        granted_ns = leases.held_until(member, self.bucket, self.primary_epoch) - leases.lease_ns
         return now - max(granted_ns, follower.since_ns) > self.timing.slow_ns
 
     def _stuck(self, member: Member, follower: Follower, now: int) -> bool:
@@ -914,7 +914,7 @@ class Replica:
 
     def _grants(self, member: Member, now: int) -> bool:
         """Returns True if this primary holds an unexpired read lease from ``member``."""
-        return self.leases.held_until(member, self.bucket, self.tenure) > now
+        return self.leases.held_until(member, self.bucket, self.primary_epoch) > now
 
     def _all_there(self, record: BucketRecord) -> bool:
         nodes = {m.node for m in record.in_sync}
@@ -953,7 +953,7 @@ class Replica:
     ) -> bool:
         """Returns True if this backup should try to take over from the primary now."""
         record = self.record
-        if record is None or self.tenure or self.proposing is not None or not self.synced:
+        if record is None or self.primary_epoch or self.proposing is not None or not self.synced:
             return False
         if now < self.patient_ns or self.quorum_leased:
             return False
@@ -1047,11 +1047,11 @@ class Replica:
     def validate(self) -> None:
         """Raises AssertionError, with what is wrong, if the state contradicts itself."""
         assert self.synced <= self.epoch_seen, f"{self._name}: in step with an unseen epoch"
-        if self.tenure:
-            assert self.synced == self.tenure, f"{self._name}: primary without a log"
+        if self.primary_epoch:
+            assert self.synced == self.primary_epoch, f"{self._name}: primary without a log"
             assert self.me not in self.followers, f"{self._name}: follows itself"
             record = self.record
-            if record is not None and record.epoch == self.tenure:
+            if record is not None and record.epoch == self.primary_epoch:
                 missing = set(record.in_sync) - set(self.followers) - {self.me}
                 assert not missing, f"{self._name}: {missing} in sync but not in the ack set (I3)"
             assert self.grantors == self.rivals(), f"{self._name}: asks the wrong grants (I7)"

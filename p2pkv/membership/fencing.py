@@ -33,7 +33,7 @@ When a node asks
 Who counts as registered
     Those that have a node record in etcd. As the set changes, the two sides may hold different
     ones. A node keeps to the last set that it was in itself, and tells its revision, also in the
-    digests of ``swim`` (``told``): a late digest names an older revision, which asks more of
+    digests of ``swim`` (``note_revision``). A late one names an older revision, which asks more of
     P. While X serves because a majority vouched, it tells the revision of that majority's set,
     should a newer set have come to it since. P counts for its half only nodes that have been
     registered at the last revision that X told it and ever since, and needs at least half of all
@@ -336,13 +336,13 @@ class Fencing:
         last = max(self._own_contact_ns, self._vouched_ns)
         return now - self._own_contact_ns >= self._recent_ns // 2 and now - last <= self._fence_ns
 
-    def told_revision(self, now: int) -> Revision:
+    def reported_revision(self, now: int) -> Revision:
         """Returns etcd's revision of the set of members that this node counts majorities in."""
         vouched = now - self._vouched_ns <= self._fence_ns
         return min(self._base_revision, self._vouched_revision) if vouched else self._base_revision
 
-    def told(self, member: Member, revision: Revision) -> None:
-        """Notes a member's ``told_revision``, which may be old or relayed by others."""
+    def note_revision(self, member: Member, revision: Revision) -> None:
+        """Notes a member's ``reported_revision``, which may be old or relayed by others."""
         peer = self._peers.get(member.node)
         if peer is not None and peer.boot == member.boot and self._revision is not None:
             # A revision that has not arrived here yet is taken for the last one that has, which
@@ -356,7 +356,7 @@ class Fencing:
             self._report(Member(node, p.boot), p.contact_name, p.contact_at_ns, p.heard_sent_ns)
             for node, p in self._peers.items()
         )
-        revision = self.told_revision(now)
+        revision = self.reported_revision(now)
         return Heartbeat(self.me, self._sent_ns, revision, (own, *others), asks)
 
     def _report(self, member: Member, name: int, at_ns: int, heard_sent_ns: int) -> MemberReport:
@@ -373,7 +373,7 @@ class Fencing:
         if sender.boot < peer.boot or heartbeat.sent_ns <= peer.heard_sent_ns:
             return False
         peer.heard_ns, peer.heard_sent_ns = now, heartbeat.sent_ns
-        self.told(sender, Revision(heartbeat.revision))
+        self.note_revision(sender, Revision(heartbeat.revision))
         peer.quiet = True
         for report in heartbeat.reports:
             if report.member == self.me:

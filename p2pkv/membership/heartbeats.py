@@ -49,7 +49,7 @@ class Heartbeats:
         )
         while True:
             for entry in self._detector.entries():
-                self._fencing.told(entry.member, Revision(entry.digest.revision))
+                self._fencing.note_revision(entry.member, Revision(entry.digest.revision))
             heartbeat = self._fencing.beat(clock.monotonic(), self._contact_ns())
             if heartbeat is not None:
                 rhythm.wake()

@@ -70,7 +70,7 @@ class ComparedCopies(NamedTuple):
     answers: dict[Member, wire.Compared]
     stamps: dict[Member, dict[int, int]]
     """For each member, the write stamps by key hash. Filled only when a slice is compared."""
-    tenure: int
+    primary_epoch: int
     """The epoch in which this node, as primary, asked for the notes."""
 
 
@@ -102,7 +102,7 @@ class AntiEntropy:
         self._replicas: Replicas = journal.replicas
         self._driver = driver
         self._random = random
-        self._turns = journal.turns
+        self._schedule = journal.schedule
         self._missing = MissingCopies()
         self.compared_total = 0
         self.differing_total = 0
@@ -137,13 +137,15 @@ class AntiEntropy:
         """
         every = self._config.compare_every_s / (DOUBTS + 1)
         while every:
-            urgent = self._missing.total or (self._turns.in_doubt and self._store.stats().objects)
+            urgent = self._missing.total or (
+                self._schedule.in_doubt and self._store.stats().objects
+            )
             pause = asyncio.sleep if urgent else dawdle
             await pause(self._random.uniform(0.9 * every, 1.1 * every))
             await self.tell_dropped()
             in_step = self.in_step()
             self._missing.retain(in_step)
-            bucket = self._turns.next(in_step)
+            bucket = self._schedule.next(in_step)
             if bucket is not None:
                 await self.compare(BucketId(bucket), in_step[bucket])
 
@@ -184,7 +186,7 @@ class AntiEntropy:
         for member, answer in copies.answers.items():
             if answer.room:
                 for other in self._missing.buckets(member)[:DOUBTS]:
-                    self._turns.doubt(other)
+                    self._schedule.doubt(other)
 
     async def _noted(
         self, bucket: BucketId, part: Slice | None, members: Sequence[Member]
@@ -193,7 +195,7 @@ class AntiEntropy:
 
         Returns None if this node could not take its own.
         """
-        tenure = self._replicas.by_bucket[bucket].tenure
+        primary_epoch = self._replicas.by_bucket[bucket].primary_epoch
         outcome = RequestOutcome(1, lambda done: done.statuses[0])
         self._journal.compare(bucket, part, outcome)
         outcome.close()
@@ -201,7 +203,7 @@ class AntiEntropy:
         note = self._journal.notes.last(bucket)
         if status is not Status.OK or note is None:
             return None
-        copies = ComparedCopies(note, {}, {}, tenure)
+        copies = ComparedCopies(note, {}, {}, primary_epoch)
         waiting = list(members)
         for _ in range(ASKED_MAX):
             waiting = await self._ask(bucket, copies, waiting)
@@ -314,7 +316,7 @@ class AntiEntropy:
             if self._is_whole(item) and self._journal.repair(item.bucket, item.key, item):
                 sent, total = sent + 1, total + item.size
                 buckets.add(item.bucket)
-                self._turns.doubt(item.bucket)
+                self._schedule.doubt(item.bucket)
         self.resent_total += sent
         self.resent_bytes_total += total
         return buckets
@@ -341,7 +343,9 @@ class AntiEntropy:
             for hash_ in hashes:
                 stamp = copies.stamps[member][hash_]
                 wanted = hash_ not in kept and self._has_lost(bucket, hash_, stamp)
-                if wanted and await self._restore(bucket, member, hash_, stamp, copies.tenure):
+                if wanted and await self._restore(
+                    bucket, member, hash_, stamp, copies.primary_epoch
+                ):
                     kept.add(hash_)
         for member, hashes in extra.items():
             if useless := [h for h in hashes if h not in kept][:FETCH_KEYS]:
@@ -360,7 +364,7 @@ class AntiEntropy:
         return was[1] if was and was[0] == stamp else None
 
     async def _restore(
-        self, bucket: int, member: Member, hash_: int, stamp: int, tenure: int
+        self, bucket: int, member: Member, hash_: int, stamp: int, primary_epoch: int
     ) -> bool:
         """Fetches an object that this node has lost from ``member``, and writes it to the log.
 
@@ -389,7 +393,7 @@ class AntiEntropy:
             self._store.seal_batch([item])
             whole = there and not self._store.corrupt_among([item])
             # The log knows what was written since the note only if this node has led throughout.
-            led = self._replicas.by_bucket[bucket].tenure == tenure
+            led = self._replicas.by_bucket[bucket].primary_epoch == primary_epoch
             if whole and led and self._journal.repair(bucket, item.key, item):
                 self._journal.given_up.pop((bucket, hash_), None)
                 self._journal.corrupt.pop((bucket, hash_), None)
@@ -436,7 +440,7 @@ class AntiEntropy:
         by_primary: dict[Member, dict[int, int]] = {}
         for bucket, count in dropped.items():
             replica = self._replicas.get(bucket)
-            if replica is not None and replica.record is not None and not replica.tenure:
+            if replica is not None and replica.record is not None and not replica.primary_epoch:
                 by_primary.setdefault(replica.record.primary, {})[bucket] = count
         requests = [Request(m, Kind.DROPPED, wire.DroppedCopies(d)) for m, d in by_primary.items()]
         if requests:
@@ -449,7 +453,7 @@ class AntiEntropy:
             if member in in_step.get(bucket, ()):
                 self._missing.add(bucket, member, count)
                 self._note_lacking(bucket)
-                self._turns.doubt(bucket)
+                self._schedule.doubt(bucket)
         return Kind.PONG, wire.Empty(), ()
 
     def on_compare(self, body: wire.Compare) -> Response:

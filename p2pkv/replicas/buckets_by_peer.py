@@ -18,7 +18,7 @@ from p2pkv.types import Member
 class _SharedBuckets(Struct, frozen=True, gc=False):
     """The keys under which one bucket is listed in the tables of ``BucketsByPeer``."""
 
-    tenure: int = 0
+    primary_epoch: int = 0
     claimed: frozenset[Member] = frozenset()
     backed: tuple[Member, ...] = ()
     served: tuple[frozenset[Member], ...] = ()
@@ -28,10 +28,12 @@ class _SharedBuckets(Struct, frozen=True, gc=False):
         record = replica.record
         if record is None or not replica.synced:
             return cls()
-        if not replica.tenure:
+        if not replica.primary_epoch:
             return cls(backed=(record.primary,))
         served = (frozenset(replica.grantors),) if replica.serving else ()
-        return cls(replica.tenure, frozenset((*replica.followers, *replica.eligible)), (), served)
+        return cls(
+            replica.primary_epoch, frozenset((*replica.followers, *replica.eligible)), (), served
+        )
 
 
 class BucketsByPeer:
@@ -44,7 +46,7 @@ class BucketsByPeer:
         """For each primary, those of its buckets that this node has a copy of."""
         self.served: dict[frozenset[Member], set[int]] = {}
         """The buckets that this node serves, by the set of peers whose grants a read needs."""
-        self._buckets_by_peer: dict[int, _SharedBuckets] = {}
+        self._listed: dict[int, _SharedBuckets] = {}
         self._claims: dict[Member, Mapping[int, int]] = {}
 
     def claims(self, peer: Member) -> Mapping[int, int]:
@@ -55,15 +57,15 @@ class BucketsByPeer:
 
     def follow(self, replica: Replica) -> None:
         bucket = replica.bucket
-        old, new = self._buckets_by_peer.get(bucket, _SharedBuckets()), _SharedBuckets.of(replica)
+        old, new = self._listed.get(bucket, _SharedBuckets()), _SharedBuckets.of(replica)
         if old == new:
             return
-        self._buckets_by_peer[bucket] = new
+        self._listed[bucket] = new
         strike(self.backed, old.backed, bucket)
         enter(self.backed, new.backed, bucket)
         strike(self.served, old.served, bucket)
         enter(self.served, new.served, bucket)
-        kept = old.claimed & new.claimed if old.tenure == new.tenure else frozenset()
+        kept = old.claimed & new.claimed if old.primary_epoch == new.primary_epoch else frozenset()
         for peer in old.claimed - kept:
             self._claims.pop(peer, None)
             del self.claimed[peer][bucket]
@@ -71,9 +73,7 @@ class BucketsByPeer:
                 del self.claimed[peer]
         for peer in sorted(new.claimed - kept):
             self._claims.pop(peer, None)
-            self.claimed.setdefault(peer, {})[bucket] = new.tenure
+            self.claimed.setdefault(peer, {})[bucket] = new.primary_epoch
 
     def is_current(self, replica: Replica) -> bool:
-        return self._buckets_by_peer.get(replica.bucket, _SharedBuckets()) == _SharedBuckets.of(
-            replica
-        )
+        return self._listed.get(replica.bucket, _SharedBuckets()) == _SharedBuckets.of(replica)

@@ -626,13 +626,15 @@ class Replicas:
         replica = self.by_bucket[bucket]
         serving = replica.serving
         (self.served.add if serving else self.served.discard)(bucket)
-        shared = bool(replica.tenure) and (bool(replica.followers) or replica.min_in_sync > 1)
+        shared = bool(replica.primary_epoch) and (
+            bool(replica.followers) or replica.min_in_sync > 1
+        )
         (self.shared.add if shared else self.shared.discard)(bucket)
-        waits = not serving and bool(replica.tenure)
+        waits = not serving and bool(replica.primary_epoch)
         (self.waiting.add if waits else self.waiting.discard)(bucket)
         self._checked.clear()
         self._covering.clear()
-        if replica.tenure and replica.record:
+        if replica.primary_epoch and replica.record:
             self._informed.difference_update(replica.followers, replica.eligible)
         self._unsettle_reads(bucket)
         self._follow_up(replica)

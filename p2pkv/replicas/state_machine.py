@@ -138,7 +138,7 @@ class Journal:
         self.given_up: OrderedDict[tuple[int, int], int] = OrderedDict()
         """The stamps of the values that this node gave up as a backup, by bucket and key hash."""
         self.notes = Notes()
-        self.turns = Turns()
+        self.schedule = Turns()
         """Chooses the bucket to compare next, and prefers those whose copies may differ."""
         self.oversized = Oversized(store, self.replicas.get)
 
@@ -343,7 +343,7 @@ class Journal:
         """Remembers a lost object, which ``anti_entropy`` may restore from another copy."""
         if lost.as_primary:
             self.corrupt[lost.bucket, lost.key_hash] = lost.stamp, lost.checksum
-            self.turns.doubt(lost.bucket)
+            self.schedule.doubt(lost.bucket)
             if len(self.corrupt) > CORRUPT_MAX:
                 self.corrupt.popitem(last=False)
         else:

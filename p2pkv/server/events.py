@@ -56,7 +56,7 @@ class Sealed(_Event, tag=2):
     min_replicas: int
     buckets: list[int]
     made: list[Object | Status]
-    room: tuple[int, int]
+    reservation: tuple[int, int]
     """The reservation that the answer announces to the client."""
 
 

@@ -176,7 +176,7 @@ class Handlers:
             write = partial(self.writing.commit_sealed, put, now)
             try:
                 answer = self._settled(_run_claimed(session, put.request, write))
-                return answers.with_reservation(answer, put.room)
+                return answers.with_reservation(answer, put.reservation)
             except Exception as e:
                 instead = self._failed(put.kind, e)
         self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])

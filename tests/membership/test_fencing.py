@@ -53,7 +53,7 @@ def exchange(now: float, **contact: tuple[Fencing, float]) -> None:
         for other, (c, at) in contact.items():
             if other == name:
                 continue
-            c.told(contact[name][0].me, contact[name][0].told_revision(s(now)))
+            c.note_revision(contact[name][0].me, contact[name][0].reported_revision(s(now)))
             if beat is not None and c.heard(beat, s(now) + 1):
                 answer = c.answer(beat, s(now) + 1, s(at))
                 if answer is not None:
@@ -248,7 +248,7 @@ def test_what_is_told_of_sets_of_members_counts_for_this_life_only_and_never_goe
             nodes["a"].register([A, B], Revision(9), gap=True)
             nodes["a"].register([A, B, C], Revision(10))
             for who, revision in told:
-                nodes["a"].told(who, Revision(revision))
+                nodes["a"].note_revision(who, Revision(revision))
             nodes["a"].register([A, B], Revision(11))
             nodes["b"].register([A, B], Revision(11))
 
@@ -265,17 +265,17 @@ def test_an_unchanged_set_is_told_by_the_newest_revision() -> None:
     a = contacts(A, B)
     a.unchanged(Revision(7))
     a.unchanged(Revision(6))
-    assert a.told_revision(s(1)) == 7
+    assert a.reported_revision(s(1)) == 7
     a.register([B], Revision(8))
     a.unchanged(Revision(9))
-    assert a.told_revision(s(1)) == 7, "not of a set that it is not in"
+    assert a.reported_revision(s(1)) == 7, "not of a set that it is not in"
 
 
 def test_who_serves_on_the_word_of_a_majority_tells_of_the_set_which_that_was_one_of() -> None:
     a, _ = outage(130)
     a.register([A, B, C, D], Revision(5))
-    assert a.told_revision(s(139)) == 1
-    assert a.told_revision(s(141)) == 5
+    assert a.reported_revision(s(139)) == 1
+    assert a.reported_revision(s(141)) == 5
 
 
 def test_of_two_ages_of_one_contact_the_greater_counts() -> None:
@@ -501,7 +501,7 @@ def test_a_gap_in_our_contact_starts_the_time_again() -> None:
 def test_one_of_two_decides_alone_after_twenty_seconds_of_unbroken_contact() -> None:
     """During a gap it may have vouched for the other."""
     a, b = contacts(A, B), contacts(B, A)
-    a.told(B, b.told_revision(s(90)))
+    a.note_revision(B, b.reported_revision(s(90)))
     a.register([A], Revision(2))
     lost_at = []
     for now in range(91, 135):

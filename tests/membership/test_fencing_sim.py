@@ -162,7 +162,7 @@ class Node:
 
     def _receive(self, message: Any) -> None:
         if isinstance(message, Told):
-            self.fencing.told(*message)
+            self.fencing.note_revision(*message)
         elif self.fencing.heard(message, self.now):
             answer = self.fencing.answer(message, self.now, self.contact)
             if answer is not None:
@@ -174,7 +174,7 @@ class Node:
         peers = sorted(self.fencing.peers())
         if peers:
             peer = peers[self.sim.tick // TICKS_PER_S % len(peers)]
-            told = Told(self.member, self.fencing.told_revision(self.now))
+            told = Told(self.member, self.fencing.reported_revision(self.now))
             self.sim.send(self.member.node, peer, told)
 
     def _talk_to_etcd(self) -> None:
@@ -531,7 +531,7 @@ class NeedsNoMajority(Fencing):
 class TellsTheNewestSet(Fencing):
     """Also while it serves on the word of a majority of an older one."""
 
-    def told_revision(self, now: int) -> Revision:
+    def reported_revision(self, now: int) -> Revision:
         return self._base_revision
 
 

@@ -65,7 +65,7 @@ def test_a_primary_without_the_data_that_others_have_does_not_lead(pair: Cluster
     pair.set_record(epoch=2, primary=c.me, in_sync=(c.me, b.me))
     c.learns_record()
     assert c.replica.role is Role.ABSENT
-    assert not c.replica.tenure
+    assert not c.replica.primary_epoch
 
 
 def test_older_news_are_passed_over(alone: Cluster) -> None:
@@ -74,7 +74,7 @@ def test_older_news_are_passed_over(alone: Cluster) -> None:
     a.learns_record()
     a.learns_record(before)
     a.replicas.adopt({BUCKET: None}, alone.now)
-    assert a.replica.tenure == 2
+    assert a.replica.primary_epoch == 2
 
 
 def test_a_record_that_wants_no_copies_does_no_harm(pair: Cluster) -> None:

@@ -279,7 +279,7 @@ def test_an_old_confirmation_does_not_keep_an_eligible_member_out(stale: str) ->
     cluster.tick("a")
     cluster.decide(a)
     a.replica._take_back(b.me, cluster.now)
-    epoch = a.replica.tenure
+    epoch = a.replica.primary_epoch
     last, session = (0, b.replica.session) if stale == "last" else (1, SyncSession(epoch))
     a.replica.take_new_epoch_ack(b.me, NewEpochAck(BUCKET, epoch, last, session), cluster.now)
     assert not a.replica.followers[b.me].confirmed

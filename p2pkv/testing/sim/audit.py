@@ -204,11 +204,12 @@ class Auditor:
         life.replicas.validate()
         for bucket, replica in life.replicas.by_bucket.items():
             self._check_quorum_leases(replica)
-            if replica.tenure:
-                owner = self._primary_terms.setdefault((bucket, replica.tenure), life.me)
+            if replica.primary_epoch:
+                owner = self._primary_terms.setdefault((bucket, replica.primary_epoch), life.me)
                 if owner != life.me:
                     raise InvariantViolation(
-                        f"two-primaries: {owner} and {life.me}, epoch {replica.tenure} of {bucket}"
+                        f"two-primaries: {owner} and {life.me}, "
+                        f"epoch {replica.primary_epoch} of {bucket}"
                     )
                 if life.may_read(bucket):
                     self.may_read(life, bucket)
@@ -223,8 +224,8 @@ class Auditor:
             assert record is not None
             if me in copies(record) and not replica.quorum_leased:
                 raise InvariantViolation(f"promise: {me} is free while {life.me} reads {bucket}")
-            waits = replica.tenure == record.epoch and life.me in replica.followers
-            if replica.active and replica.tenure >= record.epoch and not waits:
+            waits = replica.primary_epoch == record.epoch and life.me in replica.followers
+            if replica.active and replica.primary_epoch >= record.epoch and not waits:
                 raise InvariantViolation(f"promise: {me} serves {bucket} without {life.me}")
 
     def check_memory(self, life: Audited) -> None:

@@ -30,7 +30,7 @@ class Beliefs:
     def check(self, verdicts: Verdicts) -> None:
         """Runs all comparisons. Call it right after a tick."""
         for replica in self._life.replicas.by_bucket.values():
-            if replica.tenure:
+            if replica.primary_epoch:
                 self._check_grace(replica)
                 self.check_leases(replica)
                 if replica.copying:
@@ -45,8 +45,8 @@ class Beliefs:
 
     def _check_grace(self, replica: Replica) -> None:
         bucket, leases = replica.bucket, replica.leases
-        if replica.active and (bucket, replica.tenure) not in self.released:
-            self.released.add((bucket, replica.tenure))
+        if replica.active and (bucket, replica.primary_epoch) not in self.released:
+            self.released.add((bucket, replica.primary_epoch))
             if self._life.now <= _granted_ns(leases, bucket) + leases.grace_ns:
                 raise InvariantViolation(
                     f"grace: {replica.me} serves {bucket} while its grants last (I8)"
@@ -54,7 +54,10 @@ class Beliefs:
 
     def check_leases(self, replica: Replica) -> None:
         life, bucket, until = self._life, replica.bucket, replica.serve_until()
-        if until <= life.now or (record := self._auditor.in_force(bucket)).epoch != replica.tenure:
+        if (
+            until <= life.now
+            or (record := self._auditor.in_force(bucket)).epoch != replica.primary_epoch
+        ):
             return
         for member in copies(record):
             if (other := self._auditor.lives.get(member, life)) is not life:

@@ -134,7 +134,11 @@ class DiskLife(Life):
     def _check_legacy(self, tier: Tier, replica: Replica) -> None:
         """Checks what the node's next life would find on the disk."""
         disk, bucket = tier.disk, replica.bucket
-        if not replica.active and replica.log and is_heir(disk.note(bucket), replica.tenure + 1):
+        if (
+            not replica.active
+            and replica.log
+            and is_heir(disk.note(bucket), replica.primary_epoch + 1)
+        ):
             raise InvariantViolation(
                 f"legacy: {self.me} vouches for {bucket} before it has committed all"
             )

@@ -255,8 +255,8 @@ def releasedbyany() -> list[Patch]:
 
     def taking(self: Any, sender: Any, message: Any, now: int) -> None:
         take(self, sender, message, now)
-        if self.tenure:
-            self._released = self.tenure - 1
+        if self.primary_epoch:
+            self._released = self.primary_epoch - 1
             self.activate(now)
 
     return [(Replica, "take_stepped_down", taking)]
@@ -265,7 +265,7 @@ def releasedbyany() -> list[Patch]:
 @mutant("an eligible member is taken back although it is named no more (I15)")
 def takenback() -> list[Patch]:
     def take_back(self: Any, member: Any, now: int) -> None:
-        self.copying = Copying(member, SyncSession(self.tenure))
+        self.copying = Copying(member, SyncSession(self.primary_epoch))
         self.copying.cut = True
         self.followers[member] = Follower(now)
         self._changed(now)

@@ -220,7 +220,7 @@ def _described(life: Life, bucket: BucketId) -> str:
         return "absent" if replica is None else f"absent, epoch seen {replica.epoch_seen}"
     followers = {str(m): (replica.log.progress(m), f.session) for m, f in replica.followers.items()}
     return (
-        f"{replica.role.value} gen {replica.generation} tenure {replica.tenure} synced "
+        f"{replica.role.value} gen {replica.generation} leads {replica.primary_epoch} synced "
         f"{replica.synced} {replica.session} seen {replica.epoch_seen} rev {replica.revision} "
         f"applied {replica.log.applied} last {replica.log.last} "
         f"reads {life.may_read(bucket)} "
